@@ -5,11 +5,14 @@ Everything comes from one `random.Random`, so the same seed creates the same req
 
 import random
 from collections.abc import Callable
+from copy import deepcopy
 from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
+
+from tests.fuzz import past
 
 _TEXTS = [
     "",
@@ -73,16 +76,30 @@ class Mutator:
             return self._spoil().SerializeToString()
         if kind < 0.8:
             return self.fill(self._type(), depth=0).SerializeToString()
-        return self._change_bytes(self._spoil().SerializeToString())
+        return change_bytes(self._rng, self._spoil().SerializeToString())
 
     def _spoil(self) -> Message:
-        """Return a valid request with one or two fields replaced."""
-        message = self._good()
-        fields = list(message.DESCRIPTOR.fields)
-        for field in self._rng.sample(fields, min(len(fields), self._rng.randint(1, 2))):
+        """Return a valid request with one or two values replaced, at any depth."""
+        # A copy, or a request that is returned each time would stay spoilt.
+        message = deepcopy(self._good())
+        for _ in range(self._rng.randint(1, 2)):
+            self._spoil_value(message)
+        return message
+
+    def _spoil_value(self, message: Message) -> None:
+        """Mostly replace a single value: with a whole new column, a message fails the very first check."""
+        rng, fields = self._rng, message.DESCRIPTOR.fields
+        if not fields:
+            return
+        field = rng.choice(fields)
+        old = getattr(message, field.name)
+        if rng.random() < 0.2 or _is_map(field) or not (len(old) if field.is_repeated else field.message_type):
             message.ClearField(field.name)
             self._set(message, field, depth=0)
-        return message
+        elif field.message_type is None:
+            old[rng.randrange(len(old))] = self._value(field)
+        else:
+            self._spoil_value(rng.choice(old) if field.is_repeated else old)
 
     def fill(self, message: Message, depth: int) -> Message:
         """Fill each field with a random value, or omit it."""
@@ -92,8 +109,13 @@ class Mutator:
         return message
 
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
-        if field.message_type is not None:
-            if depth > 3 or field.message_type.GetOptions().map_entry:
+        if _is_map(field):
+            key, value = field.message_type.fields
+            getattr(message, field.name).update(
+                {self._value(key): self._value(value) for _ in range(self._count())}
+            )
+        elif field.message_type is not None:
+            if depth > 3:
                 return
             into = getattr(message, field.name)
             for _ in range(self._count() if field.is_repeated else 1):
@@ -111,15 +133,17 @@ class Mutator:
         if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
             return rng.random() < 0.5
         if field.type == FieldDescriptor.TYPE_BYTES:
-            return rng.randbytes(rng.choice([0, 1, 15, 16, 16, 16, 17, 300]))
+            is_known = rng.random() < 0.3
+            return rng.choice(past.IDS) if is_known else rng.randbytes(rng.choice([0, 1, 15, 16, 16, 17, 32, 300]))
         if field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
             return rng.choice(_TEXTS)
         low, high = _BOUNDS[field.cpp_type]
         number = rng.choice(_NUMBERS) if rng.random() < 0.8 else rng.randint(low, high)
         return min(high, max(low, number))
 
-    def _change_bytes(self, content: bytes) -> bytes:
-        return change_bytes(self._rng, content)
+
+def _is_map(field: FieldDescriptor) -> bool:
+    return field.message_type is not None and field.message_type.GetOptions().map_entry
 
 
 def change_bytes(rng: random.Random, content: bytes) -> bytes:

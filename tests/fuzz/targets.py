@@ -1,16 +1,18 @@
 """The fuzz targets, and what must hold for each request.
 
 For every RPC: the status is one that the method may return, never UNKNOWN, and INTERNAL only for bytes that cannot
-be decoded. A refused request has changed no row at the gateway or a bank. The loops keep running. For every text:
-it is accepted, or refused with the one error of its parser.
+be decoded. A refused request has changed no row at the gateway or a bank. No customer is shown another's payment.
+The loops keep running, and every node would start again from its books. For every text: it is accepted, or refused
+with the one error of its parser.
 """
 
+import asyncio
 import random
 import tempfile
 from collections import Counter, deque
 from collections.abc import Callable
 from pathlib import Path
-from uuid import UUID
+from zlib import crc32
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -19,21 +21,27 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
 
-from nodes.core.messages import Decide, Prepare
+from nodes.core.messages import Decide, Prepare, Reason, Vote, VoteKind
 from nodes.core.names import Identity
 from nodes.core.users import UsersMistaken, parse_users
+from nodes.core.violations import format_payment_id
 from nodes.gateway.conversions import write_prepares
+from nodes.runtime.chain_messages import write_key
 from nodes.runtime.columns import write_columns
 from nodes.runtime.refusal import RequestRefused
 from orchestrator.layout import config as cluster_config
 from orchestrator.shell import language
 from orchestrator.supervision import control_server
+from tests.fuzz import past
 from tests.fuzz.mutation import Mutator, change_text
-from tests.fuzz.world import GATEWAY, HDFC, OPERATOR, SERVICES, SHELL, World
+from tests.fuzz.world import AUDITOR, GATEWAY, HDFC, OPERATOR, SERVICES, SHELL, Ended, World
 
 CODE = grpc.StatusCode
 NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, CODE.CANCELLED, CODE.DATA_LOSS})
 _WORLD_LASTS = 2_000
+_ANSWERED_WITHIN_S = 60
+_FOR_AUDITORS = frozenset(f"PaymentService/{method}" for method in ("GetPayment", "ListPayments", "GetBalance"))
+_SECRET = past.SECRET.memo.encode()
 ROOT = Path(__file__).parent.parent.parent
 
 
@@ -71,24 +79,31 @@ class RpcTarget:
     async def run(self, content: bytes) -> None:
         """Send one request; raises `Finding`."""
         world = await self._enter_world()
+        # Chosen by the bytes, since these alone must reproduce a finding.
+        user = AUDITOR if self._rpc in _FOR_AUDITORS and crc32(content) % 3 == 0 else "alice"
+        before = world.changes()
         try:
-            if world.is_stream(self._node, self._rpc):
-                stream = world.open(self._node, self._rpc, self._peer)
-                before = world.changes()
-                code, details = await world.send(stream, content)
-            else:
-                before = world.changes()
-                code, details = await world.call(self._node, self._rpc, content, self._peer)
+            ended = await self._ask(world, content, user)
         except Exception as error:
             raise Finding(f"{self.name}: {error!r} for {content.hex()}") from error
-        self.codes[code.name] += 1
-        self._judge(content, code, details, world.changes() - before)
+        self.codes[ended.code.name] += 1
+        if fault := self._find_fault(content, user, ended, world.changes() - before):
+            raise Finding(f"{self.name}: {ended.code.name} {ended.details!r}, {fault}, for {content.hex()}")
 
-    def _judge(self, content: bytes, code: grpc.StatusCode, details: str, changed: int) -> None:
-        if code in NEVER or (code is CODE.INTERNAL and self._is_decodable(content)):
-            raise Finding(f"{self.name}: {code.name} {details!r} for {content.hex()}")
-        if code is not CODE.OK and changed:
-            raise Finding(f"{self.name}: {code.name} {details!r}, but {changed} rows changed, for {content.hex()}")
+    async def _ask(self, world: World, content: bytes, user: str) -> Ended:
+        if world.is_stream(self._node, self._rpc):
+            return await world.send(world.open(self._node, self._rpc, self._peer), content)
+        return await world.call(self._node, self._rpc, content, self._peer, user)
+
+    def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
+        if ended.code in NEVER or (ended.code is CODE.INTERNAL and self._is_decodable(content)):
+            return "which is unexpected"
+        if ended.code is not CODE.OK and changed:
+            return f"but {changed} rows changed"
+        is_customer = self._peer == SHELL and user != AUDITOR
+        if is_customer and any(_SECRET in response.SerializeToString() for response in ended.responses):
+            return "with another user's payment"
+        return ""
 
     def _is_decodable(self, content: bytes) -> bool:
         try:
@@ -102,15 +117,46 @@ class RpcTarget:
         if self._world is None or self._used >= self._world_lasts:
             await self.close()
             self._world = World()
-            await self._world.settle()
+            await self._world.make_past()
         self._used += 1
         return self._world
 
     async def close(self) -> None:
-        """Close the world."""
-        if self._world is not None:
-            await self._world.close()
-        self._world, self._used = None, 0
+        """Close the world; raises `Finding` if requests have left books that their node would refuse."""
+        world, self._world, self._used = self._world, None, 0
+        if world is not None:
+            # A loop that has failed is a finding already, and has left its transaction half done.
+            has_failed = any(task.done() for task in world.turning)
+            await world.close()
+            if not has_failed and (altered := world.find_alterations()):
+                raise Finding(f"{self.name}: {altered[0]}, after {self.codes.total():,} requests")
+
+
+class Batches(RpcTarget):
+    """Messages of PayMany. Each payment gets one result, and those that are refused change nothing."""
+
+    def __init__(self) -> None:
+        super().__init__("PaymentService/PayMany", SHELL, _pay_many)
+
+    async def _ask(self, world: World, content: bytes, user: str) -> Ended:
+        ended = await super()._ask(world, content, user)
+        if ended.code is CODE.OK:
+            asked = sorted(each.payment_id for each in payment_pb2.PayManyRequest.FromString(content).payments)
+            # The gateway may pause before it reads or answers (`Pace`).
+            async with asyncio.timeout(_ANSWERED_WITHIN_S):
+                while len(results := _list_results(ended)) < len(asked):
+                    await world.settle()
+            assert sorted(result.payment_id for result in results) == asked
+        return ended
+
+    def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
+        if changed and all(result.HasField("refused") or result.replayed for result in _list_results(ended)):
+            return f"and no payment is new, but {changed} rows changed"
+        return super()._find_fault(content, user, ended, changed)
+
+
+def _list_results(ended: Ended) -> list[payment_pb2.PayResult]:
+    return [result for response in ended.responses for result in response.results]
 
 
 class Transactions(RpcTarget):
@@ -141,15 +187,16 @@ class Transactions(RpcTarget):
             prepares=write_prepares([prepare]),
             decides=write_columns(bank_pb2.Decides, [decide]),
             number=1,
+            head=_HEAD,
             token_keys=keys,
         )
 
 
 class BankAnswers(RpcTarget):
-    """Responses from a rogue bank on the gateway's stream: accepted, or refused, which breaks the connection."""
+    """Responses from a rogue bank, while a payment awaits its vote: accepted, or refused."""
 
     def __init__(self) -> None:
-        super().__init__("BankService/Transact", GATEWAY, lambda _: bank_pb2.TransactResponse())
+        super().__init__("BankService/Transact", GATEWAY, self._vote)
         self.name = "a bank's answers"
         self._input = bank_pb2.TransactResponse.DESCRIPTOR
 
@@ -160,6 +207,7 @@ class BankAnswers(RpcTarget):
         except DecodeError:
             self.codes["undecodable"] += 1
             return
+        world.begin(past.DECIDED[0]._replace(payment_id=self._used.to_bytes(16)))
         try:
             world.banks["HDFC"].answer(answer)
             self.codes["taken"] += 1
@@ -169,6 +217,12 @@ class BankAnswers(RpcTarget):
             await world.settle()
         except Exception as error:
             raise Finding(f"{self.name}: {error!r} for {content.hex()}") from error
+
+    def _vote(self, rng: random.Random) -> bank_pb2.TransactResponse:
+        vote = Vote((self._used + 1).to_bytes(16), "alice", 1, rng.choice(list(VoteKind)), Reason.NONE)
+        alarms = [bank_pb2.Contradiction(transaction=_draw_key(rng), said="commit", recorded="nothing")]
+        votes = write_columns(bank_pb2.Votes, [vote])
+        return bank_pb2.TransactResponse(votes=votes, contradictions=alarms[: rng.randint(0, 1)], head=_HEAD)
 
 
 class TextTarget:
@@ -245,27 +299,27 @@ Target = RpcTarget | TextTarget
 def all_targets() -> list[Target]:
     """Return new instances of all targets."""
     return [
-        RpcTarget("PaymentService/Login", SHELL, lambda _: payment_pb2.LoginRequest(user="alice", password="x")),
+        RpcTarget("PaymentService/Login", SHELL, lambda _: _LOG_IN),
         RpcTarget("PaymentService/Logout", SHELL, lambda _: payment_pb2.LogoutRequest()),
         RpcTarget("PaymentService/ListLogins", SHELL, lambda _: payment_pb2.ListLoginsRequest()),
         RpcTarget("PaymentService/Pay", SHELL, _pay),
-        RpcTarget("PaymentService/PayMany", SHELL, lambda rng: payment_pb2.PayManyRequest(payments=[_pay(rng)])),
-        RpcTarget("PaymentService/GetPayment", SHELL, lambda _: payment_pb2.GetPaymentRequest(payment_id=_ID)),
-        RpcTarget("PaymentService/ListPayments", SHELL, lambda _: payment_pb2.ListPaymentsRequest(page_size=5)),
-        RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(bank="HDFC")),
+        Batches(),
+        RpcTarget("PaymentService/GetPayment", SHELL, _get_payment),
+        RpcTarget("PaymentService/ListPayments", SHELL, _list_payments),
+        RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
-        RpcTarget("OperatorService/ShowPayment", OPERATOR, lambda _: _SHOW),
+        RpcTarget("OperatorService/ShowPayment", OPERATOR, _show_payment),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
         RpcTarget("OperatorService/TakeCut", OPERATOR, lambda _: operator_pb2.TakeCutRequest(keep_books=True)),
         RpcTarget("OperatorService/JudgeInDoubt", OPERATOR, _judge),
         RpcTarget("OperatorService/ResolveInDoubt", OPERATOR, _resolve),
         Transactions(),
-        RpcTarget("BankService/CompareHeads", GATEWAY, lambda _: _COMPARE, node="bank"),
+        RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
         RpcTarget(
             "BankService/GetBalances", GATEWAY, lambda _: bank_pb2.GetBalancesRequest(user="alice"), node="bank"
         ),
-        RpcTarget("BankService/GetTransactions", GATEWAY, lambda _: _GET_TRANSACTIONS, node="bank"),
+        RpcTarget("BankService/GetTransactions", GATEWAY, _get_transactions, node="bank"),
         RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
         RpcTarget("BankService/AskGateway", OPERATOR, lambda _: bank_pb2.AskGatewayRequest(), node="bank"),
         RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
@@ -290,9 +344,8 @@ _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
 ]
 _ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 _REGISTER = registry_pb2.RegisterBankRequest(name="HDFC", address="localhost:1")
-_SHOW = operator_pb2.ShowPaymentRequest(payment_id=_ID)
-_COMPARE = bank_pb2.CompareHeadsRequest(number=1)
-_GET_TRANSACTIONS = bank_pb2.GetTransactionsRequest(payment_id=bytes(16))
+_LOG_IN = payment_pb2.LoginRequest(user="alice", password="alice123")
+_HEAD = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
 _SHELL_LINES = [
     'pay bob@HDFC 1000.50 from ICICI memo "rent"',
     "login alice",
@@ -312,29 +365,62 @@ _CONTROL_LINES = [
 
 
 def _pay(rng: random.Random) -> payment_pb2.PayRequest:
+    is_repeated = rng.random() < 0.3
     return payment_pb2.PayRequest(
-        payment_id=str(UUID(bytes=rng.randbytes(16))),
+        payment_id=_draw_id(rng) if is_repeated else format_payment_id(rng.randbytes(16)),
         payer_account="alice@ICICI",
         payee_account="bob@HDFC",
-        amount_minor=rng.randint(1, 100),
+        amount_minor=100 if is_repeated else rng.randint(1, 100),
         currency="INR",
         memo="rent",
     )
 
 
+def _pay_many(rng: random.Random) -> payment_pb2.PayManyRequest:
+    return payment_pb2.PayManyRequest(payments=[_pay(rng) for _ in range(rng.choice([1, 1, 3]))])
+
+
+def _get_payment(rng: random.Random) -> payment_pb2.GetPaymentRequest:
+    return payment_pb2.GetPaymentRequest(payment_id=_draw_id(rng), user="alice")
+
+
+def _list_payments(rng: random.Random) -> payment_pb2.ListPaymentsRequest:
+    page_token = rng.choice(["", f"alice/{_draw_id(rng)}", f"bob/{_draw_id(rng)}"])
+    return payment_pb2.ListPaymentsRequest(page_size=2, page_token=page_token, user="alice")
+
+
+def _show_payment(rng: random.Random) -> operator_pb2.ShowPaymentRequest:
+    return operator_pb2.ShowPaymentRequest(payment_id=_draw_id(rng))
+
+
+def _compare_heads(rng: random.Random) -> bank_pb2.CompareHeadsRequest:
+    return bank_pb2.CompareHeadsRequest(number=1, committed=_draw_key(rng))
+
+
+def _get_transactions(rng: random.Random) -> bank_pb2.GetTransactionsRequest:
+    return bank_pb2.GetTransactionsRequest(payment_id=rng.choice(past.IDS))
+
+
 def _inquire(rng: random.Random) -> registry_pb2.GetDecisionsRequest:
-    key = bank_pb2.TransactionKey(payment_id=rng.randbytes(16), payer="alice", epoch=1)
-    return registry_pb2.GetDecisionsRequest(transactions=[key])
+    return registry_pb2.GetDecisionsRequest(transactions=[_draw_key(rng)])
 
 
 def _judge(rng: random.Random) -> operator_pb2.JudgeInDoubtRequest:
-    key = bank_pb2.TransactionKey(payment_id=rng.randbytes(16), payer="alice", epoch=rng.randint(1, 3))
-    return operator_pb2.JudgeInDoubtRequest(transactions=[key])
+    return operator_pb2.JudgeInDoubtRequest(transactions=[_draw_key(rng)])
 
 
 def _resolve(rng: random.Random) -> operator_pb2.ResolveInDoubtRequest:
-    [key] = _judge(rng).transactions
-    return operator_pb2.ResolveInDoubtRequest(bank="ICICI", transaction=key, who="eve", why="lost")
+    return operator_pb2.ResolveInDoubtRequest(
+        bank="ICICI", transaction=_draw_key(rng), commit=rng.random() < 0.5, who="eve", why="lost"
+    )
+
+
+def _draw_id(rng: random.Random) -> str:
+    return format_payment_id(rng.choice(past.IDS))
+
+
+def _draw_key(rng: random.Random) -> bank_pb2.TransactionKey:
+    return write_key(past.draw_transaction(rng))
 
 
 def _read(name: str) -> str:

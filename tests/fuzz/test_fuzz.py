@@ -1,14 +1,19 @@
 """A short run of every fuzz target; `make fuzz` runs longer ones."""
 
 import random
+from unittest.mock import patch
 
-import grpc
 import pytest
 
+from nodes.bank import loop as bank_loop
+from nodes.bank.store import BankStore
+from nodes.gateway import payment_service
+from nodes.gateway.store import GatewayStore
 from nodes.runtime.access import collect_rules
+from tests.fuzz import past
 from tests.fuzz.__main__ import fuzz
 from tests.fuzz.targets import BankAnswers, Finding, RpcTarget, all_targets
-from tests.fuzz.world import SERVICES, SHELL, World
+from tests.fuzz.world import SERVICES, World
 
 REQUESTS = 300
 
@@ -18,13 +23,8 @@ async def test_no_request_breaks_a_node(number):
     target = all_targets()[number]
     assert await fuzz(target, random.Random(20261125), requests=REQUESTS) == REQUESTS
     assert target.codes.total() == REQUESTS
-
-
-@pytest.mark.parametrize("rpc", ["PaymentService/Pay", "PaymentService/PayMany", "BankService/Transact"])
-async def test_some_requests_pass_the_checks(rpc):
-    [target] = [target for target in all_targets() if target.name == rpc]
-    await fuzz(target, random.Random(1), requests=REQUESTS)
-    assert target.codes["OK"] > 10
+    if isinstance(target, RpcTarget):
+        assert target.codes["OK"] + target.codes["taken"] >= 5, "it must also reach what lies behind the checks"
 
 
 def test_every_rpc_of_every_node_is_fuzzed():
@@ -41,24 +41,41 @@ def test_every_rpc_of_every_node_is_fuzzed():
     assert offered == fuzzed
 
 
-async def test_a_valid_payment_succeeds_in_the_fuzzed_world():
+async def test_a_fuzzed_world_has_payments_that_are_committed_declined_and_in_doubt():
     world = World()
-    [target] = [target for target in all_targets() if target.name == "PaymentService/Pay"]
-    request = target.good(random.Random(3)).SerializeToString()
-    code, _ = await world.call("gateway", "PaymentService/Pay", request, SHELL)
-    assert code is grpc.StatusCode.OK
-    assert world.store.tally() == (1, 0)
+    await world.make_past()
+    assert world.store.tally() == (4, 2)
+    assert [len(bank.store.holds()) for bank in world.banks.values()] == [len(past.IN_DOUBT)] * 2
     await world.close()
 
 
-async def test_a_deliberate_bug_is_found(monkeypatch):
-    async def forget_to_check(self, node, rpc, content, peer):
-        self.connection.execute("INSERT INTO bank VALUES (?, '')", (content.hex(),))
-        code, details = await honest(self, node, rpc, content, peer)
-        return code, details
+def test_a_valid_request_is_still_valid_after_others_were_made_from_it():
+    target, rng = _find_target("RegistryService/RegisterBank"), random.Random(1)
+    before = target.good(rng).SerializeToString()
+    for _ in range(REQUESTS):
+        target.mutate(rng)
+    assert target.good(rng).SerializeToString() == before
 
-    honest = World.call
-    monkeypatch.setattr(World, "call", forget_to_check)
-    [target] = [target for target in all_targets() if target.name == "PaymentService/GetPayment"]
-    with pytest.raises(Finding, match="rows changed"):
-        await fuzz(target, random.Random(2), requests=REQUESTS)
+
+def _write_and_forget(store, _):
+    store.save_bank("NEW", "")
+    return []
+
+
+@pytest.mark.parametrize(
+    ("rpc", "owner", "function", "bug", "finding"),
+    [
+        ("PaymentService/GetPayment", GatewayStore, "decisions_of", _write_and_forget, "rows changed"),
+        ("PaymentService/GetPayment", payment_service, "_concerns", lambda *_: True, "another user's payment"),
+        ("PaymentService/Pay", BankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
+        ("BankService/Transact", bank_loop, "demand_sound_prepares", lambda *_: None, "OverflowError"),
+    ],
+)
+async def test_a_deliberate_bug_is_found(rpc, owner, function, bug, finding):
+    with patch.object(owner, function, bug), pytest.raises(Finding, match=finding):
+        await fuzz(_find_target(rpc), random.Random(2), requests=5 * REQUESTS)
+
+
+def _find_target(name):
+    [target] = [target for target in all_targets() if target.name == name]
+    return target

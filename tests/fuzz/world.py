@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import apsw
@@ -36,12 +36,12 @@ from nodes.bank.grants import Grants
 from nodes.bank.loop import BankLoop
 from nodes.bank.store import SCHEMA as BANK_SCHEMA
 from nodes.bank.store import BankStore
-from nodes.core.authority import Authority, fingerprint
+from nodes.core.authority import Authority, Fields, fingerprint
 from nodes.core.coordinator import Coordinator
-from nodes.core.messages import Prepare
+from nodes.core.messages import Payment, Prepare
 from nodes.core.names import Identity, PeerKind
 from nodes.core.users import Role, User
-from nodes.gateway import logins
+from nodes.gateway import heads, logins
 from nodes.gateway.__main__ import Status
 from nodes.gateway.bank_stream import Batch
 from nodes.gateway.conversions import write_prepares
@@ -56,21 +56,25 @@ from nodes.gateway.store import SCHEMA as GATEWAY_SCHEMA
 from nodes.gateway.store import GatewayStore
 from nodes.gateway.throttle import Throttle
 from nodes.gateway.tokens import TokenIssuer
+from nodes.gateway.turn import Begin, TurnDue
 from nodes.gateway.users import AccountHolders
 from nodes.runtime.access import Caller, Gatekeeper, collect_rules
 from nodes.runtime.audit_service import AuditService
 from nodes.runtime.columns import write_columns
-from nodes.runtime.floods import refusals
+from nodes.runtime.floods import pace, refusals
 from nodes.runtime.floods.guard import FloodGuard
 from nodes.runtime.health_service import HealthService
 from nodes.runtime.node_service import NodeService
 from nodes.runtime.passwords import hash_password
 from nodes.runtime.server_calls import ServerCalls
 from nodes.runtime.token_keys import TokenKeys
+from tests.fuzz import past
 
 CLUSTER = "payments.test"
 OPENED = {"alice": 10**15, "bob": 10**15}
 BANKS = ("HDFC", "ICICI")
+AUDITOR = "eve"
+_ROLES = {**dict.fromkeys(OPENED, Role.CUSTOMER), AUDITOR: Role.AUDITOR}
 _PASSWORD_HASH = hash_password("alice123")
 _NO_HOLDERS = AccountHolders(Path("users.json"))
 _EVERY_NODES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
@@ -92,6 +96,7 @@ class FakeContext:
         self._token = token
         self._auth = {"peer_spiffe_id": [peer.uri.encode()]}
         self.ended: tuple[grpc.StatusCode, str] | None = None
+        self.responses: list[Any] = []
         self._told: list[Callable[[Any], None]] = []
 
     def add_done_callback(self, told: Callable[[Any], None]) -> None:
@@ -135,6 +140,7 @@ class StreamContext(FakeContext):
 
     async def write(self, response: Message) -> None:
         response.SerializeToString()
+        self.responses.append(response)
 
 
 class _Silent:
@@ -264,7 +270,8 @@ async def _carry_out(handler: Any, content: bytes, context: FakeContext) -> None
     request = handler.request_deserializer(content)
     try:
         if handler.unary_unary:
-            handler.response_serializer(await handler.unary_unary(request, context))
+            context.responses.append(await handler.unary_unary(request, context))
+            handler.response_serializer(*context.responses)
         else:
             await handler.unary_stream(request, context)
     except grpc.aio.AbortError:
@@ -273,8 +280,28 @@ async def _carry_out(handler: Any, content: bytes, context: FakeContext) -> None
         context.end()
 
 
+class _HastyCoordinator(Coordinator):
+    """A coordinator whose deadlines pass only on request, however slow the machine is."""
+
+    now_ms = 0
+
+    def tell_time(self, monotonic_ms: int, wall_us: int) -> None:
+        super().tell_time(self.now_ms, wall_us)
+
+    def next_deadline_ms(self) -> None:
+        return None
+
+
+class Ended(NamedTuple):
+    """What a caller got for one request; the code is OK for a stream that is still open."""
+
+    code: grpc.StatusCode
+    details: str
+    responses: list[Any]
+
+
 class World:
-    """One gateway and two banks. Create and `close` it in a running event loop."""
+    """One gateway and two banks. Create it in a running event loop, then `make_past`; `close` it at the end."""
 
     def __init__(self) -> None:
         self.connection = apsw.Connection(":memory:")
@@ -284,17 +311,22 @@ class World:
         issuer = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)
         self._issuer = issuer
         self._authenticate = lambda token, thumbprint: issuer.verify(token, thumbprint, time.time())
-        self._token, _ = issuer.issue("alice", Role.CUSTOMER, token_id="1", thumbprint="", now=time.time())
-        users = {name: User(name, Role.CUSTOMER, _PASSWORD_HASH, {}) for name in OPENED}
-        # Skip deliberate delays of a tenth of a second or more, which would take up all the time.
+        self._tokens = {
+            name: issuer.issue(name, role, token_id=name, thumbprint="", now=time.time())[0]
+            for name, role in _ROLES.items()
+        }
+        users = {name: User(name, role, _PASSWORD_HASH, {}) for name, role in _ROLES.items()}
+        # Skip deliberate delays, which would take up all the time.
         self._haste = ExitStack()
         checking = patch.multiple(logins, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
         self._haste.enter_context(checking)
         self._haste.enter_context(patch.object(refusals, "_WAITING_MAX", 0))
+        self._haste.enter_context(patch.object(heads, "_AWAITED_S", 0))
+        self._haste.enter_context(patch.object(pace, "_REST_MAX_S", 0))
         self.logins = Logins(users, issuer, self.store.logins)
         self.logins._throttle = Throttle(count().__next__)
-        coordinator = Coordinator(epoch=epoch, last_sequence=0, timeout_ms=60_000)
-        self.gateway = GatewayLoop(coordinator, self.store, record=lambda _: None, report=lambda _: None)
+        self._coordinator = _HastyCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
+        self.gateway = GatewayLoop(self._coordinator, self.store, record=lambda _: None, report=lambda _: None)
         self.banks = {name: BankBeside(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.add_bank(bank)  # type: ignore[arg-type]
@@ -308,6 +340,17 @@ class World:
         loops = [self.gateway, *(bank.loop for bank in self.banks.values())]
         self._inboxes = [loop._inbox for loop in loops]
         self.turning = [asyncio.ensure_future(loop.run()) for loop in loops]
+
+    async def make_past(self) -> None:
+        """Let everything in `tests.fuzz.past` happen, and take cut 1 for auditors."""
+        for payment in [*past.DECIDED, past.SECRET]:
+            self.begin(payment)
+        await self.settle()
+        for bank in self.banks.values():
+            bank.send(Batch([*map(self.authorise, past.IN_DOUBT)], [], self.store.chain.head))
+        self.give_token("alice", "another certificate")
+        await self.gateway.cuts.take(keep_books=True)
+        await self.settle()
 
     async def close(self) -> None:
         for stream in self._streams.values():
@@ -324,49 +367,70 @@ class World:
         """Return whether a method accepts a stream of requests: use `send` for these."""
         return bool(self._methods[node, rpc].stream_stream)
 
-    async def call(self, node: str, rpc: str, content: bytes, peer: Identity) -> tuple[grpc.StatusCode, str]:
+    async def call(self, node: str, rpc: str, content: bytes, peer: Identity, user: str) -> Ended:
         """Call ``Service/Method`` with the bytes; return how it ended, after everything has come to rest."""
-        context = FakeContext(peer, self._token)
+        context = FakeContext(peer, self._tokens[user])
         # In a separate task, as in gRPC: much is released when that ends.
-        await asyncio.create_task(_carry_out(self._methods[node, rpc], content, context))
+        call = asyncio.create_task(_carry_out(self._methods[node, rpc], content, context))
         await self.settle()
-        return context.ended or (grpc.StatusCode.OK, "")
+        if not call.done():
+            await asyncio.wait([call, *self.turning], return_when=asyncio.FIRST_COMPLETED)
+            await self.settle()
+        call.result()
+        return Ended(*(context.ended or _OK), context.responses)
 
     def open(self, node: str, rpc: str, peer: Identity) -> OpenStream:
         """Return the open stream of this method, or open one."""
         stream = self._streams.get(rpc)
         if stream is None or stream.has_ended:
-            stream = self._streams[rpc] = OpenStream(self._methods[node, rpc], StreamContext(peer, self._token))
+            context = StreamContext(peer, self._tokens["alice"])
+            stream = self._streams[rpc] = OpenStream(self._methods[node, rpc], context)
         return stream
 
-    async def send(self, stream: OpenStream, content: bytes) -> tuple[grpc.StatusCode, str]:
-        """Send one message; return OK if the stream is still open when everything is at rest, else its status."""
+    async def send(self, stream: OpenStream, content: bytes) -> Ended:
+        """Send one message; return what has come back when everything is at rest."""
+        stream.context.responses = []
         stream.put(content)
         await self.settle(_STEPS)
         ended = stream.context.ended if stream.has_ended else None
-        return ended or (grpc.StatusCode.OK, "")
+        return Ended(*(ended or _OK), stream.context.responses)
 
     async def settle(self, steps: int = 1) -> None:
         """Return when all loops have been idle for some steps; raises if one has failed, as its process would."""
         idle = 0
         while idle < steps:
             await asyncio.sleep(0)
-            if any(map(len, self._inboxes)) or self.gateway.coordinator.open:
+            for task in self.turning:
+                if task.done():
+                    task.result()
+            if any(map(len, self._inboxes)):
                 idle, steps = 0, _STEPS
+            elif self._coordinator.open:
+                # A bank does not vote on a payment that it holds for a newer epoch.
+                self._coordinator.now_ms += 1
+                self.gateway._inbox.put(TurnDue())
             else:
                 idle += 1
-        for task in self.turning:
-            if task.done():
-                task.result()
 
     def changes(self) -> int:
         """Return how many rows have ever changed, at gateway and banks."""
         return sum([connection.total_changes() for connection in self._connections])
 
+    def find_alterations(self) -> list[str]:
+        """Return why a node would refuse to start from its books as they are now."""
+        stores = [self.store, *(bank.store for bank in self.banks.values())]
+        return [said for store in stores for said in store.find_alterations()]
+
+    def begin(self, payment: Payment) -> None:
+        """Have a payment begin with the gateway's next turn."""
+        self.gateway.begin([Begin(payment, lambda _: None, self._order(payment[:-1]))])
+
     def authorise(self, prepare: Prepare) -> Prepare:
-        """Add alice's login to a prepare."""
-        fields = prepare.payment_id, prepare.payer, *prepare[3:8]
-        return prepare._replace(authority=Authority(self._token, fingerprint(fields), time.time_ns() // 1000))
+        """Add the payer's login to a prepare."""
+        return prepare._replace(authority=self._order((prepare.payment_id, prepare.payer, *prepare[3:8])))
+
+    def _order(self, fields: Fields) -> Authority:
+        return Authority(self._tokens[fields[1]], fingerprint(fields), time.time_ns() // 1000)
 
     def give_token(self, user: str, thumbprint: str) -> str:
         """Return a token as for a login of ``user`` with that certificate."""
@@ -421,6 +485,7 @@ def _is_password(password: str, _: str) -> bool:
     return password == "alice123"
 
 
+_OK = grpc.StatusCode.OK, ""
 _STEPS = 4
 """How many steps in a row all must be idle after activity, since a response passes through several tasks."""
 
