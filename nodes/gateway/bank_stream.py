@@ -37,6 +37,8 @@ _MESSAGES_UNDER_WAY = 2
 _NO_MORE = 2**63
 _LINGER_S = 0.006
 """How long a decision waits for prepares to share a message with."""
+_LINGERING_MAX = 48
+"""More decisions than these leave at once: the next prepares would wait while the bank carries them out."""
 _LARGE_ITEMS = 512
 """The number of prepares and decisions from which a message is worth its fixed cost."""
 _WAITING_ITEMS_MAX = 200_000
@@ -136,14 +138,14 @@ class BankStream:
     def send(self, batch: Batch) -> None:
         """Queue a batch; it goes out with all others queued by the time there is room.
 
-        Decisions wait a moment for prepares to share a message with, since no caller waits for them.
+        A few decisions wait a moment for prepares to share a message with, since no caller waits for them.
         """
         self._has_begun = True
         self._outgoing.put(batch)
         self._waiting_items += len(batch.prepares) + len(batch.decides)
         if self._waiting_items > _WAITING_ITEMS_MAX:
             self.break_off("the bank falls further and further behind")
-        if batch.prepares or batch.marker or self._waiting_items >= _LARGE_ITEMS:
+        if batch.prepares or batch.marker or self._waiting_items > _LINGERING_MAX:
             self._be_due()
         elif self._lingering is None:
             self._lingering = asyncio.get_running_loop().call_later(_LINGER_S, self._be_due)

@@ -219,6 +219,13 @@ async def test_a_cut_or_a_query_sends_waiting_decisions_at_once(stream, monkeypa
         await asyncio.wait_for(stream.settle(), 20)
 
 
+async def test_many_decisions_do_not_wait_for_prepares(stream, monkeypatch):
+    monkeypatch.setattr(bank_stream, "_LINGER_S", 3600)
+    async with answered(stream):
+        stream.send(Batch([], batch(1).decides * 64, HEADS[1]))
+        await until(lambda: stream._done_number)
+
+
 async def test_an_idle_stream_ends_when_it_is_replaced(stream, monkeypatch):
     monkeypatch.setattr(bank_stream, "_LAST_ANSWERS_WITHIN_S", 0)
     writing = asyncio.ensure_future(stream._write())
