@@ -48,7 +48,7 @@ def guard(decode: Callable[[bytes], Message], bounds: Bounds) -> Callable[[bytes
         if len(encoded) > bounds.bytes_max:
             said = f"the request has more than {bounds.bytes_max} bytes"
             return RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, said)
-        if sum(map(encoded.count, beginnings)) > bounds.items_max:
+        if _has_more(encoded, beginnings, bounds.items_max):
             return RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, "the request has too many items")
         try:
             return decode(encoded)
@@ -66,7 +66,7 @@ def guard_answer(decode: Callable[[bytes], M], bounds: Bounds) -> Callable[[byte
     beginnings = _find_beginnings(decode)
 
     def decode_guarded(encoded: bytes) -> M | None:
-        if len(encoded) > bounds.bytes_max or sum(map(encoded.count, beginnings)) > bounds.items_max:
+        if len(encoded) > bounds.bytes_max or _has_more(encoded, beginnings, bounds.items_max):
             return None
         answer = decode(encoded)
         answer.DiscardUnknownFields()
@@ -75,12 +75,17 @@ def guard_answer(decode: Callable[[bytes], M], bounds: Bounds) -> Callable[[byte
     return decode_guarded
 
 
-def _find_beginnings(decode: Callable[[bytes], Any]) -> list[int]:
+def _has_more(encoded: bytes, beginnings: bytes, items_max: int) -> bool:
+    """Tell whether more than ``items_max`` bytes are among ``beginnings``, in at most one pass."""
+    return len(encoded) > items_max and len(encoded) - len(encoded.translate(None, beginnings)) > items_max
+
+
+def _find_beginnings(decode: Callable[[bytes], Any]) -> bytes:
     """Return the bytes that can start an item in what ``decode`` (`Message.FromString`) reads."""
     numbers = set(_find_lists(decode.__self__.DESCRIPTOR, set()))  # type: ignore[attr-defined]
     shortest = [number << 3 | _LENGTH_FIRST for number in numbers]
     # Field numbers may be encoded with more bytes than they need.
-    return [*shortest, *(first | _MORE_FOLLOWS for first in shortest)]
+    return bytes([*shortest, *(first | _MORE_FOLLOWS for first in shortest)])
 
 
 def _find_lists(message: Descriptor, seen: set[str]) -> Iterator[int]:
