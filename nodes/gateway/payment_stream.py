@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
+from operator import countOf
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -91,6 +92,10 @@ class _RefusedItem(NamedTuple):
     refused: pb.RefusedRequest
 
 
+_Result = tuple[str, Answer] | _RefusedItem
+"""A payment id as its client wrote it, and what became of the payment."""
+
+
 class _Room:
     """Room for some thousand payments; once it is full, none may begin until half of it is free."""
 
@@ -138,7 +143,7 @@ class _PaymentStream:
         self._users_room = users_room
         self._is_ending = is_ending
         self._room = _Room()
-        self._results: Inbox[pb.PayResult | _RefusedItem | None] = Inbox()
+        self._results: Inbox[_Result | None] = Inbox()
 
     async def read(self, requests: AsyncIterator[pb.PayManyRequest], demand_login: Callable[[], object]) -> None:
         """Begin all payments that come, no faster than earlier ones end."""
@@ -164,12 +169,12 @@ class _PaymentStream:
             is_reading = is_reading and len(results) == len(gathered)
             for start in range(0, len(results), _RESULTS_MAX):
                 sent = results[start : start + _RESULTS_MAX]
-                refused = sum(isinstance(result, _RefusedItem) for result in sent)
+                refused = countOf(map(type, sent), _RefusedItem)
                 if refused:
                     # They cost the client nothing, and the gateway as much as payments that begin.
                     await self._take_turn(refused)
                 reach("gateway.pay-many.unanswered")
-                yield pb.PayManyResponse(results=map(_write_refused, sent))
+                yield _write_results(sent)
             # Only now, so that no more payments begin for a caller that does not read the results.
             self._room.give_back(len(results))
             if not is_reading and not self._room.taken:
@@ -186,6 +191,7 @@ class _PaymentStream:
     def _accept(self, asked: Iterable[tuple[str, Payment | RequestRefused]], taken_at_us: int) -> Iterator[Begin]:
         """Yield the payments that can begin; refuse the others one by one."""
         refusals: dict[str, pb.RefusedRequest] = {}
+        answer = self._answer
         for payment_id, payment in asked:
             if isinstance(payment, RequestRefused):
                 # Thousands may be refused for the same reason, which takes a kilobyte each.
@@ -194,7 +200,7 @@ class _PaymentStream:
                 self._refuse(payment_id, payment, refusals[payment.message])
             else:
                 authority = note_authority(self._caller, payment, taken_at_us)
-                yield make(Begin, (payment, partial(self._answer, payment_id), authority))
+                yield make(Begin, (payment, partial(answer, payment_id), authority))
 
     def _refuse(self, payment_id: str, refusal: RequestRefused, refused: pb.RefusedRequest) -> None:
         if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
@@ -203,7 +209,7 @@ class _PaymentStream:
         self._users_room.give_back()
 
     def _answer(self, payment_id: str, answer: Answer) -> None:
-        self._results.put(_write_result(payment_id, answer))
+        self._results.put((payment_id, answer))
         self._users_room.give_back()
 
 
@@ -218,17 +224,19 @@ def _demand_few(items: int) -> None:
         raise RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, said)
 
 
-def _write_result(payment_id: str, answer: Answer) -> pb.PayResult:
-    if not isinstance(answer, Decided):
-        return pb.PayResult(payment_id=payment_id, refused=_write_refusal(explain(answer)))
-    outcome, reason = answer.decision[3:5]
-    return pb.PayResult(payment_id=payment_id, outcome=outcome, reason=reason, replayed=answer.replayed)  # type: ignore[arg-type]
-
-
-def _write_refused(result: pb.PayResult | _RefusedItem) -> pb.PayResult:
-    if isinstance(result, pb.PayResult):
-        return result
-    return pb.PayResult(payment_id=result.payment_id, refused=result.refused)
+def _write_results(results: Iterable[_Result]) -> pb.PayManyResponse:
+    response = pb.PayManyResponse()
+    # In place: a result made by itself gets an arena of its own, and is then copied.
+    add: Callable[..., object] = response.results.add
+    for payment_id, answer in results:
+        if isinstance(answer, Decided):
+            decision = answer.decision
+            add(payment_id=payment_id, outcome=decision.outcome, reason=decision.reason, replayed=answer.replayed)
+        elif isinstance(answer, pb.RefusedRequest):
+            add(payment_id=payment_id, refused=answer)
+        else:
+            add(payment_id=payment_id, refused=_write_refusal(explain(answer)))
+    return response
 
 
 def _write_refusal(refusal: RequestRefused) -> pb.RefusedRequest:
