@@ -41,7 +41,7 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	$(PY) -m tests.stubs $(PROTO_PY)
 
 test: setup ## all tests, including those on real clusters
-	$(PY) -m pytest -n 3 --dist loadfile
+	$(PY) -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 
 simulate: setup ## 10,000 simulated schedules; SCHEDULES=n, SEED=n, JOBS=n
 	$(PY) -m tests.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)
