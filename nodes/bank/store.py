@@ -13,6 +13,7 @@ zero, and any change to the journal, whatever the code above does.
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -108,6 +109,8 @@ DROP TABLE hold_2;
 }
 
 _ENTRY = "payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us"
+
+_PAYMENT_ID = attrgetter("payment_id")
 
 _FOLDED_AT_START = 500_000
 """Up to this many accounts and entries are compared one by one when the bank starts: at most half a second."""
@@ -206,7 +209,7 @@ class BankStore:
             self._add_holds(changes.holds)
         if changes.entries:
             self._add_entries(changes.entries, now_us)
-            self._newest_id = max(self._newest_id, *(entry.payment_id for entry in changes.entries))
+            self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, changes.entries))
         if changes.accounts:
             self._write_accounts(changes.accounts)
         if changes.holds:
@@ -267,7 +270,7 @@ class BankStore:
 
     def _add_holds(self, holds: Sequence[Hold]) -> None:
         numbers = {hold[:2]: number for number, hold in enumerate(holds, self._last_hold_number + 1)}
-        if len(numbers) < len(holds) or not numbers.keys().isdisjoint(self._hold_numbers):
+        if len(numbers) < len(holds) or not self._hold_numbers.keys().isdisjoint(numbers):
             raise apsw.ConstraintError("a payment has one hold")
         rows = [(number, *hold) for number, hold in zip(numbers.values(), holds, strict=True)]
         insert_rows(self._connection, "INSERT INTO hold", rows)
@@ -276,7 +279,7 @@ class BankStore:
 
     def _remove_holds(self, keys: Iterable[PaymentKey]) -> None:
         known = self._hold_numbers
-        numbers = sorted(known.pop(key) for key in keys if key in known)
+        numbers = sorted([number for key in keys if (number := known.pop(key, None)) is not None])
         self._connection.executemany("DELETE FROM hold WHERE number BETWEEN ? AND ?", _find_runs(numbers))
 
     def _add_entries(self, entries: Sequence[tuple[Any, ...]], now_us: int) -> None:

@@ -16,8 +16,9 @@ _users: set[int] = set()
 
 def note_use() -> None:
     """Note that this process uses gRPC with asyncio; raises `Closed` if no call can work here."""
-    demand_unforked()
-    _users.add(os.getpid())
+    if (pid := os.getpid()) not in _users:
+        demand_unforked()
+        _users.add(pid)
 
 
 def demand_unforked() -> None:

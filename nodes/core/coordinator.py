@@ -42,6 +42,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from nodes.core.authority import Authority
@@ -126,13 +127,21 @@ _ABANDONED_MAX = 20_000
 """How many payments a bank can leave without an outcome before no more begin with it: each stays in memory."""
 
 
-class Opened(NamedTuple):
+_YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
+"""Needed for each payment, and Python 3.11 takes as long to look up a member as to call a function."""
+
+
+@dataclass(slots=True)
+class Opened:
     """A payment whose votes are being collected."""
 
+    key: PaymentKey
     payment: Payment
+    prepare: Prepare
+    banks: tuple[str, ...]
+    votes_due: int
     callers: list[Caller]
     """Those who wait for the outcome; more may join while the payment is open."""
-    authority: Authority | None
     created_at_us: int
     deadline_ms: int
 
@@ -220,10 +229,10 @@ class Coordinator:
             self._answer(caller, refusal)
             return
         deadline_ms = self._now_ms + self._timeout_ms
-        opened = make(Opened, (payment, [caller], authority, self._now_us, deadline_ms))
+        prepare, banks = _prepare(payment, self.epoch, authority), payment.banks
+        opened = Opened(key, payment, prepare, banks, len(banks), [caller], self._now_us, deadline_ms)
         self.open[key] = opened
-        prepare = _prepare(opened, self.epoch)
-        for bank in payment.banks:
+        for bank in banks:
             self._awaited[bank][key] = opened
             self._effects.prepares[bank].append(prepare)
 
@@ -236,11 +245,10 @@ class Coordinator:
         opened = self._awaited[bank].pop(key, None)
         if opened is None:
             return
-        if kind is VoteKind.YES:
-            for other in opened.payment.banks:
-                if key in self._awaited[other]:
-                    return
-            self._decide(opened, Outcome.COMMITTED, Reason.NONE)
+        opened.votes_due -= 1
+        if kind is _YES:
+            if not opened.votes_due:
+                self._decide(opened, _COMMITTED, _NO_REASON)
         elif kind is VoteKind.COMMITTED:
             self._abandon(opened, bank)
         else:
@@ -252,16 +260,14 @@ class Coordinator:
 
     def expire(self) -> None:
         """Decline every open payment whose deadline has passed."""
-        while (oldest := self._find_oldest()) is not None and oldest.deadline_ms <= self._now_ms:
-            self._decide(oldest, Outcome.DECLINED, Reason.BANK_UNAVAILABLE)
+        # In one pass: a dict finds its first item by skipping all that were removed before it.
+        for late in list(takewhile(lambda opened: opened.deadline_ms <= self._now_ms, self.open.values())):
+            self._decide(late, Outcome.DECLINED, Reason.BANK_UNAVAILABLE)
 
     def next_deadline_ms(self) -> int | None:
         """Return when `expire` next has something to do, in monotonic milliseconds."""
-        oldest = self._find_oldest()
+        oldest = next(iter(self.open.values()), None)
         return None if oldest is None else oldest.deadline_ms
-
-    def _find_oldest(self) -> Opened | None:
-        return next(iter(self.open.values()), None)
 
     def answer_inquiry(
         self, bank: str, transactions: Iterable[TransactionKey], recorded: Mapping[PaymentKey, Decision]
@@ -357,7 +363,7 @@ class Coordinator:
         self.connected[bank] = True
         answers = self.answer_inquiry(bank, in_doubt, recorded)
         self._effects.decides[bank] += answers
-        self._effects.prepares[bank] = [_prepare(opened, self.epoch) for opened in self._awaited[bank].values()]
+        self._effects.prepares[bank] = [opened.prepare for opened in self._awaited[bank].values()]
 
     def count_voters(self) -> int:
         """Return how many banks have votes outstanding."""
@@ -370,13 +376,16 @@ class Coordinator:
     # -- rules ------------------------------------------------------------------
 
     def _refuse(self, payment: Payment, key: PaymentKey) -> Answer | None:
-        if key in self.contradicted:
+        if self.contradicted and key in self.contradicted:
             return Contradicted(self.contradicted[key])
-        connected = self.connected
-        if not (connected.get(payment.payer_bank) and connected.get(payment.payee_bank)):
+        payer_bank, payee_bank = payment.payer_bank, payment.payee_bank
+        if not (self.connected.get(payer_bank) and self.connected.get(payee_bank)):
             return self._refuse_bank(payment)
-        fullest = max(len(self._awaited[payment.payer_bank]), len(self._awaited[payment.payee_bank]))
-        is_full = len(self.open) >= self._capacity or fullest >= self._bank_capacity
+        is_full = (
+            len(self.open) >= self._capacity
+            or len(self._awaited[payer_bank]) >= self._bank_capacity
+            or len(self._awaited[payee_bank]) >= self._bank_capacity
+        )
         if self._abandoned:
             is_full |= any(self._abandoned[bank] >= _ABANDONED_MAX for bank in payment.banks)
         return Overloaded() if is_full else None
@@ -390,22 +399,25 @@ class Coordinator:
         raise AssertionError("both banks are connected")
 
     def _decide(self, opened: Opened, outcome: Outcome, reason: Reason, *, refused_by: str = "") -> None:
-        payment, callers, _, created_at_us, _ = opened
-        key = payment[:2]
-        del self.open[key]
+        self._close(opened)
         self.last_sequence += 1
-        ended = outcome, reason, created_at_us, self._now_us
-        decision = make(Decision, (self.last_sequence, self.epoch, payment, *ended))
-        effects = self._effects
-        effects.decisions[key] = decision
-        decide = make(Decide, (*key, self.epoch, outcome is Outcome.COMMITTED))
-        for bank in payment.banks:
-            self._awaited[bank].pop(key, None)
+        effects, payment = self._effects, opened.payment
+        fields = self.last_sequence, self.epoch, payment, outcome, reason, opened.created_at_us, self._now_us
+        decision = effects.decisions[opened.key] = make(Decision, fields)
+        payment_id, payer = opened.key
+        decide = make(Decide, (payment_id, payer, self.epoch, outcome is _COMMITTED))
+        for bank in opened.banks:
             if bank != refused_by and self.connected.get(bank):
                 effects.decides[bank].append(decide)
         answer = make(Decided, (decision, False))
-        for caller in callers:
+        for caller in opened.callers:
             effects.answers.append((caller, answer))
+
+    def _close(self, opened: Opened) -> None:
+        del self.open[opened.key]
+        if opened.votes_due:
+            for bank in opened.banks:
+                self._awaited[bank].pop(opened.key, None)
 
     def _abandon(self, opened: Opened, bank: str) -> None:
         """End an attempt that a bank has recorded as committed: this gateway's records are out of date.
@@ -414,14 +426,11 @@ class Coordinator:
         bank that holds money for it releases the hold when it asks. The payment does not begin
         again until the gateway restarts.
         """
-        key = opened.payment.key
-        del self.open[key]
-        for other in opened.payment.banks:
-            self._awaited[other].pop(key, None)
-        self.contradicted[key] = bank
+        self._close(opened)
+        self.contradicted[opened.key] = bank
         self._abandoned[bank] += 1
         said = f"{bank} has it on record as committed"
-        self.contradict(bank, Contradiction(*key, self.epoch, said, "no decision"))
+        self.contradict(bank, Contradiction(*opened.key, self.epoch, said, "no decision"))
         self._effects.answers.extend((caller, Contradicted(bank)) for caller in opened.callers)
 
     def _answer(self, caller: Caller, answer: Answer) -> None:
@@ -447,7 +456,7 @@ _FIELDS_AS_ASKED = {
 }
 
 
-def _prepare(opened: Opened, epoch: int) -> Prepare:
-    payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = opened.payment
-    sides = payer_bank, payee, payee_bank
-    return make(Prepare, (payment_id, payer, epoch, *sides, amount_minor, currency, opened.authority, True))
+def _prepare(payment: Payment, epoch: int, authority: Authority | None) -> Prepare:
+    payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = payment
+    fields = payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency, authority, True
+    return make(Prepare, fields)

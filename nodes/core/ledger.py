@@ -129,7 +129,7 @@ class Ledger:
 
     def promise(self, hold: Hold, debit: Account, credit: Account) -> None:
         """Place a hold; the caller has checked the funds."""
-        payment_id, payer, _, debit_name, credit_name, amount_minor, *_ = hold
+        payment_id, payer, _, debit_name, credit_name, amount_minor, _, _ = hold
         debit.held += amount_minor
         credit.incoming += amount_minor
         self._changed[debit_name] = debit
@@ -146,7 +146,7 @@ class Ledger:
         self._end(hold, hold.amount_minor)
 
     def _end(self, hold: Hold, posted_minor: int) -> None:
-        payment_id, payer, _, debit_name, credit_name, amount_minor, *_ = hold
+        payment_id, payer, _, debit_name, credit_name, amount_minor, _, _ = hold
         debit, credit = self._held_account(debit_name), self._held_account(credit_name)
         debit.held -= amount_minor
         debit.posted -= posted_minor

@@ -43,6 +43,9 @@ from nodes.core.messages import (
     make,
 )
 
+_YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
+"""Looked up once, as in `nodes.core.coordinator`."""
+
 
 class Participant:
     """Votes on prepares and carries out decisions on one bank's `Ledger`.
@@ -117,7 +120,7 @@ class Participant:
         if reason or debit is None or credit is None:
             return self._vote_no(prepare, reason)
         ledger.promise(hold, debit, credit)
-        return make(Vote, (payment_id, payer, epoch, VoteKind.YES, Reason.NONE))
+        return make(Vote, (payment_id, payer, epoch, _YES, _NO_REASON))
 
     def _vote_no(self, prepare: Prepare, reason: Reason) -> Vote:
         payment_id, payer, epoch, *_ = prepare
@@ -125,7 +128,7 @@ class Participant:
         return Vote(payment_id, payer, epoch, VoteKind.NO, reason)
 
     def _hold(self, prepare: Prepare) -> Hold:
-        payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency, *_ = prepare
+        payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency, _, _ = prepare
         bank = self.bank
         debit = payer if payer_bank == bank else clearing_account(payer_bank, currency)
         credit = payee if payee_bank == bank else clearing_account(payee_bank, currency)
@@ -138,8 +141,7 @@ class Participant:
             if decide.epoch != hold.epoch:
                 return _contradict(decide, f"held by epoch {hold.epoch}")
             self.ledger.post(hold)
-            committed = Outcome.COMMITTED, Reason.NONE
-            self._record(make(Entry, (*hold[:3], *committed, *hold[3:7], self._now_us)))
+            self._record(_enter(hold, self._now_us))
         elif decide.epoch >= hold.epoch:
             self.ledger.release(hold)
             self._record_abort(decide)
@@ -181,7 +183,13 @@ def _refuse(debit: Account | None, credit: Account | None, amount_minor: int, cu
         return Reason.INSUFFICIENT_FUNDS if debit.is_customer else Reason.BALANCE_LIMIT_EXCEEDED
     if credit.posted + credit.incoming + amount_minor > BALANCE_MAX:
         return Reason.BALANCE_LIMIT_EXCEEDED
-    return Reason.NONE
+    return _NO_REASON
+
+
+def _enter(posted: Hold, now_us: int) -> Entry:
+    payment_id, payer, epoch, debit, credit, amount_minor, currency, _ = posted
+    fields = payment_id, payer, epoch, _COMMITTED, _NO_REASON, debit, credit, amount_minor, currency, now_us
+    return make(Entry, fields)
 
 
 def _vote(prepare: Prepare, kind: VoteKind, reason: Reason = Reason.NONE) -> Vote:

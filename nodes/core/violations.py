@@ -6,6 +6,7 @@ against an allowlist, not sanitized: a text rejected here is never stored.
 
 import re
 import unicodedata
+from binascii import unhexlify
 
 from nodes.core.messages import Payment, make
 from nodes.core.money import EXPONENTS, PAYMENT_MAX
@@ -51,15 +52,15 @@ def parse_payment(
     )
     if payer is None or payee is None or not is_sound:
         raise Malformed(_find_violations(payment_id, accounts, amount_minor, currency, memo))
-    payment = bytes.fromhex(payment_id.replace("-", "")), *payer, *payee, amount_minor, currency, memo
-    return make(Payment, payment)
+    packed_id = unhexlify(payment_id.replace("-", ""))
+    return make(Payment, (packed_id, payer[0], payer[1], payee[0], payee[1], amount_minor, currency, memo))
 
 
 def parse_payment_id(text: str) -> bytes:
     """Return the 16 bytes of a payment id; raises `Malformed`."""
     if not _is_payment_id(text):
         raise Malformed([("payment_id", _PAYMENT_ID_RULE)])
-    return bytes.fromhex(text.replace("-", ""))
+    return unhexlify(text.replace("-", ""))
 
 
 def format_payment_id(payment_id: bytes) -> str:

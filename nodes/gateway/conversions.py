@@ -1,6 +1,7 @@
 """Converts between protobuf messages and the tuples of the rules; reads each field only once."""
 
 from collections.abc import Sequence
+from itertools import repeat
 
 from google.protobuf.timestamp_pb2 import Timestamp
 from interbank.v1 import bank_pb2, payment_pb2
@@ -51,8 +52,8 @@ def read_votes(votes: bank_pb2.Votes) -> list[Vote]:
     Raises `nodes.core.soundness.Unsound`.
     """
     *keys, kinds, reasons = read_columns(votes)
-    known_kinds = [_VOTE_KINDS.get(kind, VoteKind.NO) for kind in kinds]
-    known_reasons = [_REASONS.get(reason, Reason.ABORTED_BY_BANK) for reason in reasons]
+    known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
+    known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
     return make_all(Vote, *keys, known_kinds, known_reasons)
 
 
@@ -66,7 +67,7 @@ def write_prepares(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
     payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorities, _ = zip(
         *prepares, strict=True
     )
-    logins, fingerprints, taken_at_us = zip(*(each or _NONE for each in authorities), strict=True)
+    logins, fingerprints, taken_at_us = zip(*[each or _NONE for each in authorities], strict=True)
     numbers = {login: number for number, login in enumerate(dict.fromkeys(logins))}
     return bank_pb2.Prepares(
         logins=numbers,

@@ -12,7 +12,9 @@ Source: O'Neil et al., The Log-Structured Merge-Tree (1996), with one level.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import repeat
 
 import apsw
 
@@ -34,6 +36,8 @@ INSERT INTO concern_until VALUES (0);
 _MERGED_FROM = 50_000
 """The number of entries in memory that starts a merge to disk; reading them again at start takes some 50 ms."""
 _SLICE_MIN = 256
+_ONE_USER_AT_ONCE = 256
+"""A shop may have half of all entries, and payments would wait while they are written in one turn."""
 
 _Parties = tuple[int, str, str, int]
 """(sequence, payer, payee, outcome) of a decision."""
@@ -44,7 +48,7 @@ class HistoryIndex:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._newest: dict[str, list[int]] = {}
+        self._newest = defaultdict[str, list[int]](list)
         self._newest_count = self._last_sequence = 0
         self._merging: dict[str, list[int]] = {}
         self._merging_until = 0
@@ -60,7 +64,7 @@ class HistoryIndex:
             # Reversed, since a dict removes its last item in constant time.
             self._merging = dict(sorted(self._newest.items(), reverse=True))
             self._merging_until = self._last_sequence
-            self._newest, self._newest_count = {}, 0
+            self._newest, self._newest_count = defaultdict(list), 0
         if self._merging:
             # Twice as many as arrive, so that this merge ends before the next one is due.
             self._merge(max(_SLICE_MIN, 2 * (self._newest_count - before)))
@@ -86,29 +90,31 @@ SELECT count(*) FROM concern_until AS until WHERE sequence > 0 AND NOT EXISTS (
         return sorted(found, reverse=True)[:limit]
 
     def _note(self, decided: Iterable[_Parties]) -> None:
-        newest = self._newest
+        newest, committed = self._newest, Outcome.COMMITTED
         for sequence, payer, payee, outcome in decided:
-            newest.setdefault(payer, []).append(sequence)
+            newest[payer].append(sequence)
             self._newest_count += 1
             # An incoming payment concerns the payee only if it committed.
-            if outcome == Outcome.COMMITTED and payee != payer:
-                newest.setdefault(payee, []).append(sequence)
+            if outcome == committed and payee != payer:
+                newest[payee].append(sequence)
                 self._newest_count += 1
             self._last_sequence = sequence
 
     def _merge(self, wanted: int) -> None:
-        """Write ``wanted`` entries or a few more, in whole users.
+        """Write ``wanted`` entries or a few more.
 
         An earlier attempt may have written some of them already.
         """
-        insert_rows(self._connection, "INSERT OR IGNORE INTO concern", list(self._take_slice(wanted)))
+        insert_rows(self._connection, "INSERT OR IGNORE INTO concern", self._take_slice(wanted))
         if not self._merging:
             self._connection.execute("UPDATE concern_until SET sequence = ?", (self._merging_until,))
 
-    def _take_slice(self, wanted: int) -> Iterator[tuple[str, int]]:
-        taken = 0
-        while self._merging and taken < wanted:
+    def _take_slice(self, wanted: int) -> list[tuple[str, int]]:
+        taken: list[tuple[str, int]] = []
+        while self._merging and len(taken) < wanted:
             user, sequences = self._merging.popitem()
-            taken += len(sequences)
-            for sequence in sequences:
-                yield user, sequence
+            taken += zip(repeat(user), sequences[:_ONE_USER_AT_ONCE])
+            del sequences[:_ONE_USER_AT_ONCE]
+            if sequences:
+                self._merging[user] = sequences
+        return taken

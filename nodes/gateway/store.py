@@ -16,7 +16,7 @@ link, heard    the hash chain over decisions, resolutions and recoveries (`nodes
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter, countOf, itemgetter
 from pathlib import Path
 from typing import Any, Self
 
@@ -140,6 +140,7 @@ DROP TABLE recovery_7;
     8: f"DROP TABLE revoked_token; {LOGIN_SCHEMA}",
 }
 
+_OUTCOME = attrgetter("outcome")
 _PAYMENT_ID = itemgetter(2)
 _PARTIES = itemgetter(0, 3, 5, 10)
 """The columns sequence, payer, payee and outcome of a decision."""
@@ -211,14 +212,14 @@ class GatewayStore:
         resolutions: Collection[Resolution] = (),
     ) -> None:
         """Make a turn durable, in one transaction. After an error here the process must end."""
-        committed = sum(decision.outcome is Outcome.COMMITTED for decision in decisions)
+        committed = countOf(map(_OUTCOME, decisions), Outcome.COMMITTED)
         has_declined = committed < len(decisions)
         reach("gateway.decline.unwritten" if has_declined else "gateway.decision.unwritten")
         self._execute("BEGIN IMMEDIATE")
         for resolution in resolutions:
             self._add_resolution(resolution)
         if decisions:
-            rows = [(*made[:2], *made[2], *made[3:]) for made in decisions]
+            rows = [made[:2] + made.payment + made[3:] for made in decisions]
             insert_rows(self._connection, "INSERT INTO decision", rows)
             self.chain.append(rows, now_us)
             self._index.add(map(_PARTIES, rows))

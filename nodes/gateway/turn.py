@@ -101,9 +101,12 @@ def take_turn(coordinator: Coordinator, store: GatewayStore, events: list[Event]
     inquiries: list[tuple[Inquiry, list[Decide]]] = []
     objections: list[tuple[Resolve, str]] = []
     for event in events:
+        # Nearly all are of this kind, and matching a pattern takes ten times as long.
+        if isinstance(event, Begin):
+            payment, caller, authority = event
+            coordinator.begin(payment, caller, recorded.get(payment[:2]) if recorded else None, authority)
+            continue
         match event:
-            case Begin(payment, caller, authority):
-                coordinator.begin(payment, caller, recorded.get(payment[:2]) if recorded else None, authority)
             case Voted(bank, votes, contradictions):
                 for found in contradictions:
                     coordinator.contradict(bank, found)
@@ -130,9 +133,10 @@ def _keys(events: list[Event]) -> list[PaymentKey]:
     """Return the keys that must be looked up before the turn."""
     keys: list[PaymentKey] = []
     for event in events:
+        if isinstance(event, Begin):
+            keys.append(event.payment[:2])
+            continue
         match event:
-            case Begin(payment):
-                keys.append(payment[:2])
             case Inquiry(_, transactions) | Connected(_, transactions):
                 keys += [(payment_id, payer) for payment_id, payer, _ in transactions]
             case Resolve(resolution):

@@ -34,7 +34,7 @@ from nodes.runtime.crash_points import reach
 
 _LIBRARY_MIN = (3, 51, 3)
 _CHUNK_SIZES = (512, 64, 8, 1)
-_ROWS_AT_ONCE = (16, 4, 1)
+_ROWS_AT_ONCE = (128, 16, 4, 1)
 _LOG_PAGES = 1000
 """The length at which the write-ahead log is checkpointed into the file: 4 MB."""
 _LOG_PAGES_FROZEN = 64 * 1024
@@ -321,10 +321,10 @@ def insert_rows(connection: apsw.Connection, into: str, rows: Sequence[tuple[Any
 def _split(count: int, sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Yield (start, size) of the parts that ``count`` items are split into: of few sizes, the largest first."""
     start = 0
-    while start < count:
-        size = next(size for size in sizes if size <= count - start)
-        yield start, size
-        start += size
+    for size in sizes:
+        while size <= count - start:
+            yield start, size
+            start += size
 
 
 @lru_cache(maxsize=64)

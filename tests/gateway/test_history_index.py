@@ -58,3 +58,15 @@ def test_the_part_in_memory_is_bounded_however_long_the_history(monkeypatch):
         index.add((n, f"u{n % 700}", f"v{n % 900}", Outcome.COMMITTED) for n in range(first, first + 200))
         most = max(most, sum(map(len, index._newest.values())) + sum(map(len, index._merging.values())))
     assert most < 3 * 1000
+
+
+def test_no_turn_writes_all_entries_of_a_user_who_has_most_of_them(monkeypatch):
+    monkeypatch.setattr("nodes.gateway.history_index._MERGED_FROM", 5000)
+    connection = make_gateway_store()._connection
+    index, written = HistoryIndex(connection), []
+    for first in range(1, 4001, 50):
+        before = connection.total_changes()
+        index.add((n, f"u{n}", "shop", Outcome.COMMITTED) for n in range(first, first + 50))
+        written.append(connection.total_changes() - before)
+    assert 0 < max(written) <= 512
+    assert index.find("shop", 2**62, 5000) == list(range(4000, 0, -1))

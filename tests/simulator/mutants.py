@@ -18,8 +18,8 @@ from tests.simulator.schedule import Result, run_schedule
 SCHEDULES_MAX = 10_000
 _COMMON = 20
 _RARE = (
-    92, 177, 209, 224, 231, 274, 293, 303, 304, 362, 368, 370, 379, 445, 457, 481, 519,
-    584, 651, 728, 799, 900, 1045, 1076, 1224, 1395, 2136, 2391, 2764, 3185,
+    92, 122, 162, 177, 209, 224, 231, 274, 292, 293, 303, 304, 362, 366, 368, 370, 379, 445, 457, 481, 519,
+    584, 651, 728, 799, 900, 1045, 1224, 1395, 2136, 2391, 2764, 3185,
 )  # fmt: skip
 """Schedules with rare coincidences. They catch most mutants that the first schedules miss, which saves minutes."""
 

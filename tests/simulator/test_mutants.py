@@ -1,5 +1,6 @@
 """Each deliberate bug is found by some schedule: the simulator would have told."""
 
+import re
 import sys
 
 import pytest
@@ -14,6 +15,7 @@ pytestmark = pytest.mark.timeout(600)  # most take a second; of one core, which 
 def test_each_deliberate_bug_is_caught(mutant):
     caught = catch(mutant)
     assert caught is not None, f"not within {SCHEDULES_MAX} schedules"
+    assert not re.match("NameError|AttributeError: (?!'NoneType')", caught.violation), "it names what is gone"
     assert not run_schedule(caught.seed).violation, "the bug is gone afterwards, and so is the violation"
 
 
