@@ -34,7 +34,7 @@ from nodes.runtime.crash_points import reach
 
 _LIBRARY_MIN = (3, 51, 3)
 _CHUNK_SIZES = (512, 64, 8, 1)
-_ROWS_AT_ONCE = (128, 16, 4, 1)
+_ROWS_AT_ONCE = (128, 16, 4, 2, 1)
 _LOG_PAGES = 1000
 """The length at which the write-ahead log is checkpointed into the file: 4 MB."""
 _LOG_PAGES_FROZEN = 64 * 1024
