@@ -59,8 +59,8 @@ power-loss: setup ## 10,000 database images after simulated power cuts; IMAGES=n
 	$(PY) -m tests.power_loss --images $(or $(IMAGES),10000) --seed $(or $(SEED),0) \
 		--synchronous $(or $(SYNCHRONOUS),FULL)
 
-mutants: setup ## show how the simulator catches each deliberate bug
-	$(PY) -m tests.simulator.mutants
+mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--in-order shows how soon
+	$(PY) -m tests.simulator.mutants $(OPTIONS)
 
 handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HANDSHAKES=n
 	PYTHONPATH=.:proto $(PY) -m tests.handshakes --handshakes $(or $(HANDSHAKES),100000)

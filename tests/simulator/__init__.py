@@ -6,7 +6,7 @@ is an in-memory SQLite database that outlives the process using it. Everything e
 transit, and a random generator that picks what happens next. One run is a *schedule*: first a bad day full of
 faults, then a calm in which everything must finish.
 
-WHAT GOES WRONG. Each schedule picks its own rate for each of these faults (`BadDay._happenings`):
+WHAT GOES WRONG. Each schedule picks a theme, nodes or shells or both, and its own rate for each of these faults:
 
 - a process dies, at any SQL statement or between two messages that it sends; a node is paused past every timeout
 - messages are lost, duplicated, reordered, or arrive again much later; streams break; a bank is cut off; days pass
@@ -17,7 +17,7 @@ WHAT GOES WRONG. Each schedule picks its own rate for each of these faults (`Bad
 In one schedule out of four, streams deliver in order, as TCP does. These schedules also take consistent cuts.
 
 WHAT IS CHECKED. Invariants I1 to I14, listed in invariants.py. Each turn of a node is checked before its messages
-go out, and the disks three times a schedule. At the end nobody may still be waiting, and no money may be held.
+go out, and the disks after each phase. At the end nobody may still be waiting, and no money may be held.
 
 HOW TO REPRODUCE A FAILURE. A schedule depends on its seed only: the same seed gives exactly the same events.
 
@@ -35,6 +35,7 @@ nodes/core/coordinator.py and nodes/core/participant.py. Then read, in this orde
 
     schedule.py             one schedule, from its seed to its result
     bad_day.py, calm.py     its two phases
+    routine.py, node_trouble.py, shell_trouble.py    the events of a bad day, with a table at the top of each
     world.py                everything that exists in a schedule, and how processes die and start
     network.py              the nodes and users, their messages, and the bag of messages in transit
     disk.py                 a database whose process can die at any statement
@@ -77,6 +78,7 @@ payment's id:
 
 HOW TO EXTEND IT. A new invariant is a function in invariants.py, listed in `SAFETY` or `AFTER_CALM` there, or a
 check of turns if the disks alone cannot show a violation. Add a mutant that only it catches. A new fault is a line
-in `BadDay._happenings`. It changes what every seed does, including those in `mutants._RARE`. When a rule of the
-protocol changes, update its row in coverage.py and its mutants.
+in one of the tables of events. It changes what every seed does: `make mutants OPTIONS=--in-order` then shows how
+soon each bug is found, and prints the new `mutants._RARE`. When a rule of the protocol changes, update its row in
+coverage.py and its mutants.
 """

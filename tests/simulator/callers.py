@@ -10,7 +10,7 @@ from tests.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GAT
 if TYPE_CHECKING:
     from tests.simulator.world import World
 
-_AMOUNTS_MINOR = (1, 50, 120, 250, 301)
+_AMOUNTS_MINOR = (1, 50, 120, 250, 300, 301)
 _ODD_USERS = [DOLLAR_USER, "nobody"]
 
 
@@ -36,6 +36,15 @@ class Callers:
             if odd == DOLLAR_USER and payment.payer_bank != payment.payee_bank:
                 payer_bank, payee_bank = self._world.dice.sample(CURRENCIES["USD"][1], 2)
                 payment = payment._replace(payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD")
+        self._want(payment)
+
+    def want_from(self, bank: str) -> None:
+        """Request a small payment out of ``bank``, under an id that nobody has used."""
+        payment_id = bytes([self._ids + len(self._wanted)]) * 16
+        payer, payee = self._world.dice.sample(USERS, 2)
+        self._want(Payment(payment_id, payer, bank, payee, self._world.dice.choice(BANKS), 1, "INR", ""))
+
+    def _want(self, payment: Payment) -> None:
         if payment.key not in self._wanted:
             self._wanted[payment.key] = payment
             self._world.note("want", payment)

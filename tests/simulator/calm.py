@@ -25,11 +25,7 @@ class Calm:
     def come_to_an_end(self) -> None:
         """Go on until everybody has an answer and nothing is in doubt; raises `Violation` if it takes too long."""
         world = self._world
-        for node in NODES:
-            if world.process(node) is None:
-                world.start(node)
-        for bank in BANKS:
-            world.open_stream(bank)
+        self._reconnect()
         while True:
             for shell in world.shells.values():
                 shell.deliver()
@@ -40,6 +36,17 @@ class Calm:
                 self._take_last_cut()
                 return
             self.play_on()
+
+    def _reconnect(self) -> None:
+        """Start the nodes that are down, and open the streams that are gone or may have lost a prepare or vote."""
+        world, gateway = self._world, self._world.gateway
+        for bank in BANKS:
+            if world.process(bank) is None:
+                world.start(bank)
+            elif gateway is not None and (gateway.coordinator.open or not gateway.lines[bank].is_connected):
+                world.open_stream(bank)
+        if gateway is None:
+            world.start(GATEWAY)
 
     def _take_last_cut(self) -> None:
         gateway = self._world.gateway

@@ -33,16 +33,17 @@ class Disk:
         # In SQLite's file system in memory, where `restore` can write the file beneath the connection.
         name = f"/{next(_numbers)}"
         self._file = apsw.VFSFile("memdb", name, [_OPEN, 0])
-        self._image = image
         self._file.xWrite(image, 0)
         self.connection = apsw.Connection(name, vfs="memdb", statementcachesize=200)
 
-    def restore(self) -> None:
-        """Reset the disk to its image. The connection stays, so that it need not compile its statements again."""
+    def restore(self, image: bytes) -> None:
+        """Replace all that is on the disk. The connection stays, so that it need not compile statements again."""
         self.tear_off()
         assert self.connection.txn_state() == apsw.SQLITE_TXN_NONE
-        self._file.xWrite(self._image, 0)
-        self._file.xTruncate(len(self._image))
+        self._file.xWrite(image, 0)
+        self._file.xTruncate(len(image))
+        # SQLite keeps its cache if the file counts as many changes as before, which another image may do.
+        self.connection.release_memory()
 
     def arm(self, statement: int) -> None:
         """Let the process die at its n-th writing statement from now."""

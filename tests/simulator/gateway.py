@@ -11,7 +11,7 @@ from nodes.client.payments import PaymentView
 from nodes.core import authority
 from nodes.core.authority import Authority
 from nodes.core.coordinator import Coordinator
-from nodes.core.messages import Decide, Outcome, Payment, PaymentKey, Reason
+from nodes.core.messages import Decide, Outcome, Payment, PaymentKey, Reason, TransactionKey
 from nodes.core.violations import format_payment_id
 from nodes.gateway import turn as gateway_turn
 from nodes.gateway.bank_stream import Batch
@@ -140,8 +140,12 @@ class Gateway:
         if self._world.network.is_orderly and epoch != self.coordinator.epoch:
             return  # it belongs to a stream of the previous gateway process, which has ended
         self._world.witness.books_compared(self.heads.find_difference(bank, asked, compared.write()))
+        self.connect(bank, in_doubt)
+
+    def connect(self, bank: str, in_doubt: list[TransactionKey]) -> None:
+        """Use a bank's new stream from now on."""
         self.lines[bank].is_connected = True
-        self.inbox.append(gateway_turn.Connected(message.sender, in_doubt))
+        self.inbox.append(gateway_turn.Connected(bank, in_doubt))
 
     def hear(self, message: Message) -> None:
         """Receive a bank's response on the stream, with the head of its chain."""

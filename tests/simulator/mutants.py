@@ -4,6 +4,7 @@ A schedule that finds a violation catches the mutant. ``.venv/bin/python -m test
 schedule catches each, and the violation. Given the name of one mutant, it prints every event up to that point.
 """
 
+import argparse
 import inspect
 import sys
 import textwrap
@@ -17,17 +18,18 @@ from tests.simulator.schedule import Result, run_schedule
 
 SCHEDULES_MAX = 10_000
 _COMMON = 20
+_RARE_FROM = 150
 _RARE = (
-    92, 122, 162, 177, 209, 224, 231, 274, 292, 293, 303, 304, 362, 366, 368, 370, 379, 445, 457, 481, 519,
-    584, 651, 728, 799, 900, 1045, 1224, 1395, 2136, 2391, 2764, 3185,
+    150, 160, 166, 177, 214, 221, 226, 233, 257, 267, 279, 288, 292, 321, 335, 350, 361, 389, 412, 430, 436,
+    480, 508, 564, 613, 617, 649, 697, 825, 830, 833, 1006, 1397, 1610, 2189,
 )  # fmt: skip
 """Schedules with rare coincidences. They catch most mutants that the first schedules miss, which saves minutes."""
 
 
-def catch(mutant: Mutant) -> Result | None:
-    """Return the result of a schedule that finds the bug, None if none does."""
+def catch(mutant: Mutant, *, is_in_order: bool = False) -> Result | None:
+    """Return the result of a schedule that finds the bug, the first one if ``is_in_order``; None if none does."""
     with applied(mutant):
-        for seed in (*range(_COMMON), *_RARE, *range(_COMMON, SCHEDULES_MAX)):
+        for seed in (*range(_COMMON), *(() if is_in_order else _RARE), *range(_COMMON, SCHEDULES_MAX)):
             result = run_schedule(seed)
             if result.violation:
                 return result
@@ -36,25 +38,33 @@ def catch(mutant: Mutant) -> Result | None:
 
 def main() -> int:
     """Print how each mutant, or the named one, is caught; return 1 if one is not."""
-    name = " ".join(sys.argv[1:])
+    parser = argparse.ArgumentParser(prog="python -m tests.simulator.mutants", description=__doc__)
+    parser.add_argument("name", nargs="*", help="the words of one mutant's name")
+    parser.add_argument("--in-order", action="store_true", help="try all schedules in order, which takes minutes")
+    flags = parser.parse_args()
+    name = " ".join(flags.name)
     mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
-    missed = 0
     print(f"{'SEED':>5}  {'MUTANT':<55}  CAUGHT BY")
+    seeds = []
     for mutant in mutants:
-        caught = catch(mutant)
-        missed += caught is None
-        seed, violation = (caught.seed, caught.violation) if caught else ("-", "NOTHING")
-        print(
-            f"{seed:>5}  {mutant.name:<55}  {violation.removeprefix('Violation: ').partition(': ')[0][:80]}",
-            flush=True,
-        )
-        if name and caught:
-            log: list[str] = []
-            with applied(mutant):
-                run_schedule(caught.seed, log)
-            print(*log, violation, sep="\n")
-    print(f"{len(mutants) - missed} of {len(mutants)} caught")
-    return 1 if missed or not mutants else 0
+        caught = catch(mutant, is_in_order=flags.in_order)
+        _show(mutant, caught, with_events=bool(name))
+        seeds += [caught.seed] if caught else []
+    if flags.in_order:
+        print(f"_RARE = {tuple(sorted({seed for seed in seeds if seed >= _RARE_FROM}))}")
+    print(f"{len(seeds)} of {len(mutants)} caught")
+    return 0 if mutants and len(seeds) == len(mutants) else 1
+
+
+def _show(mutant: Mutant, caught: Result | None, *, with_events: bool) -> None:
+    seed, violation = (caught.seed, caught.violation) if caught else ("-", "NOTHING")
+    claim = violation.removeprefix("Violation: ").partition(": ")[0][:80]
+    print(f"{seed:>5}  {mutant.name:<55}  {claim}", flush=True)
+    if with_events and caught:
+        log: list[str] = []
+        with applied(mutant):
+            run_schedule(caught.seed, log)
+        print(*log, violation, sep="\n")
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from tests.simulator.stores import check_stores
 from tests.simulator.world import World, make_readable
 
 _COPIED_EVERY = 8
-"""One schedule in this many copies the disks in the middle of the bad day, which takes half a millisecond."""
+"""One schedule in this many checks and copies the disks in the middle of the bad day."""
 
 
 class Result(NamedTuple):

@@ -76,12 +76,12 @@ class Patience(Event):
 
     def is_set(self) -> bool:
         """Return whether the user gives up."""
-        return self._world.phase.is_over() or self._world.happens(0.3)
+        return self._world.phase.is_over() or self._world.happens(0.1)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Pause between two attempts, while the schedule continues."""
         self._world.phase.play_on()
-        if self._world.happens(0.02):
+        if self._world.happens(0.05):
             self._world.let_time_pass(2 * EXPIRES_AFTER_S * 1000)  # over a weekend
         return False
 
@@ -94,6 +94,7 @@ class Shell(Client):
         self.user = user
         self.is_killed = False
         self.is_delivering = False
+        self.is_call_broken = False
         self._has_saved = False
         self.outbox = DiskOutbox(world.disks[user], world)
         self._world = world
@@ -183,15 +184,16 @@ class Shell(Client):
     def _ask(self, kind: str, payment: Payment) -> Any:
         world = self._world
         world.may_die(self.user, "before sending")
-        if world.happens(0.02):
+        if world.happens(0.1):
             raise world.dice.choice([NotLoggedIn, NotTrusted])("the login, or the certificate, is over")
         if world.gateway is None:
             raise NotBegun("nobody listens")
         self._calls += 1
         self._awaited, self._answer = self._calls, None
+        self.is_call_broken = False
         world.network.send(self.user, GATEWAY, kind, Call(self.user, self._calls, payment))
         while self._answer is None and not self.is_killed:
-            if world.phase.is_over() or world.happens(0.05):
+            if self.is_call_broken or world.phase.is_over() or world.happens(0.03):
                 self._awaited = 0
                 raise world.dice.choice([OutcomeUnknown, GatewayAway])("no answer in time, or the line broke")
             world.phase.play_on()

@@ -5,6 +5,7 @@ Also checks that an old copy of a disk is noticed by any node that has heard of 
 
 import apsw
 
+from nodes.bank import turn as bank_turn
 from nodes.bank.store import BankStore
 from nodes.core.chain import Heard, begin_chain, extend_chain
 from nodes.core.ledger import Ledger
@@ -24,7 +25,7 @@ from tests.simulator.records import (
     read_journal,
 )
 from tests.simulator.violation import demand
-from tests.simulator.world import World
+from tests.simulator.world import SPARE_DISKS, World
 
 _PAGE = 2
 """The page size for reading histories."""
@@ -34,16 +35,17 @@ def check_stores(world: World) -> int:
     """Run all checks; return how many old copies were noticed, of those that any node could know about."""
     assert world.gateway is not None
     decisions = read_decisions(world.disks[GATEWAY])
-    _check_history(world.gateway.store, decisions)
+    _check_history(world.gateway.store, decisions, world.dice.choice(USERS))
     if world.copies:
         _check_banks(world.gateway.store, decisions)
     for node in NODES:
         chain = _find_store(world, node).chain
         if world.copies:  # as rarely as disks are copied: a bug here shows on most days
             _check_heard(world, node, chain)
+            _check_aborted(world, node)
             breaks = chain.find_breaks(whole=True)
             demand(not breaks, f"I9 the chain of {node}'s records is whole", breaks)
-    return sum(_check_old_copy(world, node, Disk(image)) for node, image in world.copies.items())
+    return sum(_check_old_copy(world, node, image) for node, image in world.copies.items())
 
 
 def _find_store(world: World, node: str) -> GatewayStore | BankStore:
@@ -52,15 +54,14 @@ def _find_store(world: World, node: str) -> GatewayStore | BankStore:
     return process.store
 
 
-def _check_history(store: GatewayStore, decisions: list[Decision]) -> None:
-    """Check the gateway's count of payments, and that each user's history is complete, newest first."""
+def _check_history(store: GatewayStore, decisions: list[Decision], user: str) -> None:
+    """Check the gateway's count of payments, and that a user's history is complete, newest first."""
     committed = sum(made.is_committed for made in decisions)
     tally = store.tally()
     demand(tally == (committed, len(decisions) - committed), "I8 as many have ended so as are counted", tally)
-    for user in USERS:
-        found = _read_history(store, user, len(decisions))
-        wanted = [made.sequence for made in reversed(decisions) if _concerns(made, user)]
-        demand(found == wanted, f"I8 {user} finds in the history what concerns them", (found, wanted))
+    found = _read_history(store, user, len(decisions))
+    wanted = [made.sequence for made in reversed(decisions) if _concerns(made, user)]
+    demand(found == wanted, f"I8 {user} finds in the history what concerns them", (found, wanted))
 
 
 def _check_banks(store: GatewayStore, decisions: list[Decision]) -> None:
@@ -88,6 +89,17 @@ def _concerns(made: Decision, user: str) -> bool:
     return made.payment.payer == user or (made.payment.payee == user and made.is_committed)
 
 
+def _check_aborted(world: World, node: str) -> None:
+    """Check that a bank does not claim to know as committed what it has only aborted."""
+    if bank := world.banks.get(node):
+        journal = read_journal(world.disks[node])
+        posted = {transaction[:2] for transaction in find_posted(journal)}
+        for entry in journal:
+            if entry.payment_id is not None and entry[:2] not in posted:
+                is_known = bank_turn.knows_committed(bank.ledger, bank.store, entry[:3])
+                demand(not is_known, f"I9 {node} does not vouch for a commit that it lacks", entry)
+
+
 def _check_heard(world: World, node: str, chain: ChainTable) -> None:
     """Check that a node records what it has heard of other nodes' chains in a later turn."""
     connection = world.disks[node].connection
@@ -111,8 +123,10 @@ def _recall_heard(chain: ChainTable, nodes: dict[str, tuple[int, bytes]]) -> dic
 # -- old copies -----------------------------------------------------------------
 
 
-def _check_old_copy(world: World, node: str, copy: Disk) -> int:
+def _check_old_copy(world: World, node: str, image: bytes) -> int:
     """Check that an old copy is noticed, even if its node has continued from it and its chain is as long again."""
+    copy = SPARE_DISKS[node]
+    copy.restore(image)
     store = GatewayStore(copy.connection) if node == GATEWAY else BankStore(copy.connection)
     chain = store.chain
     if node == GATEWAY:

@@ -23,7 +23,7 @@ from nodes.gateway.store import GatewayStore
 from nodes.gateway.turn import Connected
 from nodes.recover_bank import Bank
 from tests.paper_cluster import PaperCluster
-from tests.simulator.bad_day import BadDay
+from tests.simulator.bad_day import BadDay, Theme
 from tests.simulator.bank import compare
 from tests.simulator.disk import Disk
 from tests.simulator.network import BANKS, GATEWAY, NODES, USERS
@@ -32,6 +32,8 @@ from tests.simulator.witness import Witness
 from tests.simulator.world import OPENING_MINOR, World
 
 _DAYS = 40
+_LONG_DAY = Theme(steps=200, nodes=1, shells=0.5, users=3)
+"""Much is paid after the copies of the disks are made."""
 
 
 def _spoil_a_day(seed: int, folder: Path) -> tuple[Witness, dict[str, bytes]]:
@@ -41,7 +43,7 @@ def _spoil_a_day(seed: int, folder: Path) -> tuple[Witness, dict[str, bytes]]:
     """
     world = World(seed)
     world.is_copied = True
-    BadDay(world).pass_by()
+    BadDay(world, _LONG_DAY).pass_by()
     for node in NODES:
         world.kill(node)
         _write(folder / f"{node}.db", world.disks[node].connection.serialize("main"))

@@ -79,7 +79,7 @@ def test_a_log_does_not_change_the_schedule(results):
 
 def test_schedules_reach_all_intended_situations():
     lines: list[str] = []
-    for seed in range(400):
+    for seed in range(1000):
         run_schedule(seed, lines)
     text = "\n".join(lines)
     for needed in (

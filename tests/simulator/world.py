@@ -44,6 +44,8 @@ def _make_bank_image(name: str) -> bytes:
 _IMAGES = {GATEWAY: make_image(gateway_store.SCHEMA)}
 _IMAGES |= {name: _make_bank_image(name) for name in BANKS}
 _IMAGES[OUTBOX] = OUTBOX_IMAGE
+SPARE_DISKS = {node: Disk(_IMAGES[node]) for node in NODES}
+"""For whoever examines a copy of a node's disk."""
 _unused: list[dict[str, Disk]] = []
 """Disks of finished worlds, for reuse."""
 
@@ -117,8 +119,8 @@ class World:
         """Release the disks. Nothing in this world may be used afterwards."""
         for module, name, value in self._constants:
             setattr(module, name, value)
-        for name in _IMAGES:
-            self.disks[name].restore()
+        for name, image in _IMAGES.items():
+            self.disks[name].restore(image)
         _unused.append(self.disks)
 
     def _vary(self, module: ModuleType, name: str, other: int) -> int:
