@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from operator import countOf
 from typing import NamedTuple
@@ -16,10 +16,10 @@ from nodes.core.messages import Payment, make
 from nodes.gateway.audit_log import PaymentAudit
 from nodes.gateway.loop import GatewayLoop
 from nodes.gateway.payment_requests import RETRY_AFTER_S, explain, note_authority, read_own_payment
+from nodes.gateway.stream_pace import StreamPace
 from nodes.gateway.turn import Begin
 from nodes.runtime.access import Caller, current_caller, current_user
 from nodes.runtime.crash_points import reach
-from nodes.runtime.floods.pace import Pace
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.turns import Inbox
 
@@ -31,11 +31,6 @@ _BYTES_EACH_MAX = 1024
 """No payment is larger, but a message may contain other data."""
 _RESULTS_MAX = 512
 """Results in one message: each may carry a kilobyte of errors, and take four in memory."""
-_ITEMS_AT_ONCE = 4096
-"""Payments of all streams that begin at once, which is one full message: some 80 ms."""
-_ITEMS_EACH_STREAM = 64
-"""How many payments a message counts as, at least, for each open stream. Many streams with small messages would
-otherwise each have one read in every iteration of the event loop, in which gRPC accepts a single call."""
 _CLIENTS_PAUSE_WITHIN_S = 0.2
 
 
@@ -46,11 +41,11 @@ class PaymentStreams:
         self._loop = loop
         self._audit = audit
         self._demand_login = demand_login
-        self._pace = Pace(_ITEMS_AT_ONCE)
         self._rooms = WeakValueDictionary[str, _Room]()
         """Limits each user's payments in flight on streams."""
         self._reading: set[asyncio.Task[None]] = set()
         self._is_ending = asyncio.Event()
+        self.pace = StreamPace(self._reading)
 
     async def end(self) -> None:
         """Begin no more payments, and end each stream once it has answered those that have begun.
@@ -67,7 +62,7 @@ class PaymentStreams:
     async def carry(self, requests: AsyncIterator[pb.PayManyRequest]) -> AsyncIterator[pb.PayManyResponse]:
         """Carry out the payments of the current call, and yield their results."""
         caller, room = current_caller(), self._rooms.setdefault(current_user(), _Room())
-        stream = _PaymentStream(caller, self._loop, self._audit, self.take_turn, room, self._is_ending)
+        stream = _PaymentStream(caller, self._loop, self._audit, self.pace, room, self._is_ending)
         reading = asyncio.create_task(stream.read(requests, partial(self._demand_login, caller)))
         self._reading.add(reading)
         try:
@@ -79,10 +74,6 @@ class PaymentStreams:
         finally:
             reading.cancel()
             self._reading.discard(reading)
-
-    async def take_turn(self, items: int) -> None:
-        """Return when the current user may begin a message of ``items`` payments, or be sent as many refusals."""
-        await self._pace.begin(max(items, _ITEMS_EACH_STREAM * len(self._reading)), current_user())
 
 
 class _RefusedItem(NamedTuple):
@@ -130,7 +121,7 @@ class _PaymentStream:
         caller: Caller,
         loop: GatewayLoop,
         audit: PaymentAudit,
-        take_turn: Callable[[int], Awaitable[None]],
+        pace: StreamPace,
         users_room: _Room,
         is_ending: asyncio.Event,
     ) -> None:
@@ -139,7 +130,7 @@ class _PaymentStream:
         self._user = caller.login.user
         self._audit = audit
         self._loop = loop
-        self._take_turn = take_turn
+        self._pace = pace
         self._users_room = users_room
         self._is_ending = is_ending
         self._room = _Room()
@@ -151,12 +142,15 @@ class _PaymentStream:
             async for request in requests:
                 reach("gateway.pay-many.read")
                 _demand_few(len(request.payments))
-                items = max(len(request.payments), request.ByteSize() // _BYTES_EACH_MAX)
-                await self._take_turn(items)
-                await self._users_room.wait()
-                # Whoever steals a login can have payments wait for a minute, in which its user may have ended it.
-                demand_login()
-                self._begin_all(request.payments)
+                self._pace.note(self._user, len(request.payments))
+                items, begun = max(1, len(request.payments), request.ByteSize() // _BYTES_EACH_MAX), 0
+                while begun < items:
+                    some = await self._pace.take_turn(self._user, items - begun)
+                    await self._users_room.wait()
+                    # A thief of a login can have payments wait for a minute, in which its user may have ended it.
+                    demand_login()
+                    self._begin_all(request.payments[begun : begun + some])
+                    begun += some
                 await self._room.wait()
         finally:
             self._results.put(None)
@@ -172,7 +166,7 @@ class _PaymentStream:
                 refused = countOf(map(type, sent), _RefusedItem)
                 if refused:
                     # They cost the client nothing, and the gateway as much as payments that begin.
-                    await self._take_turn(refused)
+                    await self._pace.take_turn(self._user, refused)
                 reach("gateway.pay-many.unanswered")
                 yield _write_results(sent)
             # Only now, so that no more payments begin for a caller that does not read the results.

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-from functools import partial
 from types import SimpleNamespace
 
 import grpc
@@ -13,7 +12,8 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.core.coordinator import Decided, Overloaded
 from nodes.core.messages import Decision, Outcome, Reason
 from nodes.gateway.payment_service import PaymentService
-from nodes.gateway.payment_stream import _OPEN_MAX, PaymentStreams, _PaymentStream, _RefusedItem, _Room
+from nodes.gateway.payment_stream import _OPEN_MAX, _PaymentStream, _RefusedItem, _Room
+from nodes.gateway.stream_pace import StreamPace
 from nodes.runtime.access import set_caller
 from nodes.runtime.floods.pace import Pace
 from nodes.runtime.refusal import RequestRefused
@@ -45,10 +45,18 @@ class Audit:
         pass
 
 
+class Hasty(StreamPace):
+    """Never rests."""
+
+    def __init__(self):
+        super().__init__(())
+        self._whole = Pace(10**9)
+
+
 class Call:
     """A PayMany call in flight: messages are sent one by one, and results collect."""
 
-    def __init__(self, loop=None, users_room=None, streams=None):
+    def __init__(self, loop=None, users_room=None, pace=None):
         self.loop = loop or Loop()
         self.read = 0
         self.has_login_ended = False
@@ -58,8 +66,7 @@ class Call:
         self.reads.set()
         self._messages = asyncio.Queue()
         self.is_ending = asyncio.Event()
-        take_turn = streams.take_turn if streams else partial(Pace(10_000).begin, name="alice")
-        limits = take_turn, users_room or _Room()
+        limits = pace or Hasty(), users_room or _Room()
         self._stream = _PaymentStream(ALICE, self.loop, Audit(), *limits, self.is_ending)
         reading = self._stream.read(self._requests(), self._demand_login)
         self._tasks = [asyncio.create_task(reading), asyncio.create_task(self._take())]
@@ -183,11 +190,9 @@ async def test_all_streams_of_one_user_share_one_limit():
 async def test_the_more_streams_are_open_the_fewer_small_messages_begin_at_once(monkeypatch, streams, begun):
     """Otherwise those of 64 streams kept others' calls waiting for seconds."""
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)  # the rest after them never ends
-    loop = Loop()
-    open_streams = PaymentStreams(loop, Audit(), lambda _: None)
-    open_streams._reading.update(range(streams))
+    loop, pace = Loop(), StreamPace(range(streams))
     for _ in range(streams):
-        await Call(loop, streams=open_streams).send(request())
+        await Call(loop, pace=pace).send(request())
     await settled()
     assert len(loop.begun) == begun
 
@@ -195,12 +200,69 @@ async def test_the_more_streams_are_open_the_fewer_small_messages_begin_at_once(
 async def test_a_full_message_of_refused_payments_is_answered_only_after_others_had_their_turn(monkeypatch):
     """They cost a client nothing: one that sent them on eight streams kept payments of others out for good."""
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    loop = Loop()
-    call = Call(loop, streams=PaymentStreams(loop, Audit(), lambda _: None))
+    call = Call(pace=StreamPace(()))
     await call.send(*(pb.PayRequest() for _ in range(4096)))
     await settled()
     assert call.read == 1
     assert not call.results
+
+
+@pytest.mark.parametrize(
+    ("asked", "ago_s", "begun"),
+    [
+        ([("bob", 1)], 0, 128),
+        ([("bob", 1), ("alice", 1), ("alice", 1)], 0, 128),
+        ([("bob", 1)], 6, 1000),
+        ([("bob", 17)], 0, 1000),
+        ([("bob", 0)], 0, 1000),
+        ([("alice", 1), ("alice", 1)], 0, 1000),
+    ],
+)
+async def test_a_large_message_begins_in_slices_only_while_another_user_pays_singly(
+    monkeypatch, asked, ago_s, begun
+):
+    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
+    now_s = 0
+    pace = StreamPace((), lambda: now_s)
+    for user, payments in asked:
+        pace.note(user, payments)
+    now_s += ago_s
+    call = Call(pace=pace)
+    await call.send(*(request() for _ in range(1000)))
+    await settled()
+    assert len(call.loop.begun) == begun
+
+
+def slicing():
+    pace = StreamPace((), lambda: 0)
+    pace.note("bob", 1)
+    return pace
+
+
+async def begun(call, payments):
+    async with asyncio.timeout(20):
+        while len(call.loop.begun) < payments:  # noqa: ASYNC110 - the fake loop has no event
+            await asyncio.sleep(0)
+
+
+async def test_all_slices_begin_once_and_in_order_without_waiting_for_answers():
+    call, asked = Call(pace=slicing()), [request() for _ in range(300)]
+    await call.send(*asked)
+    await begun(call, len(asked))
+    call.loop.commit_all()
+    await call.end()
+    assert [result.payment_id for result in call.results] == [each.payment_id for each in asked]
+
+
+async def test_no_further_slice_begins_once_the_login_has_ended_and_the_first_is_answered():
+    call = Call(pace=slicing())
+    await call.send(*(request() for _ in range(300)))
+    await begun(call, 1)
+    call.has_login_ended = True
+    call.loop.commit_all()
+    with pytest.raises(RequestRefused, match="this login has ended"):
+        await call.end()
+    assert (len(call.results), call.loop.begun) == (128, [])
 
 
 async def test_payments_that_wait_for_room_do_not_begin_once_their_login_has_ended():

@@ -20,6 +20,7 @@ from pathlib import Path
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from interbank.v1 import payment_pb2, payment_pb2_grpc
+from uuid_utils import uuid7
 
 from tests.security import raw_http2 as raw
 from tests.security.raw_http2 import RawConnection, call_headers, frame
@@ -288,6 +289,19 @@ def malformed_payments(target: Target, count: int) -> bool:
     return False
 
 
+def bulk_payments(target: Target, count: int) -> bool:
+    """Pay as fast as the gateway allows, in full messages."""
+    paid = {"payer_account": "bob@HDFC", "payee_account": "charlie@SBI", "amount_minor": 1, "currency": "INR"}
+    messages = (
+        payment_pb2.PayManyRequest(payments=[{"payment_id": str(uuid7()), **paid} for _ in range(4096)])
+        for _ in range(count)
+    )
+    with target.channel() as channel:
+        stub = payment_pb2_grpc.PaymentServiceStub(channel)
+        list(stub.PayMany(messages, timeout=60, metadata=[_log_in(stub)]))
+    return False
+
+
 def _log_in(stub: payment_pb2_grpc.PaymentServiceStub) -> tuple[str, str]:
     """Return the metadata entry of a login."""
     request = payment_pb2.LoginRequest(user="bob", password="bob123")
@@ -326,6 +340,7 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "a thousand logins": (logins, 1000, True),
     "empty messages": (empty_messages, 200, False),
     "malformed payments": (malformed_payments, 2, False),
+    "bulk payments": (bulk_payments, 3, False),
     "strangers' calls": (strangers_calls, 1000, True),
 }
 """By name: the flood, its size in a test, and whether the node must turn it away."""

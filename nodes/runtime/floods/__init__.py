@@ -15,5 +15,7 @@ the mildest measure to the harshest:
     cancels call after call                     its certificate cut off for a while       `wasted_calls`
     reconnects while it is cut off              the port briefly closed to its host       `door`
 
+Payments in bulk give way to single ones in `nodes.gateway.stream_pace`.
+
 `connections` finds sockets and cuts them off. `debts` is how all of these forget: a leaky bucket for each caller.
 """

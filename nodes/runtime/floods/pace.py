@@ -82,11 +82,12 @@ class Places:
 class Pace:
     """Lets ``pieces_max`` pieces of work begin at once, and more after a rest as long as the work took.
 
-    Those that wait take turns by name. For one event loop.
+    With ``rests``, so many times as long. Those that wait take turns by name. For one event loop.
     """
 
-    def __init__(self, pieces_max: int) -> None:
+    def __init__(self, pieces_max: int, *, rests: float = 1) -> None:
         self._pieces_max = pieces_max
+        self._rests = rests
         self._begun = 0
         self._waiting: _Queue[tuple[asyncio.Future[None], int]] = _Queue()
 
@@ -111,7 +112,7 @@ class Pace:
 
     def _rest(self, began_s: float) -> None:
         loop = asyncio.get_running_loop()
-        loop.call_later(min(loop.time() - began_s, _REST_MAX_S), self._go_on)
+        loop.call_later(min(self._rests * (loop.time() - began_s), _REST_MAX_S), self._go_on)
 
     def _go_on(self) -> None:
         self._begun = 0
