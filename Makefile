@@ -9,7 +9,7 @@ COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --n
 
 KEPT_WIRE := tests/upgrades/wire.binpb.gz
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers matrix coverage proto keep-wire lock wheel clean floods login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling matrix coverage proto keep-wire lock wheel clean floods login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -67,6 +67,9 @@ handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HAN
 
 bench-peers: .venv-bench/.stamp ## the same loads on this project and on two PostgreSQL servers; OPTIONS="--for 10 --rounds 3"
 	PYTHONPATH=$(CURDIR):$(CURDIR)/proto .venv-bench/bin/python -m benchmarks $(OPTIONS)
+
+bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC for Python allows on this machine
+	$(PY) -m benchmarks.ceiling $(OPTIONS)
 
 floods: setup ## measure how much each flood slows a well-behaved client; FOR=seconds per flood
 	PYTHONPATH=.:proto $(PY) -m tests.security.campaign --for $(or $(FOR),20)
