@@ -147,6 +147,7 @@ class _PaymentStream:
                 while begun < items:
                     some = await self._pace.take_turn(self._user, items - begun)
                     await self._users_room.wait()
+                    some = self._pace.cut(self._user, some)  # somebody may have come in the meantime
                     # A thief of a login can have payments wait for a minute, in which its user may have ended it.
                     demand_login()
                     self._begin_all(request.payments[begun : begun + some])
@@ -164,9 +165,9 @@ class _PaymentStream:
             for start in range(0, len(results), _RESULTS_MAX):
                 sent = results[start : start + _RESULTS_MAX]
                 refused = countOf(map(type, sent), _RefusedItem)
-                if refused:
+                while refused:
                     # They cost the client nothing, and the gateway as much as payments that begin.
-                    await self._pace.take_turn(self._user, refused)
+                    refused -= await self._pace.take_turn(self._user, refused)
                 reach("gateway.pay-many.unanswered")
                 yield _write_results(sent)
             # Only now, so that no more payments begin for a caller that does not read the results.

@@ -22,6 +22,8 @@ otherwise each have one read in every iteration of the event loop, in which gRPC
 _FEW = 16
 """A message with no more payments than these is from somebody who waits for them."""
 _LATELY_S = 5.0
+_SLICED_FOR_S = 1.5
+"""Longer than any rest."""
 _SLICE = 128
 _RESTS_EACH_SLICE = 4
 """Beginning a payment is a small part of its work. The remainder follows, and happens during the rest."""
@@ -37,6 +39,7 @@ class StreamPace:
         self._sliced = Pace(_SLICE, rests=_RESTS_EACH_SLICE)
         self._newest = self._other = "", -math.inf
         """The last two users who asked for few payments, and when. One of them is not the one who asks next."""
+        self._sliced_until_s = -math.inf
 
     def note(self, user: str, payments: int) -> None:
         """Note that ``user`` asks for so many payments, in a message or by a call of their own."""
@@ -45,11 +48,24 @@ class StreamPace:
                 self._other = self._newest
             self._newest = user, self._clock()
 
+    def cut(self, user: str, items: int) -> int:
+        """Return how many of ``items`` payments of ``user`` may begin together at this moment."""
+        return min(items, _SLICE) if self._is_sliced(user, items) else items
+
     async def take_turn(self, user: str, items: int) -> int:
         """Wait until ``user`` may begin some of ``items`` payments, or be sent refusals; return how many."""
-        _, asked_s = self._other if user == self._newest[0] else self._newest
-        if items > _FEW and self._clock() - asked_s < _LATELY_S:
+        if self._is_sliced(user, items):
             await self._sliced.begin(min(items, _SLICE), user)
             return min(items, _SLICE)
         await self._whole.begin(max(items, _ITEMS_EACH_STREAM * len(self._streams)), user)
         return items
+
+    def _is_sliced(self, user: str, items: int) -> bool:
+        if items <= _FEW:
+            return False
+        now_s = self._clock()
+        _, asked_s = self._other if user == self._newest[0] else self._newest
+        if now_s - asked_s < _LATELY_S:
+            # Everybody's, or one single payment would reserve nearly all of the gateway for its user's bulk.
+            self._sliced_until_s = now_s + _SLICED_FOR_S
+        return now_s < self._sliced_until_s

@@ -233,6 +233,25 @@ async def test_a_large_message_begins_in_slices_only_while_another_user_pays_sin
     assert len(call.loop.begun) == begun
 
 
+async def test_a_single_payment_does_not_let_its_users_bulk_pass_that_of_others():
+    pace = StreamPace((), lambda: 0)
+    pace.note("bob", 1)
+    assert [await pace.take_turn(user, 1000) for user in ("bob", "alice", "bob")] == [1000, 128, 128]
+
+
+async def test_a_message_that_waits_for_room_gives_way_to_somebody_who_comes_meanwhile(monkeypatch):
+    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
+    pace, room = StreamPace((), lambda: 0), _Room()
+    room.take(_OPEN_MAX)
+    call = Call(users_room=room, pace=pace)
+    await call.send(*(request() for _ in range(1000)))
+    await settled()
+    pace.note("bob", 1)
+    room.give_back(_OPEN_MAX)
+    await settled()
+    assert len(call.loop.begun) == 2 * 128
+
+
 def slicing():
     pace = StreamPace((), lambda: 0)
     pace.note("bob", 1)
