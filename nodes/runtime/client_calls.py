@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from nodes.core.names import Identity
 from nodes.runtime.call_log import CALLED, CallLog, name_peer
-from nodes.runtime.decoding import STREAM, UNARY_ANSWER, Bounds, guard_answer
+from nodes.runtime.decoding import STREAM_ANSWER, UNARY_ANSWER, Bounds, guard_answer
 from nodes.runtime.event_log import EventLog, current_context
 from nodes.runtime.rpc import REQUEST_ID_KEY, Metadata
 from nodes.runtime.tasks import is_cancelled
@@ -46,7 +46,7 @@ class _LoggedChannel:
 
     def stream_stream(self, method: str, **options: Any) -> Callable[..., Any]:
         """Return a callable for ``method``, whose calls are not logged here."""
-        return cast(Callable[..., Any], self._channel.stream_stream(method, **_guard(options, STREAM)))
+        return cast(Callable[..., Any], self._channel.stream_stream(method, **_guard(options, STREAM_ANSWER)))
 
     async def _call(
         self, method: str, call: Callable[..., Any], request: Message, *, metadata: Metadata = (), **options: Any

@@ -7,7 +7,7 @@ from interbank.v1 import bank_pb2, registry_pb2
 from interbank.v1 import payment_pb2 as pb
 
 from nodes.core.soundness import IN_DOUBT_MAX, INQUIRY_MAX
-from nodes.runtime.decoding import STREAM, UNARY, UNARY_ANSWER, guard, guard_answer
+from nodes.runtime.decoding import STREAM, STREAM_ANSWER, UNARY, UNARY_ANSWER, guard, guard_answer
 from nodes.runtime.refusal import RequestRefused
 
 KEY = bank_pb2.TransactionKey(payment_id=bytes(16), payer="somebody", epoch=10_000_000)
@@ -42,7 +42,7 @@ def test_a_request_with_the_largest_number_of_items_is_accepted():
     assert guard(pb.PayManyRequest.FromString, STREAM)(many.SerializeToString()) == many
 
 
-@pytest.mark.parametrize("bounds", [UNARY_ANSWER, STREAM])
+@pytest.mark.parametrize("bounds", [UNARY_ANSWER, STREAM_ANSWER])
 def test_an_oversized_answer_is_not_decoded(bounds):
     assert guard_answer(bank_pb2.TransactResponse.FromString, bounds)(bytes(bounds.bytes_max + 1)) is None
 
@@ -50,15 +50,52 @@ def test_an_oversized_answer_is_not_decoded(bounds):
 def test_a_bank_cannot_hide_too_many_items_in_its_totals():
     owed = bank_pb2.CutTotals(due_to_minor={str(number): 0 for number in range(50_000)})
     part = bank_pb2.TransactResponse(cut=bank_pb2.BankCut(totals=[owed])).SerializeToString()
-    decode = guard_answer(bank_pb2.TransactResponse.FromString, STREAM)
+    decode = guard_answer(bank_pb2.TransactResponse.FromString, STREAM_ANSWER)
     assert decode(part) is not None
     assert decode(part + part) is None, "parts become one"
 
 
 def test_everything_that_a_bank_can_hold_in_doubt_is_accepted():
     opening = bank_pb2.TransactResponse(in_doubt=[KEY] * IN_DOUBT_MAX)
-    decode = guard_answer(bank_pb2.TransactResponse.FromString, STREAM)
+    decode = guard_answer(bank_pb2.TransactResponse.FromString, STREAM_ANSWER)
     assert decode(opening.SerializeToString()) == opening
+
+
+@pytest.mark.parametrize("byte", [b"\x0a", b"\x8a", b"\x1a", b"\x22", b"\x9a", b"\xa2"])
+def test_no_choice_of_payment_ids_makes_a_sound_bank_unreadable(byte):
+    """Any customer could cut a bank off for good: its votes, opening message and inquiries were refused."""
+    key = bank_pb2.TransactionKey(payment_id=byte * 16, payer="somebody", epoch=byte[0])
+    votes = bank_pb2.Votes(payment_ids=[key.payment_id] * IN_DOUBT_MAX, payers=[key.payer] * IN_DOUBT_MAX)
+    for response in (
+        bank_pb2.TransactResponse(in_doubt=[key] * IN_DOUBT_MAX),
+        bank_pb2.TransactResponse(votes=votes),
+    ):
+        assert guard_answer(type(response).FromString, STREAM_ANSWER)(response.SerializeToString()) == response
+    inquiry = registry_pb2.GetDecisionsRequest(transactions=[key] * INQUIRY_MAX)
+    assert guard(type(inquiry).FromString, UNARY)(inquiry.SerializeToString()) == inquiry
+
+
+def test_no_choice_of_memos_has_a_full_message_of_payments_refused():
+    many = pb.PayManyRequest(payments=[pb.PayRequest(memo="\N{DEVANAGARI LETTER UU}" * 140)] * 4096)
+    assert guard(pb.PayManyRequest.FromString, STREAM)(many.SerializeToString()) == many
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        b"\x78\x0a",
+        b"\x78" + b"\xff" * 9 + b"\x01",
+        b"\x79" + bytes(8),
+        b"\x7d" + bytes(4),
+        b"\x7a\x81\x00\x0a",
+        b"\x7b\x7c",
+    ],
+    ids=["number", "longest number", "64 bits", "32 bits", "text", "group"],
+)
+def test_no_unknown_field_hides_the_items_behind_it(before):
+    assert len(pb.PayManyRequest.FromString(before + EMPTY_ITEMS[0]).payments) == 1
+    refused = guard(pb.PayManyRequest.FromString, STREAM)(before + EMPTY_ITEMS[0] * (STREAM.items_max + 1))
+    assert refused.code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 def test_unknown_fields_in_an_answer_are_dropped():
