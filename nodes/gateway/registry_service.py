@@ -56,11 +56,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             raise RequestRefused(grpc.StatusCode.PERMISSION_DENIED, said)
         if not is_address(request.address):
             raise refuse_fields(("address", "must be host:port with a port of 1 to 65535"))
-        if not self._loop.expects(own_name):
-            # Its certificate may stay valid for a year after it has left, and its customers would pay with money
-            # that nobody backs.
-            said = f"{own_name} is not among the banks of this cluster"
-            raise RequestRefused(grpc.StatusCode.PERMISSION_DENIED, said)
+        self._demand_member(own_name)
         if self._store.banks().get(own_name) != request.address:
             self._demand_seldom(own_name)
             self._store.save_bank(own_name, request.address)
@@ -68,6 +64,12 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         reach("gateway.register.undialled")
         self._dial(own_name, request.address)
         return pb.RegisterBankResponse(epoch=self._loop.coordinator.epoch)
+
+    def _demand_member(self, bank: str) -> None:
+        """Refuse a bank that has left: its certificate may stay valid for a year, but nobody backs its money."""
+        if not self._loop.expects(bank):
+            said = f"{bank} is not among the banks of this cluster"
+            raise RequestRefused(grpc.StatusCode.PERMISSION_DENIED, said)
 
     def _demand_seldom(self, bank: str) -> None:
         """Refuse a bank that moves repeatedly: each move costs a disk write and a new connection."""
@@ -79,6 +81,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
         """Return the decisions on what the calling bank holds in doubt, without payments still in flight."""
         bank = current_caller().identity.name
+        self._demand_member(bank)
         if len(request.transactions) > INQUIRY_MAX:
             raise refuse_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
         holder = current_caller().holder

@@ -166,3 +166,7 @@ def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed
         request = registry_pb2.RegisterBankRequest(name="SBI", address=doomed_nodes.addresses["SBI"])
         with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):
             registry_pb2_grpc.RegistryServiceStub(as_bank).RegisterBank(request, timeout=5)
+        with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):
+            registry_pb2_grpc.RegistryServiceStub(as_bank).GetDecisions(
+                registry_pb2.GetDecisionsRequest(), timeout=5
+            )
