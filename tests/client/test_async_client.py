@@ -727,10 +727,17 @@ async def test_a_client_refuses_a_second_event_loop_while_its_own_is_running(cli
     [
         {"payment_id": b"01890a5d-ac96-774b-bcce-b302099a8057"},
         {"payment_id": None},
+        {"payment_id": "x" * 65},
         {"amount_minor": 2**63},
         {"memo": "x" * 5000},
     ],
-    ids=["an id of bytes", "no id", "more than a message can hold", "as large as a message of others"],
+    ids=[
+        "an id of bytes",
+        "no id",
+        "an id that comes back cut",
+        "more than a message can hold",
+        "as large as a message of others",
+    ],
 )
 async def test_a_payment_that_would_break_the_stream_for_others_is_refused_before_it_is_sent(
     client, gateway, wrong

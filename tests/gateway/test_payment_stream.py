@@ -129,7 +129,7 @@ async def test_an_invalid_payment_fails_alone_and_its_field_is_named():
 
 async def test_the_errors_of_a_full_message_fit_into_what_clients_accept():
     call = Call()
-    await call.send(*(pb.PayRequest(payment_id=f"{number:0200}", memo="\n") for number in range(4096)))
+    await call.send(*(pb.PayRequest(payment_id=f"{number:<200}", memo="\n") for number in range(4096)))
     assert len(await call.end()) == 4096
     assert 0 < call.longest_bytes < 4 * 1024 * 1024
 
@@ -316,6 +316,13 @@ async def test_a_stream_is_not_read_while_its_client_does_not_read_the_results()
     await settled()
     call.loop.commit_all()
     assert len(await call.end()) == 4 * (_OPEN_MAX // 2 + 1)
+
+
+async def test_a_result_that_waits_to_be_read_does_not_keep_a_huge_id():
+    """One stream with 4,096 ids of 4 MB each could have taken 16 GB."""
+    call = Call()
+    await call.send(pb.PayRequest(payment_id="x" * 1_000_000))
+    assert [*await call.end()] == ["x" * 64]
 
 
 async def test_a_client_that_has_sent_everything_still_gets_every_answer():

@@ -423,6 +423,7 @@ class PayResult(_message.Message):
     REPLAYED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     payment_id: _builtins.str
+    """As in the request. An invalid one is cut to 64 characters."""
     outcome: Global___Outcome.ValueType
     reason: Global___DeclineReason.ValueType
     replayed: _builtins.bool
