@@ -2,8 +2,10 @@
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,7 @@ from orchestrator.layout.config import ClusterConfig
 
 _LINES_MAX = 1000
 _EVENTS_MAX = 10_000
+_ASKINGS_EACH_END = 10
 _IN_DOUBT = bank_pb2.TRANSACTION_STATE_PREPARED
 _OF_BANKS = re.compile(r'"event": ?"(bank_away|bank_connected|started)"')
 
@@ -72,18 +75,21 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
 
 
 def read_askings(logs: Path, payment_id: str) -> list[Asking]:
-    """Return the requests for a payment, from all files of the gateway's audit log."""
+    """Return each user's first and last ten requests for a payment, from all files of the gateway's audit log."""
     files = sorted(logs.glob("audit.log*"), key=lambda path: path.stat().st_mtime)
+    asked = defaultdict[str, list[Mapping[str, Any]]](list)
+    for path in files:
+        for fields in _find_lines(path, payment_id):
+            if fields.get("did") == "pay":
+                of_user = asked[fields["user"]]
+                of_user.append(fields)
+                # Anybody who knows the id can repeat a request under it a million times.
+                del of_user[_ASKINGS_EACH_END:-_ASKINGS_EACH_END]
+    find_beginning = cache(partial(_find_beginning, files))
     return [
-        Asking(
-            fields["at"],
-            fields["user"],
-            fields["certificate"].partition("/")[2],
-            *_find_beginning(files, fields["login"]),
-        )
-        for path in files
-        for fields in _find_lines(path, payment_id)
-        if fields.get("did") == "pay"
+        Asking(fields["at"], user, fields["certificate"].partition("/")[2], *find_beginning(fields["login"]))
+        for user, of_user in asked.items()
+        for fields in of_user
     ]
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 
+from orchestrator.inspection import tracing
 from orchestrator.inspection.explanation import Asking
 from orchestrator.inspection.tracing import read_askings
 
@@ -30,3 +31,15 @@ def test_a_payments_login_is_found_even_in_a_rotated_audit_log(tmp_path):
         Asking("B", "alice", "client/till", "A", "::1"),
         Asking("B", "alice", "client/till"),
     ]
+
+
+def test_thousands_of_repeats_by_another_user_hide_nothing_and_need_one_search_for_their_login(
+    tmp_path, monkeypatch
+):
+    searched = []
+    monkeypatch.setattr(tracing, "_find_beginning", lambda _, login: searched.append(login) or ("", ""))
+    repeats = [{**ASKED, "at": str(number), "user": "bob", "login": "9"} for number in range(2000)]
+    write(tmp_path / "audit.log", *repeats[:1000], ASKED, *repeats[1000:], at_s=1)
+    shown = [asking.at for asking in read_askings(tmp_path, ID)]
+    assert shown == [*map(str, range(10)), *map(str, range(1990, 2000)), "B"]
+    assert searched == ["9", "7"]
