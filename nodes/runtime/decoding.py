@@ -5,7 +5,7 @@ lets through, before anyone could look at it.
 """
 
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import accumulate
 from typing import Any, NamedTuple, TypeVar
 
 import grpc
@@ -20,6 +20,10 @@ _VARINT, _LENGTH_FIRST = 0, 2
 _FIXED_BYTES = {1: 8, 5: 4}
 """The wire types, in the lowest three bits of the tag before each field (protobuf.dev, Encoding)."""
 _MORE_FOLLOWS = 0x80
+_TAG_BYTES_MAX, _LENGTH_BYTES_MAX, _VARINT_BYTES_MAX = 2, 4, 10
+_OTHER_FIELD_ITEMS = 32
+"""What a field beside the items counts as: real messages have few, and thousands would take long to count."""
+_SMALL_BYTES = 4096
 
 _Ways = dict[int, "_Ways"]
 """The numbers of a message's fields that are lists of messages or lead to one, each with the same for its type."""
@@ -32,35 +36,48 @@ Request = Message | RequestRefused
 class Bounds(NamedTuple):
     """The limits for a message. An empty item of two bytes takes two hundred in memory.
 
-    A message passes if at most ``items_max`` of its bytes can start an item. Otherwise its fields are counted one
-    by one, which is slow: ``fields_max`` is only about twice what any real message has.
+    A message passes if at most ``items_max`` of its bytes can start an item. Otherwise its items are counted one
+    by one, which is slow: ``counted_max`` is only a little more than any real message has.
     """
 
     bytes_max: int
     items_max: int
-    fields_max: int
+    counted_max: int
 
 
-UNARY = Bounds(64 * 1024, 8 * 1024, 2 * 1024)
-STREAM = Bounds(STREAM_BYTES_MAX, 64 * 1024, 8 * 1024)
+UNARY = Bounds(64 * 1024, 8 * 1024, 1200)
+STREAM = Bounds(STREAM_BYTES_MAX, 64 * 1024, 5000)
 UNARY_ANSWER = UNARY._replace(bytes_max=512 * 1024)
-STREAM_ANSWER = STREAM._replace(fields_max=40 * 1024)
+STREAM_ANSWER = STREAM._replace(counted_max=40_000)
+
+
+class Unreadable(RequestRefused):
+    """The refusal of a request that was examined, which takes time in proportion to its ``size`` in bytes."""
+
+    def __init__(self, code: grpc.StatusCode, message: str, size: int) -> None:
+        super().__init__(code, message)
+        self.size = size
 
 
 def guard(decode: Callable[[bytes], Message], bounds: Bounds) -> Callable[[bytes], Request]:
     """Return a version of ``decode`` for untrusted bytes, which never raises."""
-    items = _ItemCount(decode, bounds)
+    items, too_much = _ItemCount(decode, bounds), grpc.StatusCode.RESOURCE_EXHAUSTED
 
     def decode_guarded(encoded: bytes) -> Request:
-        if len(encoded) > bounds.bytes_max:
-            said = f"the request has more than {bounds.bytes_max} bytes"
-            return RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, said)
+        size = len(encoded)
+        if size > bounds.bytes_max:
+            return RequestRefused(too_much, f"the request has more than {bounds.bytes_max} bytes")
         if items.is_too_high(encoded):
-            return RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, "the request has too many items")
+            return Unreadable(too_much, "the request has too many items", size)
         try:
-            return decode(encoded)
+            message = decode(encoded)
         except DecodeError:
-            return RequestRefused(grpc.StatusCode.INTERNAL, "the request cannot be decoded")
+            return Unreadable(grpc.StatusCode.INTERNAL, "the request cannot be decoded", size)
+        needed = message.ByteSize() if size > _SMALL_BYTES else size
+        if 2 * needed < size:
+            return Unreadable(too_much, "most of the request is fields that later ones replace", size)
+        # What was replaced stays in the message's memory, at up to ten times its size.
+        return decode(message.SerializeToString()) if needed < size else message
 
     return decode_guarded
 
@@ -99,7 +116,8 @@ class _ItemCount:
         if len(encoded) <= items_max or len(encoded) - len(encoded.translate(None, self._beginnings)) <= items_max:
             return False
         try:
-            return next(islice(_walk(memoryview(encoded), self._ways), self._bounds.fields_max, None), False)
+            counts = accumulate(_walk(memoryview(encoded), self._ways))
+            return any(count > self._bounds.counted_max for count in counts)
         except (LookupError, ValueError):
             return True
 
@@ -123,32 +141,33 @@ def _find_lists(message: Descriptor) -> Iterator[int]:
             yield from _find_lists(field.message_type)
 
 
-def _walk(encoded: memoryview, ways: _Ways) -> Iterator[bool]:
-    """Yield True for each field, also for those in fields that can hold items. Raises LookupError, ValueError."""
+def _walk(encoded: memoryview, ways: _Ways) -> Iterator[int]:
+    """Yield what each field counts as, also in fields that can hold items. Raises LookupError and ValueError."""
     at = 0
     while at < len(encoded):
-        yield True
-        tag, at = _read_varint(encoded, at)
-        if tag & 7 == _LENGTH_FIRST:
-            size, at = _read_varint(encoded, at)
-            if within := ways.get(tag >> 3):
-                yield from _walk(encoded[at : at + size], within)
+        tag, at = _read_varint(encoded, at, _TAG_BYTES_MAX)
+        number, wire_type = tag >> 3, tag & 7
+        yield 1 if number in ways and wire_type == _LENGTH_FIRST else _OTHER_FIELD_ITEMS
+        if wire_type == _LENGTH_FIRST:
+            size, at = _read_varint(encoded, at, _LENGTH_BYTES_MAX)
+            if ways.get(number):
+                yield from _walk(encoded[at : at + size], ways[number])
             at += size
-        elif tag & 7 == _VARINT:
-            _, at = _read_varint(encoded, at)
+        elif wire_type == _VARINT:
+            _, at = _read_varint(encoded, at, _VARINT_BYTES_MAX)
         else:
-            at += _FIXED_BYTES[tag & 7]
+            at += _FIXED_BYTES[wire_type]
 
 
-def _read_varint(encoded: memoryview, at: int) -> tuple[int, int]:
+def _read_varint(encoded: memoryview, start: int, bytes_max: int) -> tuple[int, int]:
     """Return the number that begins at a position, and the position after it."""
     number = 0
-    for shift in range(0, 64, 7):
-        byte = encoded[at]
-        number, at = number | (byte & ~_MORE_FOLLOWS) << shift, at + 1
+    for index in range(bytes_max):
+        byte = encoded[start + index]
+        number |= (byte & ~_MORE_FOLLOWS) << 7 * index
         if byte < _MORE_FOLLOWS:
-            return number, at
-    raise ValueError("a number has more than 64 bits")
+            return number, start + index + 1
+    raise ValueError("a number is longer than any encoder makes it")
 
 
 def demand_message(request: Request) -> Message:

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from nodes.runtime.access import Caller, Denial, Gatekeeper, current_user, set_caller
 from nodes.runtime.call_log import SERVED, CallLog, name_caller
 from nodes.runtime.database import DISK_FAILURES
-from nodes.runtime.decoding import STREAM, UNARY, Request, demand_message, guard
+from nodes.runtime.decoding import STREAM, UNARY, Request, Unreadable, demand_message, guard
 from nodes.runtime.event_log import EventLog, shorten, use_context
 from nodes.runtime.flags import die_of
 from nodes.runtime.floods.capacity import STREAMS_MAX, UNARY_CALLS_MAX, Capacity
@@ -46,6 +46,8 @@ _WATCHING = frozenset(
 """Called constantly by monitoring. They are logged only when they fail, and have capacity of their own, so that
 nobody takes a busy node for dead."""
 
+_BYTES_AS_ONE_CALL = 16 * 1024
+"""Examining this much of an unreadable request costs as much as a cancelled call."""
 _PAY_MANY = "/interbank.v1.PaymentService/PayMany"
 _PAY_MANY_STREAMS_MAX = 128
 """Each stream may hold 6 MB of responses to malformed payments."""
@@ -208,6 +210,8 @@ class ServerCalls:
             refusal = RequestRefused(grpc.StatusCode.INTERNAL, f"internal error {lines.bug(error)}")
             if isinstance(error, DISK_FAILURES):
                 die_of(error)
+        if isinstance(refusal, Unreadable):
+            self._floods.charge(incoming.method, context, refusal.size / _BYTES_AS_ONE_CALL)
         if refusal.code in _DENIED:
             peer = incoming.peer
             said = refusal.code.name, shorten(refusal.message)

@@ -98,6 +98,30 @@ def test_no_unknown_field_hides_the_items_behind_it(before):
     assert refused.code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
+def repeating(fields, times):
+    """Return a message with one payment, which ends in these encoded fields again and again."""
+    item = pb.PayRequest(payer_account="alice@HDFC").SerializeToString() + fields * times
+    return pb.PayManyRequest(payments=[pb.PayRequest(memo="x" * (len(item) - 4))]).SerializeToString()[:4] + item
+
+
+def test_a_request_that_is_mostly_repeated_fields_is_refused():
+    """It took ten times its size in memory, for as long as its stream was open."""
+    encoded = repeating(b"\x38\x00\x32\x01a", 100_000)
+    assert pb.PayManyRequest.FromString(encoded).payments[0].memo == "a"
+    assert "later ones replace" in guard(pb.PayManyRequest.FromString, STREAM)(encoded).message
+
+
+def test_a_request_with_some_needless_fields_is_accepted_as_some_encoders_write_them():
+    encoded = repeating(b"\x3a\x04more\x32\x00", 10_000)
+    assert guard(pb.PayManyRequest.FromString, STREAM)(encoded) == pb.PayManyRequest.FromString(encoded)
+
+
+def test_thousands_of_unknown_fields_are_not_counted_to_their_end():
+    encoded = (b"\x78" + b"\x8a" * 9 + b"\x01") * 4000 + b"\x7a\x80\x80\x02" + b"\x8a" * 32_768
+    assert pb.PayManyRequest.FromString(encoded) is not None
+    assert "too many items" in guard(pb.PayManyRequest.FromString, STREAM)(encoded).message
+
+
 def test_unknown_fields_in_an_answer_are_dropped():
     known = bank_pb2.GetBalancesResponse(balances=[pb.Balance(account="alice@HDFC")])
     more = bank_pb2.GetBalancesResponse.FromString(known.SerializeToString())

@@ -22,7 +22,7 @@ from nodes.runtime.rpc import Context
 from nodes.runtime.tls import Peer, read_peer
 
 _TAKEN_BACK = (
-    f"too many calls were cancelled or had too much metadata: this certificate is cut off for {CUT_OFF_S:g} s"
+    f"too many calls were cancelled, unreadable or too large: this certificate is cut off for {CUT_OFF_S:g} s"
 )
 _COMES_ANEW = "a certificate that is cut off keeps reconnecting from this host: new connections from it must wait"
 _HOARDED = {

@@ -1,8 +1,8 @@
 """Limits how many calls a certificate may open and cancel, which costs a node more than the client.
 
-Each cancelled call adds to a debt that decreases over time; one with too much metadata adds by its size. A caller
-that owes too much is cut off for a while. Nothing else stops a program that opens and resets calls as fast as it
-can (CVE-2023-44487), since everyone else waits behind what it leaves in the queue.
+Each cancelled call adds to a debt that decreases over time; one with too much metadata or an unreadable request
+adds by its size. A caller that owes too much is cut off for a while. Nothing else stops a program that opens and
+resets calls as fast as it can (CVE-2023-44487), since everyone else waits behind what it leaves in the queue.
 
 The limit is far above what an honest program reaches: one that exits with as many calls in flight as a certificate
 may have, one whose calls time out again and again, or one that has tried for 15 seconds to reach a frozen node.
