@@ -13,7 +13,8 @@ from interbank.v1 import bank_pb2 as pb
 
 class _Message(NamedTuple):
     items: int
-    has_marker: bool
+    cut: int
+    """The number of its marker; 0 if it has none."""
 
 
 class Owed:
@@ -26,7 +27,7 @@ class Owed:
     def send(self, request: pb.TransactRequest) -> None:
         """Note the next message."""
         items = len(request.prepares.payment_ids) + len(request.decides.payment_ids)
-        self._messages.append(_Message(items, bool(request.cut)))
+        self._messages.append(_Message(items, request.cut))
 
     def settle(self, response: pb.TransactResponse) -> None:
         """Match a response to the messages it answers; raises ConnectionError if none fit or it says too much."""
@@ -37,5 +38,6 @@ class Owed:
         self._done_number = response.done_number
         if len(response.votes.payment_ids) + len(response.contradictions) > sum(each.items for each in answered):
             raise ConnectionError("the bank's answer has more items than its question")
-        if any(each.has_marker for each in answered) and not response.HasField("cut"):
+        newest = max(each.cut for each in answered)
+        if newest and response.cut.number != newest:
             raise ConnectionError("the bank ignored the marker of a cut")

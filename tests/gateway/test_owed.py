@@ -41,6 +41,8 @@ def test_messages_may_be_answered_one_by_one_or_several_at_once(owed):
         ([answer(1, votes=3, contradictions=1)], "more items than its question"),
         ([answer(1), answer(2, votes=2)], "more items than its question"),
         ([answer(4, votes=6)], "ignored the marker"),
+        ([answer(4, cut=pb.BankCut())], "ignored the marker"),
+        ([answer(4, cut=pb.BankCut(number=6))], "ignored the marker"),
     ],
 )
 def test_an_unrequested_or_incomplete_answer_ends_the_stream(owed, answers, why):
