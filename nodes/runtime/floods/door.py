@@ -22,6 +22,9 @@ from nodes.runtime.floods.debts import Debts
 _SHUT_S = 3.0
 """How long the port is closed the first time."""
 _SHUT_MAX_S = 24.0
+_OPEN_MIN_S = 3.0
+"""After the longest time, the port stays open for this long, whoever comes. Otherwise one call at the right moment
+would close it again before TCP has retried for anybody, and a gateway would never reach its bank."""
 _OPEN_AGAIN_S = 1.0
 _SHUTS_FORGOTTEN_EACH_S = 1 / 60
 _COMES_MAX = 4.0
@@ -79,19 +82,25 @@ class Door:
         self._report = report
         self._newcomers = Newcomers(time.monotonic)
         self._shut_to: set[str] = set()
+        self._spared: set[str] = set()
 
     def came(self, address: Address) -> None:
         """Record a call from a client that is cut off; close the port to its host if it reconnects too often."""
         host = find_place(address[0])
+        if host in self._spared:
+            return
         if not self._newcomers.came(address) or host in self._shut_to or len(self._shut_to) >= _HOSTS_MAX:
             return
         for_s = self._newcomers.shut_out(host)
         self._shut_to.add(host)
-        asyncio.get_running_loop().call_later(for_s, self._open_to, host)
+        asyncio.get_running_loop().call_later(for_s, self._open_to, host, for_s)
         if self._filter():
             self._report(host, for_s)
 
-    def _open_to(self, host: str) -> None:
+    def _open_to(self, host: str, after_s: float) -> None:
+        if after_s >= _SHUT_MAX_S:
+            self._spared.add(host)
+            asyncio.get_running_loop().call_later(_OPEN_MIN_S, self._spared.discard, host)
         self._newcomers.distrust(host)
         self._shut_to.discard(host)
         self._open()

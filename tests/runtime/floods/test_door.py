@@ -1,7 +1,9 @@
 """A port is closed to a host from which a client that is cut off keeps reconnecting, and to nobody else."""
 
 import asyncio
+import itertools
 import socket
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -144,6 +146,23 @@ async def test_a_host_that_is_shut_out_can_connect_once_the_door_opens_again(vis
     after = visited.connect(visited.host)
     wait_until(lambda: is_in(after), "a connection after that")
     wait_until(lambda: is_in(meanwhile), "TCP tries again")
+
+
+async def test_no_call_closes_the_door_again_right_after_its_longest_closure(monkeypatch):
+    monkeypatch.setattr(door, "_SHUT_MAX_S", 0.01)
+    monkeypatch.setattr(door, "_OPEN_MIN_S", 0.5)
+    front, ports = Door(lambda *_: None), itertools.count()
+
+    async def annoy_while(is_shut):
+        async with asyncio.timeout(20):
+            while bool(front._shut_to) is is_shut:
+                await asyncio.sleep(0)
+                front.came(("10.0.0.1", next(ports)))
+        return time.monotonic()
+
+    shut_s = await annoy_while(is_shut=False)
+    await annoy_while(is_shut=True)
+    assert await annoy_while(is_shut=False) - shut_s >= 0.5
 
 
 async def test_other_hosts_can_connect_while_one_is_shut_out(visited):
