@@ -40,6 +40,8 @@ class Cutter:
     """Cuts connections off. For one event loop. ``report`` gets the number cut, at most once a second."""
 
     def __init__(self, report: Callable[[int], None]) -> None:
+        self.port = 0
+        """The port of the server that has accepted them."""
         self._report = report
         self._untold = 0
         self._told_at = -math.inf
@@ -70,7 +72,7 @@ class Cutter:
         loop = asyncio.get_running_loop()
         begins_s = loop.time()
         silenced = set()
-        for line in find_sockets(lambda line: other_end(line) in wanted):
+        for line in find_sockets(lambda line: find_caller(line, self.port) in wanted):
             # Closed one by one: thousands of duplicates would use up the descriptors of this process.
             with line:
                 address = other_end(line)
@@ -89,7 +91,7 @@ class Cutter:
 
     def _reset(self, addresses: Iterable[Address]) -> None:
         if silent := self._silent.intersection(addresses):
-            hang_up_on(silent)
+            hang_up_on(silent, self.port)
             self._silent -= silent
 
 
@@ -158,9 +160,9 @@ def _hold(descriptor: int) -> socket.socket | None:
         return None
 
 
-def hang_up_on(addresses: Container[Address]) -> None:
-    """Reset the connections that have these remote addresses."""
-    for line in find_sockets(lambda line: other_end(line) in addresses):
+def hang_up_on(addresses: Container[Address], port: int) -> None:
+    """Reset the connections to ``port`` that have these remote addresses."""
+    for line in find_sockets(lambda line: find_caller(line, port) in addresses):
         with line:
             hang_up(line)
 
@@ -170,6 +172,15 @@ def hang_up(line: socket.socket) -> None:
     with suppress(OSError):
         line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _HANG_UP_AT_ONCE)
         line.shutdown(socket.SHUT_RDWR)
+
+
+def find_caller(line: socket.socket, port: int) -> Address | None:
+    """Return the remote address of a connection to ``port``; None for any other socket.
+
+    The remote address alone does not tell: a caller can have that of a bank to which this process has connected.
+    """
+    address = other_end(line)  # first: only sockets of TCP have a port
+    return address if address and line.getsockname()[1] == port else None
 
 
 def other_end(line: socket.socket) -> Address | None:

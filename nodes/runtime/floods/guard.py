@@ -50,11 +50,11 @@ class FloodGuard:
 
     def listen_on(self, port: int, dial: Callable[[], grpc.aio.Channel]) -> None:
         """Start watching the connections to ``port``, where calls arrive; ``dial`` opens a channel to it."""
-        self._door.port = port
+        self._door.port = self._cutter.port = port
         of_requests, of_answers = (partial(self._note_hoarders, *each) for each in _HOARDED.items())
         watches = (
             partial(self._hoards.watch_requests, port, of_requests),
-            partial(self._hoards.watch_answers, of_answers),
+            partial(self._hoards.watch_answers, port, of_answers),
             partial(self._crowding.watch, dial),
         )
         self._watching = [asyncio.create_task(self._keep_up(watch)) for watch in watches]

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import Message
 
-from nodes.runtime.floods.connections import Address, hang_up_on, look_at_sockets, other_end, parse_peer
+from nodes.runtime.floods.connections import Address, find_caller, hang_up_on, look_at_sockets, parse_peer
 from nodes.runtime.floods.debts import Debts
 
 _LOOK_EVERY_S = 0.25
@@ -116,12 +116,12 @@ class Hoards:
             self._taken_back.owe(None)
         self._untaken.pop(task, None)
 
-    async def watch_answers(self, report: Report) -> None:
-        """Hang up on clients that leave too many responses unread, until cancelled."""
+    async def watch_answers(self, port: int, report: Report) -> None:
+        """Hang up on clients of ``port`` that leave too many responses unread, until cancelled."""
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
             if len(self._untaken) > _UNTAKEN_MAX:
-                _end_hoards(_pick_largest(self._count_untaken(), _UNTAKEN_MAX), report)
+                _end_hoards(_pick_largest(self._count_untaken(), _UNTAKEN_MAX), port, report)
 
     def _count_untaken(self) -> dict[Address, int]:
         """Return how many responses have been unread for long, by connection."""
@@ -148,7 +148,7 @@ class Hoards:
             hoards = find_hoards(before, now)
             if not hoards and size > much:
                 hoards = find_hoards(before, {address: held._replace(metadata=0) for address, held in now.items()})
-            _end_hoards(hoards, report)
+            _end_hoards(hoards, port, report)
             if hoards:
                 asyncio.get_running_loop().call_later(_FREED_AFTER_S, _give_back_memory)
             else:  # the growth was legitimate
@@ -180,8 +180,7 @@ def read_received(port: int) -> dict[Address, int]:
     received = {}
 
     def look(line: socket.socket) -> None:
-        # The remote address first: only sockets of TCP have a port.
-        if (address := other_end(line)) and line.getsockname()[1] == port:
+        if address := find_caller(line, port):
             info = line.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED.size)
             [received[address]] = _RECEIVED.unpack(info)
 
@@ -211,9 +210,9 @@ def _pick_largest(sizes: Mapping[Address, int], left_max: int) -> dict[Address, 
     return picked
 
 
-def _end_hoards(hoards: Mapping[Address, int], report: Report) -> None:
+def _end_hoards(hoards: Mapping[Address, int], port: int, report: Report) -> None:
     if hoards:
-        hang_up_on(hoards)
+        hang_up_on(hoards, port)
         report(list(hoards), sum(hoards.values()))
 
 

@@ -50,6 +50,12 @@ def lines(request):
         near.close()
 
 
+def cutter_of(lines, report):
+    cutter = Cutter(report)
+    cutter.port = lines[0][1].getsockname()[1]
+    return cutter
+
+
 def peer_of(far):
     host, port = far.getsockname()[:2]
     return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
@@ -59,7 +65,7 @@ def peer_of(far):
 async def test_only_the_given_connection_goes_dead_and_is_reset_later(lines, monkeypatch):
     monkeypatch.setattr(connections, "SILENT_S", 0.3)
     told, cut = [], asyncio.Event()
-    cutter = Cutter(lambda count: (told.append(count), cut.set()))
+    cutter = cutter_of(lines, lambda count: (told.append(count), cut.set()))
     (bad, bad_near), (good, good_near) = lines
     cutter.cut(parse_peer(peer_of(bad)))
     cutter.cut(parse_peer(peer_of(bad)))
@@ -95,11 +101,21 @@ def is_reset(line):
 
 async def test_a_connection_that_is_gone_is_ignored(lines):
     told = []
-    cutter = Cutter(told.append)
+    cutter = cutter_of(lines, told.append)
     gone = peer_of(lines[0][0])
     for line in lines[0]:
         line.close()
     cutter.cut(parse_peer(gone))
+    cutter._cut_all()
+    assert told == []
+    cutter.close()
+
+
+async def test_a_connection_that_this_process_has_made_is_never_cut(lines):
+    """A local client can bind a bank's port, and then has the same remote address as the link to that bank."""
+    told = []
+    cutter = cutter_of(lines, told.append)
+    cutter.cut(connections.other_end(lines[0][0]))
     cutter._cut_all()
     assert told == []
     cutter.close()
@@ -126,7 +142,7 @@ async def test_searching_for_connections_takes_only_a_small_part_of_the_time(mon
 async def test_a_connection_is_reset_at_once_if_only_root_may_silence_it(lines, monkeypatch):
     monkeypatch.setattr(connections, "_silence", lambda _: False)
     told = []
-    cutter = Cutter(told.append)
+    cutter = cutter_of(lines, told.append)
     (bad, bad_near), (good, good_near) = lines
     cutter.cut(parse_peer(peer_of(bad)))
     cutter._cut_all()
@@ -137,7 +153,7 @@ async def test_a_connection_is_reset_at_once_if_only_root_may_silence_it(lines, 
 
 
 async def test_closing_the_cutter_releases_dead_connections_at_once(lines):
-    cutter = Cutter(lambda _: None)
+    cutter = cutter_of(lines, lambda _: None)
     (bad, bad_near), _ = lines
     cutter.cut(parse_peer(peer_of(bad)))
     cutter._cut_all()
