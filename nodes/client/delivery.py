@@ -187,11 +187,13 @@ class Delivery:
 
         The earlier send may have been accepted, or may still arrive.
         """
+        # Before asking: the answer is about the moment at which the gateway looked, however late it is read.
+        may_arrive = self._outbox.may_yet_arrive(earlier)
         try:
             # Only this payer's: anyone can have paid the user under the same id.
             view = self._client.payment(item.request.payment_id, item.user, payer=item.user)
         except NotFound:
-            if self._outbox.may_yet_arrive(earlier):
+            if may_arrive:
                 return Verdict(None, f"{reason}; it was sent before, got no answer, and may still arrive")
             return Verdict(State.REFUSED, reason)
         except ClientError as error:

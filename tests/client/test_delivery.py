@@ -212,6 +212,22 @@ def test_a_leap_of_the_clock_does_not_make_a_refusal_final_too_early(outbox):
     assert ended.state is State.COMMITTED
 
 
+def test_an_earlier_send_that_could_arrive_after_the_gateway_had_looked_keeps_a_refusal_from_being_final(outbox):
+    """The answer may be read minutes later, as by a shell that was stopped with Ctrl-Z."""
+    uptime_s = 0.0
+
+    class Slow(Gateway):
+        def payment(self, *asked, **more):
+            nonlocal uptime_s
+            uptime_s += UNDER_WAY_S_MAX + 1
+            return super().payment(*asked, **more)
+
+    outbox = Outbox(outbox.path, uptime=lambda: uptime_s)
+    outbox.mark_sent(*save(outbox))
+    [ended] = deliver(outbox, Slow(NotAllowed("suspended"), COMMITTED, looked_up=NotFound("none")))
+    assert ended.state is State.COMMITTED
+
+
 def test_a_refusal_is_final_once_no_earlier_send_can_arrive(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
