@@ -8,7 +8,7 @@ faults, then a calm in which everything must finish.
 
 WHAT GOES WRONG. Each schedule picks a theme, nodes or shells or both, and its own rate for each of these faults:
 
-- a process dies, at any SQL statement or between two messages that it sends; a node is paused past every timeout
+- a process dies, within a transaction or between two messages that it sends; a node is paused past every timeout
 - messages are lost, duplicated, reordered, or arrive again much later; streams break; a bank is cut off; days pass
 - shells are killed in the middle of a call; users cancel, reuse an id, and lose the right to pay
 - the gateway asks a bank for a payment that nobody ordered
@@ -73,6 +73,11 @@ payment's id:
     dies NAME WHERE; dead NAME  it dies between two messages; it is dead, and only its disk is left
     start, break                a node starts; a bank's stream breaks
     cut off or heal BANK        BANK's messages are held up in both directions, or flow again
+    pause or resume NODE        NODE stops as by SIGSTOP, or goes on
+    kill, break call USER       a shell is killed; the call that it waits for fails
+    cancel, take id PAYMENT     a user cancels a payment in the outbox; another program uses its id
+    suspend or readmit USER     USER loses the right to pay, or gets it back
+    story: NAME                 the next events belong together (bad_day.py); NAME is that of their method
     want a cut, cut             somebody requests a consistent cut; its outcome
     calm                        the bad day is over: from here on everything must finish
 

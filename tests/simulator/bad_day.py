@@ -3,6 +3,9 @@
 Each schedule picks a theme, and its own rate for each event (swarm testing). This also finds bugs that only show
 when an event hardly ever happens, or happens all the time.
 
+Most events are single faults. A *story* chains several, where chance alone would need thousands of days to do so.
+It only sets the scene: each of its steps can fail like any other, and it checks nothing itself.
+
 Source: Groce et al., Swarm Testing (ISSTA 2012).
 """
 
@@ -26,9 +29,10 @@ class Theme(NamedTuple):
 
 
 _THEMES = (
-    *[Theme(steps=40, nodes=1, shells=0, users=0)] * 6,
-    *[Theme(steps=50, nodes=0.1, shells=6, users=1)] * 3,
+    *[Theme(steps=40, nodes=1, shells=0, users=0)] * 14,
+    *[Theme(steps=50, nodes=0.1, shells=6, users=1)] * 6,
     Theme(steps=100, nodes=1, shells=1.5, users=3),
+    Theme(steps=200, nodes=1, shells=0.7, users=3),
 )
 """Most days are short and about one thing, because a rare bug needs several faults to hit the same payment."""
 
@@ -56,14 +60,14 @@ class BadDay:
             (theme.nodes * world.network.is_orderly, nodes.happenings_of_cuts()),
             (theme.shells, shells.happenings()),
         )
-        weights = {
-            event: share * weight * dice.choice(factors)
+        weighted = [
+            (event, share * weight * dice.choice(factors))
             for share, happenings in tables
             if share
             for weight, factors, event in happenings
-        }
+        ]
         self._first = shells.save_some if theme.users else world.callers.want
-        self._to_come = dice.choices([*weights], [*weights.values()], k=theme.steps)
+        self._to_come = dice.choices(*zip(*weighted, strict=True), k=theme.steps)
 
     def pass_by(self) -> None:
         """Run the whole bad day. It begins with somebody who wants to pay, mostly with all banks connected."""

@@ -111,7 +111,7 @@ class Bank:
 
 
 def _is_rightful(prepare: Prepare) -> bool:
-    """Judge as `nodes.bank.conversions` does. Here a login is the name of its user, and is always valid."""
+    """Judge as `nodes.bank.conversions` does. Here a login is its user's name, and is valid all day."""
     fields, order = (*prepare[:2], *prepare[3:8]), prepare.authority
     if order is None:
         return False

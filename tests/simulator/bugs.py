@@ -350,5 +350,20 @@ MUTANTS = [
     Mutant("dates a decision by its uptime", Coordinator, "_decide", "self._now_us", "self._now_ms * 1000"),
     Mutant("holds an older try again when it refuses the newer", Participant, "prepare", "return self._vote_first(prepare)", "vote = self._vote_first(prepare)\n    if hold is not None and vote.reason:\n        self.ledger.promise(hold, *[self.ledger.find_side(name, hold.currency) for name in hold[3:5]])\n    return vote"),
     Mutant("says that it has not cancelled what it has", Outbox, "cancel", "if not is_done:", "if True:"),
+    # -- only long histories show these
+    Mutant("asks too late whether a send may yet arrive", Delivery, "_look_back", "if may_arrive:", "if self._outbox.may_yet_arrive(earlier):"),
+    Mutant("answers for a try of two epochs before", Coordinator, "answer_inquiry", "and decision.epoch == epoch", "and (decision.epoch - epoch) % 2 == 0"),
+    Mutant("counts only the largest hold of an account", Participant, "_vote_first", "_refuse(debit, credit,", "_refuse(debit and Account(debit.name, debit.currency, debit.posted, max([h.amount_minor for h in ledger.holds.values() if h.debit_account == debit_name], default=0)), credit,"),
+    Mutant("drops the rest of a long history when it saves", HistoryIndex, "_take_slice", "if sequences:", "if False:"),
+    Mutant("begins the next run of holds too early", bank_store, "_find_runs", "first = end", "first += 1"),
+    Mutant("keeps the time of the first send", Outbox, "_set", "sent_at = ?", "sent_at = iif(?3 IS NULL, NULL, coalesce(sent_at, ?3))"),
+    Mutant("takes for lost what is overdue", Delivery, "_look_back", "may_yet_arrive(earlier)", "may_yet_arrive(earlier) and not self._outbox.is_overdue(item)"),
+    Mutant("goes on past an unknown one once one has ended", Delivery, "deliver_all", "if settled is None:", "if settled is None and ended:\n                continue\n            if settled is None:"),
+    Mutant("lets a try of two epochs ago take over a hold", Participant, "prepare", "if hold.epoch > prepare.epoch:", "if hold.epoch == prepare.epoch + 1:"),
+    Mutant("takes an abort of two epochs ago for a contradiction", Participant, "_decide_again", "decide.epoch < entry.epoch", "decide.epoch == entry.epoch - 1"),
+    Mutant("looks up three doubts of a bank only", gateway_turn, "_keys", "_ in transactions]", "_ in transactions[:3]]"),
+    Mutant("takes the answer to the marker before last", Markers, "take_answer", "cut.number != self.number", "(cut.number - self.number) % 2"),
+    Mutant("presumes aborted what it committed three epochs ago", Coordinator, "answer_inquiry", "and decision.epoch == epoch", "and decision.epoch == epoch > self.epoch - 3"),
+    Mutant("holds back two inquiries only", Markers, "answer_inquiry", "if self._ended is None:", "if self._ended is None or len(self._held_back) >= 2:"),
 ]
 # fmt: on

@@ -1,5 +1,6 @@
 """Clients without an outbox: they request payments, and repeat them with the same or a changed body."""
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from nodes.core.coordinator import BankUnknown, Decided, Differs
@@ -38,11 +39,13 @@ class Callers:
                 payment = payment._replace(payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD")
         self._want(payment)
 
-    def want_from(self, bank: str) -> None:
-        """Request a small payment out of ``bank``, under an id that nobody has used."""
+    def want_from(self, bank: str, payers: Sequence[str] = USERS, amount_minor: int = 1) -> None:
+        """Request a payment by one of ``payers`` out of ``bank``, under an id that nobody has used."""
         payment_id = bytes([self._ids + len(self._wanted)]) * 16
-        payer, payee = self._world.dice.sample(USERS, 2)
-        self._want(Payment(payment_id, payer, bank, payee, self._world.dice.choice(BANKS), 1, "INR", ""))
+        choice = self._world.dice.choice
+        payer = choice(payers)
+        payee = choice([user for user in USERS if user != payer])
+        self._want(Payment(payment_id, payer, bank, payee, choice(BANKS), amount_minor, "INR", ""))
 
     def _want(self, payment: Payment) -> None:
         if payment.key not in self._wanted:

@@ -38,12 +38,16 @@ class Calm:
             self.play_on()
 
     def _reconnect(self) -> None:
-        """Start the nodes that are down, and open the streams that are gone or may have lost a prepare or vote."""
+        """Start the nodes that are down, and open the streams that are gone or may have lost a prepare or vote.
+
+        On days whose disks were copied, open all: that compares the books of both sides once more.
+        """
         world, gateway = self._world, self._world.gateway
+        opens_all = gateway is not None and (world.is_copied or bool(gateway.coordinator.open))
         for bank in BANKS:
             if world.process(bank) is None:
                 world.start(bank)
-            elif gateway is not None and (gateway.coordinator.open or not gateway.lines[bank].is_connected):
+            elif gateway is not None and (opens_all or not gateway.lines[bank].is_connected):
                 world.open_stream(bank)
         if gateway is None:
             world.start(GATEWAY)

@@ -1,8 +1,8 @@
 """A disk that outlives its process, and can make it die.
 
 A disk is an in-memory SQLite database. The process that writes to it can be killed at any statement of a
-transaction, COMMIT included. SQLite's own rollback then removes what was not committed. What a power cut leaves of
-a COMMIT needs a real file; tests/power_loss covers that.
+transaction (`arm`), COMMIT included. SQLite's own rollback then removes what was not committed. What a power cut
+leaves of a COMMIT needs a real file; tests/power_loss covers that.
 """
 
 from collections.abc import Callable

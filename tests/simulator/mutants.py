@@ -19,9 +19,10 @@ from tests.simulator.schedule import Result, run_schedule
 SCHEDULES_MAX = 10_000
 _COMMON = 20
 _RARE_FROM = 150
+"""Earlier schedules are soon reached anyway."""
 _RARE = (
-    150, 160, 166, 177, 214, 221, 226, 233, 257, 267, 279, 288, 292, 321, 335, 350, 361, 389, 412, 430, 436,
-    480, 508, 564, 613, 617, 649, 697, 825, 830, 833, 1006, 1397, 1610, 2189,
+    165, 170, 182, 185, 213, 219, 224, 232, 234, 244, 265, 270, 335, 373, 401, 484, 504, 523, 676, 811, 993,
+    1034, 1201, 1211, 1222, 1320, 1632, 2038, 3598,
 )  # fmt: skip
 """Schedules with rare coincidences. They catch most mutants that the first schedules miss, which saves minutes."""
 

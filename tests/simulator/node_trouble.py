@@ -1,8 +1,4 @@
-"""What goes wrong with gateway, banks and the links between them, while callers pay and repeat their payments.
-
-Most events are single faults. The *stories* chain several, where chance alone would need thousands of days to do
-so. A story only sets the scene: it can fail at any step like everything else, and checks nothing itself.
-"""
+"""What goes wrong with gateway, banks and the links between them, while callers pay and repeat payments."""
 
 from nodes.core import authority
 from nodes.core.authority import Authority
@@ -38,8 +34,10 @@ class NodeTrouble:
             (1, SOMETIMES, self._cut_off_or_heal),
             (1, SOMETIMES, self._pause_or_resume),
             (0.5, SOMETIMES, self._ask_for_what_nobody_ordered),
+            (0.1, SOMETIMES, routine.let_days_pass),
             (0.7, SOMETIMES, self._begin_again_in_next_epoch),
-            (0.4, SOMETIMES, self._hold_several),
+            (0.3, SOMETIMES, self._hold_three),
+            (0.1, SOMETIMES, self._end_some_of_five),
             (0.1, SOMETIMES, self._reconnect_between_payments),
         ]
 
@@ -119,9 +117,11 @@ class NodeTrouble:
     def _begin_again_in_next_epoch(self) -> None:
         """Restart the gateway while banks hold money and inquire, and begin again, perhaps with another body."""
         world, routine = self._world, self._routine
+        world.note("story: begin again in next epoch")
         routine.go_well("pay", "receive")
         self._ask(self._dice.choice(BANKS))
-        routine.restart(GATEWAY)
+        for _ in range(self._dice.choice((1, 1, 2))):
+            routine.restart(GATEWAY)
         world.callers.ask_again()
         world.callers.insist()
         routine.go_well("pay")
@@ -134,26 +134,37 @@ class NodeTrouble:
                 world.deliver(message)
                 world.turn(message.to)
 
-    def _hold_several(self) -> None:
+    def _hold_three(self) -> None:
         """Let one bank promise three payments, one after another. In between some may end, or it may restart."""
         world, routine, bank = self._world, self._routine, self._dice.choice(BANKS)
+        world.note("story: hold three", bank)
+        # Sometimes the third is too much for the account.
+        payers, amount_minor = self._dice.choice([(USERS, 1), (USERS, 1), (USERS[:1], 120)])
         for _ in range(3):
-            world.callers.want_from(bank)
+            world.callers.want_from(bank, payers, amount_minor)
             routine.go_well("pay", "receive")
             world.now_ms += 1
             if (fate := self._dice.random()) < 0.2:
                 routine.go_well("hear")
             elif fate < 0.4:
                 routine.restart(bank)
-        if self._dice.random() < 0.5:
-            # All that do not need the bank that is cut off end together.
-            self._cut_off_or_heal()
-            routine.gather()
-            routine.gather()
+
+    def _end_some_of_five(self) -> None:
+        """Let one bank promise five payments. If another is then cut off, all that do not need it end together."""
+        world, routine, bank = self._world, self._routine, self._dice.choice(BANKS)
+        world.note("story: end some of five", bank)
+        for _ in range(5):
+            world.callers.want_from(bank)
+        routine.gather()
+        routine.gather()
+        self._cut_off_or_heal()
+        routine.gather()
+        routine.gather()
 
     def _reconnect_between_payments(self) -> None:
         """Replace a bank's stream while its vote is due, in the very turn in which its next payment begins."""
         world, bank = self._world, self._dice.choice(BANKS)
+        world.note("story: reconnect between payments", bank)
         world.callers.want_from(bank)
         self._routine.go_well("pay")
         world.callers.want_from(bank)
@@ -164,7 +175,7 @@ class NodeTrouble:
     def _ask_past_markers(self) -> None:
         """Let votes be counted while a bank's marker is in transit, and let that bank inquire about its holds."""
         world, routine, bank = self._world, self._routine, self._dice.choice(BANKS)
-        world.note("ask past markers", bank)
+        world.note("story: ask past markers", bank)
         world.callers.want_from(bank)
         routine.go_well("pay", "receive")
         self._take_cut()
@@ -172,12 +183,13 @@ class NodeTrouble:
         if self._dice.random() < 0.5:
             routine.go_well("receive", but_to=bank)
         routine.go_well("hear")
-        self._ask(bank)
+        for _ in range(3):
+            self._ask(bank)
         routine.go_well("inquire", "receive_decisions")
 
     def _open_streams_among_votes(self) -> None:
         """Renew all streams while payments begin: some open in the turn in which others vote. Then take a cut."""
-        self._world.note("open among votes")
+        self._world.note("story: open streams among votes")
         for bank in BANKS:
             self._world.open_stream(bank)
         self._world.callers.want()

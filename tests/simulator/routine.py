@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from nodes.client.outbox import EXPIRES_AFTER_S
 from tests.simulator.gateway import TIMEOUT_MS
 from tests.simulator.network import BANKS, NODES, Message
 from tests.simulator.world import World
@@ -60,7 +61,7 @@ class Routine:
     def go_well(self, *kinds: str, but_to: str = "") -> None:
         """Deliver the messages in transit in order, and let their receivers act on each.
 
-        If ``kinds`` are given, only those: first all of the first kind, and so on.
+        If ``kinds`` are given, only those: first all of the first kind, and so on. Those for ``but_to`` wait.
         """
         world = self._world
         for kind in kinds or ("",):
@@ -83,13 +84,17 @@ class Routine:
             self._world.deliver(message)
         return is_there
 
+    def let_days_pass(self) -> None:
+        """Let half of the time pass for which a payment may wait in an outbox, or a little more than all of it."""
+        self._world.let_time_pass(self._dice.choice((EXPIRES_AFTER_S * 500, EXPIRES_AFTER_S * 1000 + 1000)))
+
     def kill(self, node: str) -> None:
         """Let a node die, unless it is down."""
         if self._world.process(node) is not None:
             self._world.kill(node)
 
     def restart(self, node: str) -> None:
-        """Let a node die, start and connect before anything else happens. Messages in transit survive."""
+        """Let a node die, start and connect before anything else happens."""
         self.kill(node)
         self._world.start(node)
         self.go_well("open", "hear_opening")

@@ -6,7 +6,6 @@ A shell that waits for an answer lets the schedule go on, so most of these event
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from nodes.client.outbox import EXPIRES_AFTER_S
 from nodes.client.payments import PaymentRequest
 from nodes.core.violations import format_payment_id
 from tests.simulator.callers import draw_payment
@@ -36,13 +35,14 @@ class ShellTrouble:
             (2, SOMETIMES, self._break_call),
             (0.5, SOMETIMES, self._kill_shell),
             (1.5, SOMETIMES, self._cancel),
-            (0.5, SOMETIMES, self._let_days_pass),
+            (0.5, SOMETIMES, self._routine.let_days_pass),
             (0.5, SOMETIMES, self._routine.break_stream),
             (0.5, SOMETIMES, self._world.callers.take_id),
             (0.7, SOMETIMES, self._suspend_or_readmit),
             (0.5, SOMETIMES, self._cancel_and_leave),
             (2, SOMETIMES, self._suspend_for_one_call),
             (1, SOMETIMES, self._take_id_for_one_call),
+            (0.3, SOMETIMES, self._send_twice_days_later),
         ]
 
     def _choose_shell(self) -> Shell:
@@ -51,8 +51,8 @@ class ShellTrouble:
     # -- single events ----------------------------------------------------------
 
     def save_some(self) -> None:
-        """Let users save a payment or two in their outboxes, to be sent later."""
-        for _ in range(self._dice.choice((1, 1, 2))):
+        """Let users save up to three payments in their outboxes, to be sent later."""
+        for _ in range(self._dice.choice((1, 1, 1, 2, 2, 3))):
             self._save()
 
     def _save(self) -> None:
@@ -79,7 +79,9 @@ class ShellTrouble:
 
     def _break_call(self) -> None:
         """Let a shell's call fail, although its request may still arrive."""
-        self._choose_shell().is_call_broken = True
+        shell = self._choose_shell()
+        self._world.note("break call", shell.user)
+        shell.is_call_broken = True
 
     def _kill_shell(self) -> None:
         """Kill a shell in the middle of a call. The next one finds on its disk what it was about to do."""
@@ -90,13 +92,9 @@ class ShellTrouble:
     def _cancel(self) -> None:
         promised = self._world.witness.promises
         if promised:
-            payment = self._dice.choice(promised[-2:])
+            payment = self._dice.choice(promised[-2:] if self._dice.random() < 0.7 else promised)
             self._world.note("cancel", payment)
             self._world.shells[payment.payer].cancel(payment)
-
-    def _let_days_pass(self) -> None:
-        """Let half of the time pass for which a payment may wait in an outbox, or a little more than all of it."""
-        self._world.let_time_pass(self._dice.choice((EXPIRES_AFTER_S * 500, EXPIRES_AFTER_S * 1000 + 1000)))
 
     def _suspend_or_readmit(self) -> None:
         """Take the right to pay from a user, or give it back."""
@@ -104,25 +102,26 @@ class ShellTrouble:
         self._world.note("suspend or readmit", user)
         self._world.suspended ^= {user}
 
-    # -- stories (`tests.simulator.node_trouble`) -------------------------------
+    # -- stories ----------------------------------------------------------------
 
     def _cancel_and_leave(self) -> None:
         """Cancel a payment, perhaps while an earlier one is being sent, whose answer is read days later."""
+        self._world.note("story: cancel and leave")
         self._cancel()
         self._let_calls_succeed()
-        self._let_days_pass()
+        self._routine.let_days_pass()
 
     def _suspend_for_one_call(self) -> None:
         """Suspend a user while a repeated call arrives. The first call may arrive after the suspension."""
         world = self._world
         again = self._find_sent_again()
         if again is not None:
-            world.note("suspend for one call", again.sender)
+            world.note("story: suspend for one call", again.sender)
             world.suspended.add(again.sender)
             self._routine.let_arrive(again)
             world.suspended.discard(again.sender)
             world.let_time_pass(self._dice.choice([0, 100_000]))
-            self._let_look_back(again.sender)
+            self._let_look_back(again.sender, self._dice.choice((self._let_answers_arrive, self._answer_late)))
 
     def _take_id_for_one_call(self) -> None:
         """Let a repeated call find another payment under its id, which then comes to nothing.
@@ -132,12 +131,18 @@ class ShellTrouble:
         world = self._world
         again = self._find_sent_again()
         if again is not None:
-            world.note("take id for one call", again.sender)
+            world.note("story: take id for one call", again.sender)
             world.callers.take_id_of(again.body.payment)
             self._routine.let_arrive(world.network.bag[-1])
             self._routine.let_arrive(again)
             world.turn(GATEWAY)
-            self._let_look_back(again.sender, partial(self._routine.restart, GATEWAY))
+            self._let_look_back(again.sender, self._let_answers_arrive, partial(self._routine.restart, GATEWAY))
+
+    def _send_twice_days_later(self) -> None:
+        """Let a payment that was sent long ago be sent twice more: without an answer, and then to be refused."""
+        self._world.note("story: send twice days later")
+        self._routine.let_days_pass()
+        self._go_on(*(self._break_call, self._choose_shell().deliver) * 2, self._suspend_for_one_call)
 
     def _find_sent_again(self) -> Message | None:
         """Return a shell's newest call if an earlier one for the same payment is still in transit."""
@@ -154,4 +159,12 @@ class ShellTrouble:
         routine = self._routine
         for answer in [message for message in self._world.network.bag if message.to == user][-1:]:
             routine.let_arrive(answer)
-        self._go_on(partial(routine.go_well, "look"), partial(routine.go_well, "answer"), *then)
+        self._go_on(partial(routine.go_well, "look"), *then)
+
+    def _let_answers_arrive(self) -> None:
+        self._routine.go_well("answer")
+
+    def _answer_late(self) -> None:
+        """Let earlier calls arrive after the gateway has looked, and the shell read its answer days later."""
+        self._routine.go_well("answer", "pay")
+        self._routine.let_days_pass()

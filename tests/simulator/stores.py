@@ -35,7 +35,8 @@ def check_stores(world: World) -> int:
     """Run all checks; return how many old copies were noticed, of those that any node could know about."""
     assert world.gateway is not None
     decisions = read_decisions(world.disks[GATEWAY])
-    _check_history(world.gateway.store, decisions, world.dice.choice(USERS))
+    for user in USERS if world.copies else [world.dice.choice(USERS)]:
+        _check_history(world.gateway.store, decisions, user)
     if world.copies:
         _check_banks(world.gateway.store, decisions)
     for node in NODES:

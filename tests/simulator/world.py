@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+from ast import literal_eval
 from math import inf
 from random import Random
 from types import ModuleType
@@ -87,6 +88,7 @@ class World:
         self._vary(bank_store, "_FOLDED_AT_START", 0)
         self._vary(history_index, "_MERGED_FROM", 2)
         self._vary(history_index, "_SLICE_MIN", 1)
+        self._vary(history_index, "_ONE_USER_AT_ONCE", 1)
 
         self.crash_rate = 0.0
         """The probability that a process dies, in each turn and before each message that it sends."""
@@ -253,7 +255,11 @@ _ID = re.compile(r"b'(\\x..|\\.|.)\1{15}'")
 _MEMBER = re.compile(r"<(\w+\.\w+): \d+>")
 
 
+def _name_id(found: re.Match[str]) -> str:
+    return f"#{literal_eval(found[0])[0]:02x}"
+
+
 def make_readable(text: str) -> str:
     """Return an event as one line without hashes, and with #01 for a payment id of sixteen bytes 01."""
     text = _HASH.sub("", " ".join(text.split()))
-    return _MEMBER.sub(r"\1", _ID.sub(lambda found: f"#{found[1][-2:]}", text))
+    return _MEMBER.sub(r"\1", _ID.sub(_name_id, text))
