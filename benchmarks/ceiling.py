@@ -1,7 +1,7 @@
 """``python -m benchmarks.ceiling``: the loads of `cluster bench` on a gateway that does nothing.
 
-It answers every payment with *committed*, over mutual TLS: no login, no check, no log, no bank, no disk. No
-gateway that is served by gRPC for Python can be faster on this machine, whatever its own code does.
+It answers every payment with *committed*, over mutual TLS: no login, no check, no log, no bank, no disk. So it
+shows what one process of grpc.aio and the callers allow on this machine, whatever the gateway's own code does.
 """
 
 import argparse

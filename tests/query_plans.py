@@ -5,6 +5,8 @@ from typing import Any
 
 import apsw
 
+_NO_TABLES = "CONSTANT ROW", "CONSTANT ROWS", "VALUES CLAUSE"
+
 
 def find_scans(connection: apsw.Connection, work: Callable[[], object]) -> list[str]:
     """Call ``work``, and return those of its statements that scan or sort a whole table."""
@@ -24,6 +26,6 @@ def find_scans(connection: apsw.Connection, work: Callable[[], object]) -> list[
 
 def _scans(connection: apsw.Connection, statement: str, bindings: Any) -> bool:
     plan = [row[3] for row in connection.execute(f"EXPLAIN QUERY PLAN {statement}", bindings)]
-    walks = any(step.startswith("SCAN") and "CONSTANT" not in step for step in plan)
+    walks = any(step.startswith("SCAN") and not step.endswith(_NO_TABLES) for step in plan)
     sorts = any("TEMP B-TREE" in step for step in plan)
     return sorts or (walks and not statement.endswith("LIMIT 1"))

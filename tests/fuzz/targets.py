@@ -141,7 +141,8 @@ class Batches(RpcTarget):
     async def _ask(self, world: World, content: bytes, user: str) -> Ended:
         ended = await super()._ask(world, content, user)
         if ended.code is CODE.OK:
-            asked = sorted(each.payment_id for each in payment_pb2.PayManyRequest.FromString(content).payments)
+            payments = payment_pb2.PayManyRequest.FromString(content).payments
+            asked = sorted(each.payment_id[:64] for each in payments)  # as payment.proto says
             # The gateway may pause before it reads or answers (`Pace`).
             async with asyncio.timeout(_ANSWERED_WITHIN_S):
                 while len(results := _list_results(ended)) < len(asked):

@@ -249,12 +249,11 @@ async def test_calls_that_time_out_do_not_get_their_client_cut_off(served):
         await pay(channel, LOGGED_IN)
 
 
-async def test_a_client_that_keeps_sending_large_unreadable_requests_is_cut_off(served, monkeypatch):
-    monkeypatch.setattr(wasted_calls, "_OWED_MAX", 10)
-    monkeypatch.setattr(wasted_calls, "_MELTS_EACH_S", 0)
+async def test_a_client_is_cut_off_for_unreadable_requests_by_their_size(served, monkeypatch):
+    monkeypatch.setattr(wasted_calls, "_OWED_MAX", 3)
     async with served.client() as channel:
         send = channel.unary_unary("/interbank.v1.PaymentService/Login")
-        for _ in range(3):
+        for size in (100, 60_000):
             assert not served.lines("cut_off")
-            await fails(send(b"\xff" * 60_000, timeout=5))
+            await fails(send(b"\xff" * size, timeout=5))
     await served.wait_for("cut_off")
