@@ -43,6 +43,8 @@ class TokenIssuer:
     """Issues and verifies tokens."""
 
     def __init__(self, keys: TokenKeys, cluster: str) -> None:
+        self._public_pems: dict[str, float] = {}
+        """Each key that banks may need, and until when its tokens are accepted here."""
         self.use_keys(keys)
         self._issuer = Identity(cluster, PeerKind.GATEWAY).uri
         self._cluster = cluster
@@ -53,14 +55,16 @@ class TokenIssuer:
         self.key_id = name_key(keys.signs.public_key())
         self._known_keys = {name_key(key): (key, float(until)) for key, until in keys.retired}
         self._known_keys[self.key_id] = keys.signs.public_key(), math.inf
-        self._public_pems = [(write_public_key(key), until) for key, until in self._known_keys.values()]
+        # A key that is simply gone ends now, but payments that were accepted with it are still on their way.
+        self._public_pems = {pem: min(self._public_pems[pem], time.time()) for pem in self.public_keys()}
+        self._public_pems |= {write_public_key(key): until for key, until in self._known_keys.values()}
         # The cache does not record which key signed a token, so every token is verified again.
         self._remembered: OrderedDict[str, _Known] = OrderedDict()
 
     def public_keys(self) -> list[str]:
         """Return the keys of all logins behind payments in flight, as PEM; banks verify logins with them."""
         now = time.time()
-        return [pem for pem, until in self._public_pems if until + _UNDER_WAY_S > now]
+        return [pem for pem, until in self._public_pems.items() if until + _UNDER_WAY_S > now]
 
     def issue(self, user: str, role: int, *, token_id: str, thumbprint: str, now: float) -> tuple[str, float]:
         """Return a token for a user who calls with the certificate ``thumbprint``, and when it expires."""

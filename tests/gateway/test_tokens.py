@@ -450,3 +450,18 @@ def test_an_invalid_file_of_retired_keys_is_refused(tmp_path: Path, text: str) -
     find_retired(path).write_text(text)
     with pytest.raises(Unusable, match="is not a list of retired token keys"):
         load_token_keys(path)
+
+
+def test_banks_get_a_key_that_was_simply_replaced_for_as_long_as_its_payments_may_be_on_their_way(monkeypatch):
+    """A payment that had been accepted just before was declined for good, as not authorized."""
+    monkeypatch.setattr(tokens.time, "time", lambda: NOW)
+    issuer = TokenIssuer(TokenKeys(KEY, ()), "payments.local")
+    [old] = issuer.public_keys()
+    token, _ = issuer.issue("alice", 1, token_id="1", thumbprint=SHELL, now=NOW)
+    keys = TokenKeys(ec.generate_private_key(ec.SECP256R1()), ())
+    for later_s, is_sent in ((0, True), (59, True), (61, False)):
+        monkeypatch.setattr(tokens.time, "time", lambda later_s=later_s: NOW + later_s)
+        issuer.use_keys(keys)
+        assert (old in issuer.public_keys()) is is_sent
+        with pytest.raises(RequestRefused, match=INVALID):
+            issuer.verify(token, SHELL, NOW + later_s)
