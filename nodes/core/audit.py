@@ -38,7 +38,7 @@ from nodes.core.recovery import Recovery, find_last
 from nodes.core.resolution import Resolution
 
 _IDS_AT_ONCE = 1_000_000
-"""How many payment ids are kept in memory to find payments that were decided twice."""
+"""How many hashes of payment ids are compared at once to find payments that were decided twice."""
 _SUSPECTS_AT_ONCE = 500_000
 """How many payments are examined at once; if there are more, the streams are read again for each part."""
 _DECIDED_AT, _POSTED_AT = 13, 10

@@ -6,6 +6,7 @@ transactions. What remains is suspect, as is anything that occurs more than once
 few set operations per page, and `nodes.core.reconciliation` has few payments to reason about.
 """
 
+from array import array
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import compress
@@ -105,16 +106,20 @@ class _Side(Generic[Item]):
 
 
 def find_repeated_decisions(decisions: Pages, parts: int) -> set[PaymentKey]:
-    """Return the payments that were decided more than once, in ``parts`` passes to save memory."""
-    repeated: set[PaymentKey] = set()
-    for part in range(parts):
-        seen: set[PaymentKey] = set()
-        for page in decisions():
-            keys = [key for key in zip(page[2], page[3], strict=True) if hash(key) % parts == part]
-            fresh = set(keys)
-            repeated |= _find_repeated(keys, fresh, seen)
-            seen |= fresh
-    return repeated
+    """Return the payments that were decided more than once.
+
+    Keeps a hash of eight bytes for each, and compares them in ``parts``, since a set takes ten times as much. Only
+    if two are equal are the decisions read a second time.
+    """
+    hashes = [array("q") for _ in range(parts)]
+    for page in decisions():
+        for hashed in map(hash, zip(page[2], page[3], strict=True)):
+            hashes[hashed % parts].append(hashed)
+    twice = {hashed for part in hashes for hashed in _find_repeated(part, set(part), set())}
+    if not twice:
+        return set()
+    alike = [key for page in decisions() for key in zip(page[2], page[3], strict=True) if hash(key) in twice]
+    return _find_repeated(alike, set(alike), set())
 
 
 def _find_repeated(items: Sequence[Item], fresh: set[Item], seen: set[Item]) -> set[Item]:
