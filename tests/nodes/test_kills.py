@@ -41,6 +41,10 @@ class Payers:
         self._running = [self._pool.submit(self._pay_on, *route) for route in self.ROUTES]
         self._logged_in.wait(30)
 
+    def count_committed(self) -> int:
+        # Of a copy, since the payers go on adding.
+        return sum(outcome == pb.OUTCOME_COMMITTED for _, outcome in self.outcomes.copy().values())
+
     def stop(self) -> None:
         """Let each payer finish the payment that it has begun, then stop."""
         self._ends.set()
@@ -115,13 +119,10 @@ def test_kills_under_load_neither_lose_nor_make_money(nodes, victim):
     committed = 0
     for _ in range(4):
         goal = committed + 30
-        wait_until(
-            lambda goal=goal: sum(o == pb.OUTCOME_COMMITTED for _, o in payers.outcomes.values()) >= goal,
-            "payments",
-        )
+        wait_until(lambda goal=goal: payers.count_committed() >= goal, "payments")
         nodes.kill(victim)
         nodes.start(victim)
-        committed = sum(o == pb.OUTCOME_COMMITTED for _, o in list(payers.outcomes.values()))
+        committed = payers.count_committed()
     payers.stop()
     check(nodes, payers)
 
