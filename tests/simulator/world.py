@@ -10,6 +10,7 @@ from typing import Protocol
 
 import apsw
 
+from nodes.bank import accounts_at_cut
 from nodes.bank import store as bank_store
 from nodes.bank.store import BankStore
 from nodes.client.outbox import UNDER_WAY_S_MAX
@@ -82,13 +83,16 @@ class World:
         self.bank_capacity = self.dice.choice([100_000, 100_000, 1])
         self.cached_accounts = self.dice.choice([100_000, 100_000, 1])
         """How many accounts a bank caches between turns."""
-        self._constants: list[tuple[ModuleType, str, int]] = []
+        self._constants: list[tuple[ModuleType, str, float]] = []
         """The original values of changed constants, to restore at the end."""
         self.balance_max = self._vary(participant, "BALANCE_MAX", _LOW_BALANCE_MAX)
         self._vary(bank_store, "_FOLDED_AT_START", 0)
         self._vary(history_index, "_MERGED_FROM", 2)
         self._vary(history_index, "_SLICE_MIN", 1)
         self._vary(history_index, "_ONE_USER_AT_ONCE", 1)
+        # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
+        self._replace(accounts_at_cut, "_WAITS_S", inf)
+        self._replace(accounts_at_cut, "_LINGERS_S", inf)
 
         self.crash_rate = 0.0
         """The probability that a process dies, in each turn and before each message that it sends."""
@@ -128,10 +132,13 @@ class World:
     def _vary(self, module: ModuleType, name: str, other: int) -> int:
         """Set a constant of the real code to ``other`` in one world out of three; return its value in this one."""
         usual = getattr(module, name)
-        self._constants.append((module, name, usual))
         chosen = self.dice.choice([usual, usual, other])
-        setattr(module, name, chosen)
+        self._replace(module, name, chosen)
         return chosen
+
+    def _replace(self, module: ModuleType, name: str, value: float) -> None:
+        self._constants.append((module, name, getattr(module, name)))
+        setattr(module, name, value)
 
     def copy_disks(self) -> None:
         """Save a copy of the nodes' disks."""
