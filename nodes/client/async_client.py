@@ -49,7 +49,7 @@ from nodes.client.payments import (
     write_payment,
 )
 from nodes.core.names import Identity, PeerKind
-from nodes.runtime.rpc import REQUEST_ID_KEY
+from nodes.runtime.rpc import PAYMENT_ID_ECHOED_MAX, REQUEST_ID_KEY
 from nodes.runtime.tasks import cancel_all, is_cancelled
 from nodes.runtime.tls import Tls, dial, heed_revocation, load_other
 
@@ -57,8 +57,6 @@ _CALL_TIMEOUT_S = 5.0
 _MESSAGE_ITEMS_MAX = 1024
 _ITEM_BYTES_MAX = 2048
 """Several times the size of a valid payment; a larger one must not make its whole message fail."""
-_ID_MAX = 64
-"""The gateway cuts longer ids in its refusals, which would then find no caller."""
 _SWEEP_EVERY_S = 0.1
 _IDLE_S = 0.2
 """A stream idle for this long is released: the gateway has room for few, and a shop has a client for each
@@ -233,7 +231,7 @@ class AsyncClient:
         asked = _Asked(request)
         if asked.message.ByteSize() > _ITEM_BYTES_MAX:
             raise Malformed(f"the payment has more than {_ITEM_BYTES_MAX} bytes", ())
-        if len(request.payment_id) > _ID_MAX:
+        if len(request.payment_id) > PAYMENT_ID_ECHOED_MAX:  # its refusal would find no caller
             raise Malformed("payment_id: must be a UUID", [("payment_id", "must be a UUID")])
         self._asked[request.payment_id] = asked
         self._waiting.append(asked)

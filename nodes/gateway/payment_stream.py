@@ -21,6 +21,7 @@ from nodes.gateway.turn import Begin
 from nodes.runtime.access import Caller, current_caller, current_user
 from nodes.runtime.crash_points import reach
 from nodes.runtime.refusal import RequestRefused
+from nodes.runtime.rpc import PAYMENT_ID_ECHOED_MAX
 from nodes.runtime.turns import Inbox
 
 _ITEMS_MAX = 4096
@@ -29,8 +30,6 @@ _OPEN_MAX = 4096
 most that one stream may have in flight or with unread results."""
 _BYTES_EACH_MAX = 1024
 """No payment is larger, but a message may contain other data."""
-_ID_ECHOED_MAX = 64
-"""A valid id has 36 characters. An invalid one may have millions, and its result may never be read."""
 _RESULTS_MAX = 512
 """Results in one message: each may carry a kilobyte of errors, and take four in memory."""
 _CLIENTS_PAUSE_WITHIN_S = 0.2
@@ -202,7 +201,7 @@ class _PaymentStream:
     def _refuse(self, payment_id: str, refusal: RequestRefused, refused: pb.RefusedRequest) -> None:
         if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
             self._audit.deny_payment(self._caller, payment_id, refusal.message)
-        self._results.put(_RefusedItem(payment_id[:_ID_ECHOED_MAX], refused))
+        self._results.put(_RefusedItem(payment_id[:PAYMENT_ID_ECHOED_MAX], refused))
         self._users_room.give_back()
 
     def _answer(self, payment_id: str, answer: Answer) -> None:

@@ -1,4 +1,4 @@
-"""Aliases for gRPC's types, which are generic in its stubs but not at run time, and for its metadata."""
+"""Aliases for gRPC's types, which are generic in its stubs but not at run time, and what both ends agree on."""
 
 from collections.abc import Sequence
 from typing import Any, TypeAlias
@@ -13,3 +13,7 @@ Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
 REQUEST_ID_KEY = "x-request-id"
 """Metadata that ties the log lines of one request together, at every node that it passes."""
+
+PAYMENT_ID_ECHOED_MAX = 64
+"""How many characters of an id come back with its refusal on a stream. A valid id has 36. An invalid one may have
+millions, and its result may never be read."""
