@@ -46,6 +46,8 @@ class Asking(NamedTuple):
     certificate: str
     logged_in_at: str = ""
     host: str = ""
+    left_out: int = 0
+    """How many requests of that user came between this one and the one before, and are not shown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,11 +277,14 @@ def _of_line(line: LogLine) -> Moment | None:
 
 
 def _of_asking(asking: Asking) -> Moment:
-    at, user, certificate, logged_in_at, host = asking
+    at, user, certificate, logged_in_at, host, left_out = asking
     login = (
         f"who logged in at {logged_in_at} from {host}" if logged_in_at else "whose login is in no audit.log here"
     )
-    return Moment(_microseconds(at), "gateway", f"requested by {user} with the certificate {certificate}, {login}")
+    said = f"requested by {user} with the certificate {certificate}, {login}"
+    if left_out:
+        said += f" (after {left_out:,} more that are not shown)"
+    return Moment(_microseconds(at), "gateway", said)
 
 
 def _of_event(line: LogLine) -> Moment:

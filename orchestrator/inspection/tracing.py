@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -78,18 +78,26 @@ def read_askings(logs: Path, payment_id: str) -> list[Asking]:
     """Return each user's first and last ten requests for a payment, from all files of the gateway's audit log."""
     files = sorted(logs.glob("audit.log*"), key=lambda path: path.stat().st_mtime)
     asked = defaultdict[str, list[Mapping[str, Any]]](list)
+    counts = Counter[str]()
     for path in files:
         for fields in _find_lines(path, payment_id):
             if fields.get("did") == "pay":
                 of_user = asked[fields["user"]]
                 of_user.append(fields)
+                counts[fields["user"]] += 1
                 # Anybody who knows the id can repeat a request under it a million times.
                 del of_user[_ASKINGS_EACH_END:-_ASKINGS_EACH_END]
     find_beginning = cache(partial(_find_beginning, files))
     return [
-        Asking(fields["at"], user, fields["certificate"].partition("/")[2], *find_beginning(fields["login"]))
+        Asking(
+            fields["at"],
+            user,
+            fields["certificate"].partition("/")[2],
+            *find_beginning(fields["login"]),
+            left_out=counts[user] - len(of_user) if number == _ASKINGS_EACH_END else 0,
+        )
         for user, of_user in asked.items()
-        for fields in of_user
+        for number, fields in enumerate(of_user)
     ]
 
 

@@ -40,6 +40,7 @@ def test_thousands_of_repeats_by_another_user_hide_nothing_and_need_one_search_f
     monkeypatch.setattr(tracing, "_find_beginning", lambda _, login: searched.append(login) or ("", ""))
     repeats = [{**ASKED, "at": str(number), "user": "bob", "login": "9"} for number in range(2000)]
     write(tmp_path / "audit.log", *repeats[:1000], ASKED, *repeats[1000:], at_s=1)
-    shown = [asking.at for asking in read_askings(tmp_path, ID)]
-    assert shown == [*map(str, range(10)), *map(str, range(1990, 2000)), "B"]
+    shown = read_askings(tmp_path, ID)
+    assert {asking.at: asking.left_out for asking in shown if asking.left_out} == {"1990": 1980}
+    assert [asking.at for asking in shown] == [*map(str, range(10)), *map(str, range(1990, 2000)), "B"]
     assert searched == ["9", "7"]
