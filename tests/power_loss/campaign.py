@@ -25,9 +25,9 @@ class Loss(NamedTuple):
 
 
 def cut_many(folder: Path, images: int, *, seed: int = 0, synchronous: str = "FULL") -> Iterator[Loss | None]:
-    """Judge ``images`` images, equally many of each subject; yield what each has lost, None if nothing."""
-    for kind in SUBJECTS:
-        yield from _cut_subject(kind, folder, images // len(SUBJECTS), seed, synchronous)
+    """Judge ``images`` images, shared among the subjects; yield what each has lost, None if nothing."""
+    for number, kind in enumerate(SUBJECTS):
+        yield from _cut_subject(kind, folder, (images + number) // len(SUBJECTS), seed, synchronous)
 
 
 def _cut_subject(
