@@ -45,7 +45,10 @@ class Payers:
         # Of a copy, since the payers go on adding.
         return sum(outcome == pb.OUTCOME_COMMITTED for _, outcome in self.outcomes.copy().values())
 
-    def stop(self) -> None:
+    def __enter__(self) -> "Payers":
+        return self
+
+    def __exit__(self, *_: object) -> None:
         """Let each payer finish the payment that it has begun, then stop."""
         self._ends.set()
         for running in self._running:
@@ -102,11 +105,10 @@ def any_in_doubt(nodes: RunningNodes) -> bool:
 
 def test_concurrent_audits_under_load_raise_no_false_alarm(nodes):
     """Each audit must be clean by itself, and some must meet payments in flight."""
-    payers = Payers(nodes)
-    wait_until(lambda: len(payers.outcomes) > 20, "payments")
-    with ThreadPoolExecutor(8) as auditors:
-        reports = list(auditors.map(RunningNodes.audit, [nodes] * 24))
-    payers.stop()
+    with Payers(nodes) as payers:
+        wait_until(lambda: len(payers.outcomes) > 20, "payments")
+        with ThreadPoolExecutor(8) as auditors:
+            reports = list(auditors.map(RunningNodes.audit, [nodes] * 24))
     assert [str(found) for report in reports for found in report.findings] == []
     assert {report.money["INR"].paid_in for report in reports} == {PAID_IN_MINOR}
     assert reports[-1].decisions > reports[0].decisions > 20
@@ -115,25 +117,23 @@ def test_concurrent_audits_under_load_raise_no_false_alarm(nodes):
 
 @pytest.mark.parametrize("victim", ["gateway", "HDFC"])
 def test_kills_under_load_neither_lose_nor_make_money(nodes, victim):
-    payers = Payers(nodes)
-    committed = 0
-    for _ in range(4):
-        goal = committed + 30
-        wait_until(lambda goal=goal: payers.count_committed() >= goal, "payments")
-        nodes.kill(victim)
-        nodes.start(victim)
-        committed = payers.count_committed()
-    payers.stop()
+    with Payers(nodes) as payers:
+        committed = 0
+        for _ in range(4):
+            goal = committed + 30
+            wait_until(lambda goal=goal: payers.count_committed() >= goal, "payments")
+            nodes.kill(victim)
+            nodes.start(victim)
+            committed = payers.count_committed()
     check(nodes, payers)
 
 
 def test_after_a_kill_of_all_nodes_at_once_everything_that_clients_were_told_holds(nodes):
-    payers = Payers(nodes)
-    wait_until(lambda: len(payers.outcomes) > 100, "payments")
-    for name in list(nodes.processes):
-        nodes.kill(name)
-    nodes.start()
-    payers.stop()
+    with Payers(nodes) as payers:
+        wait_until(lambda: len(payers.outcomes) > 100, "payments")
+        for name in list(nodes.processes):
+            nodes.kill(name)
+        nodes.start()
     check(nodes, payers)
 
 
