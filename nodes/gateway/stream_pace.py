@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Callable, Sized
 
+from nodes.runtime.floods.lately import Lately
 from nodes.runtime.floods.pace import Pace
 
 _ITEMS_AT_ONCE = 4096
@@ -21,7 +22,6 @@ _ITEMS_EACH_STREAM = 64
 otherwise each have one read in every iteration of the event loop, in which gRPC accepts a single call."""
 _FEW = 16
 """A message with no more payments than these is from somebody who waits for them."""
-_LATELY_S = 5.0
 _SLICED_FOR_S = 1.5
 """Longer than any rest."""
 _SLICE = 128
@@ -37,16 +37,13 @@ class StreamPace:
         self._clock = clock
         self._whole = Pace(_ITEMS_AT_ONCE)
         self._sliced = Pace(_SLICE, rests=_RESTS_EACH_SLICE)
-        self._newest = self._other = "", -math.inf
-        """The last two users who asked for few payments, and when. One of them is not the one who asks next."""
+        self._with_few = Lately(clock)
         self._sliced_until_s = -math.inf
 
     def note(self, user: str, payments: int) -> None:
         """Note that ``user`` asks for so many payments, in a message or by a call of their own."""
         if 0 < payments <= _FEW:
-            if user != self._newest[0]:
-                self._other = self._newest
-            self._newest = user, self._clock()
+            self._with_few.note(user)
 
     def cut(self, user: str, items: int) -> int:
         """Return how many of ``items`` payments of ``user`` may begin together at this moment."""
@@ -64,8 +61,7 @@ class StreamPace:
         if items <= _FEW:
             return False
         now_s = self._clock()
-        _, asked_s = self._other if user == self._newest[0] else self._newest
-        if now_s - asked_s < _LATELY_S:
+        if self._with_few.has_other_than(user):
             # Everybody's, or one single payment would reserve nearly all of the gateway for its user's bulk.
             self._sliced_until_s = now_s + _SLICED_FOR_S
         return now_s < self._sliced_until_s

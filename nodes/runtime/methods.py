@@ -94,11 +94,11 @@ class Methods(grpc.GenericRpcHandler):
             raise RequestRefused(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")
         return asked
 
-    def _refuse_early(self, method: str, refusal: RequestRefused, calls: float = 1.0) -> Any:
-        """Return a handler that refuses without a request. Each call counts as ``calls`` cancelled ones."""
+    def _refuse_early(self, method: str, refusal: RequestRefused, size: int | None = None) -> Any:
+        """Return a handler that refuses without a request. Each call counts as cancelled, or by its ``size``."""
 
         async def begin(_: object, context: Context) -> None:
-            self._floods.charge(method, context, calls)
+            self._floods.charge(method, context, size)
             await tell_refusal(context, refusal)
 
         return grpc.stream_stream_rpc_method_handler(begin)
@@ -111,4 +111,4 @@ class Methods(grpc.GenericRpcHandler):
         said = f"the call's metadata has {size} bytes, but at most {METADATA_BYTES_MAX} are allowed"
         self._log.warning("metadata_refused", rpc=method, details=said)
         refusal = RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, said)
-        return self._refuse_early(method, refusal, size / METADATA_BYTES_MAX)
+        return self._refuse_early(method, refusal, size)

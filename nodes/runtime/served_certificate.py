@@ -19,7 +19,7 @@ _OTHERS_HAVE_BEGUN_S = 0.005
 
 
 class ServedCertificate:
-    """The certificate of one server. Create it on the log's event loop. gRPC asks on its own threads, in turn."""
+    """The certificate of one node. Create it on the log's event loop. gRPC asks on its own threads."""
 
     def __init__(self, tls: Tls, log: EventLog) -> None:
         self._newest = self._served = tls
@@ -27,15 +27,26 @@ class ServedCertificate:
 
     @property
     def serial(self) -> str:
-        """The serial number presented in the last handshake."""
+        """The serial number of the newest certificate that a handshake has presented."""
         return self._served.serial
 
     def credentials(self) -> grpc.ServerCredentials:
-        """Return the credentials to open a port with. Clients need a certificate of a trusted authority."""
-        self._loop = asyncio.get_running_loop()
+        """Return the credentials for one server to open a port with. Clients need a trusted certificate."""
+        loop, presented = asyncio.get_running_loop(), self._newest
+
+        def find_newer() -> grpc.ServerCertificateConfiguration | None:
+            nonlocal presented
+            newest = self._newest
+            if newest is presented:
+                return None
+            time.sleep(_OTHERS_HAVE_BEGUN_S)
+            presented = newest
+            loop.call_soon_threadsafe(self._note, newest)
+            return newest.server_configuration()
+
         return grpc.dynamic_ssl_server_credentials(
-            self._newest.server_configuration(),
-            self._find_newer,  # type: ignore[arg-type]  # None is the usual answer, whatever the stubs say
+            presented.server_configuration(),
+            find_newer,  # type: ignore[arg-type]  # None is the usual answer, whatever the stubs say
             require_client_authentication=True,
         )
 
@@ -44,14 +55,7 @@ class ServedCertificate:
         if (tls.certificate_pem, tls.ca_pem) != (self._newest.certificate_pem, self._newest.ca_pem):
             self._newest = tls
 
-    def _find_newer(self) -> grpc.ServerCertificateConfiguration | None:
-        newest = self._newest
-        if newest is self._served:
-            return None
-        time.sleep(_OTHERS_HAVE_BEGUN_S)
-        self._served = newest
-        self._loop.call_soon_threadsafe(self._note, newest)
-        return newest.server_configuration()
-
     def _note(self, tls: Tls) -> None:
-        self._log.info("certificate_served", serial=tls.serial, authorities=tls.authorities)
+        if tls is not self._served:
+            self._served = tls
+            self._log.info("certificate_served", serial=tls.serial, authorities=tls.authorities)

@@ -6,6 +6,7 @@ refused if the client's certificate was revoked or has expired, or if it is a no
 trusted.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
@@ -20,19 +21,18 @@ from nodes.runtime.descriptors import count_connection_places
 from nodes.runtime.event_log import EventLog
 from nodes.runtime.file_watch import FileWatch
 from nodes.runtime.floods.guard import FloodGuard
+from nodes.runtime.floods.lanes import current_lane
 from nodes.runtime.health_service import HealthService
 from nodes.runtime.methods import METADATA_BYTES_MAX, Methods
 from nodes.runtime.ports import find_free_address
 from nodes.runtime.revocations import CertificateUnusable
 from nodes.runtime.served_certificate import ServedCertificate
 from nodes.runtime.server_calls import ServerCalls
-from nodes.runtime.tls import CONNECTION_OPTIONS, Tls, dial, load_again, load_revoked
+from nodes.runtime.tls import CONNECTION_OPTIONS, Tls, load_again, load_revoked
 
 _OPTIONS: list[tuple[str, Any]] = [
     *(option for option in CONNECTION_OPTIONS if option[0] != "grpc.max_receive_message_length"),
     ("grpc.max_receive_message_length", STREAM_BYTES_MAX),
-    # Without this a second server could share the port, and each would get half of the calls.
-    ("grpc.so_reuseport", 0),
     # gRPC applies this limit to each frame only; `Methods` checks the total.
     ("grpc.max_metadata_size", METADATA_BYTES_MAX),
     # Nothing here is worth compressing, and 4 KB of zeros would become 4 MB in memory. Such calls get
@@ -92,7 +92,8 @@ class NodeServer:
         self._handlers: dict[str, Any] = {}
         """By ``/package.Service/Method``."""
         self._health = HealthService()
-        self._server: grpc.aio.Server | None = None
+        self._servers: list[grpc.aio.Server] = []
+        """One for each lane."""
         self.add(health_pb2_grpc.add_HealthServicer_to_server, self._health)
 
     def add(self, add_to_server: Callable[[Any, grpc.aio.Server], None], servicer: Any) -> None:
@@ -113,22 +114,29 @@ class NodeServer:
         # Only now: certificates may have been revoked while the name was looked up.
         gatekeeper = Gatekeeper(self.tls.identity.cluster, rules, self._authenticate)
         gatekeeper.revoked = self.tls.revoked
-        places = ("grpc.max_allowed_incoming_connections", count_connection_places())
+        options = [*_OPTIONS, ("grpc.max_allowed_incoming_connections", count_connection_places())]
         floods = FloodGuard(self._log, self._denied)
         calls = ServerCalls(gatekeeper, self._log, floods, self._denied)
-        server = grpc.aio.server(options=[*_OPTIONS, places])
         methods = {method: calls.wrap(method, self._handlers[method]) for method in rules}
-        server.add_generic_rpc_handlers([Methods(methods, floods, self._log)])
+        handlers = [Methods(methods, floods, self._log)]
+        # Without this the first could join a server of another process, and each would get half of the calls.
+        servers = [self._bind(address, handlers, [*options, ("grpc.so_reuseport", 0)])]
+        address = f"{address.rpartition(':')[0]}:{self.port}"
+        floods.lanes.share(self.port)
+        servers += [self._bind(address, handlers, options) for _ in range(1, floods.lanes.count)]
+        floods.listen_on(self.port)
+        self._servers, self._gatekeeper, self._calls, self._floods = servers, gatekeeper, calls, floods
+        await asyncio.gather(*(_start_lane(lane, server) for lane, server in enumerate(servers)))
+        self._log.info("listening", address=self._listen, port=self.port, serial=self.certificate.serial)
+
+    def _bind(self, address: str, handlers: list[Methods], options: list[tuple[str, Any]]) -> grpc.aio.Server:
+        server = grpc.aio.server(handlers=handlers, options=options)
         try:
             self.port = server.add_secure_port(address, self.certificate.credentials())
         except RuntimeError as error:
             # Another process took it first: a moment ago it was free.
             raise UnusableNow(f"cannot listen on {self._listen}: another process listens there") from error
-        own_address = f"{address.rpartition(':')[0]}:{self.port}"
-        floods.listen_on(self.port, lambda: dial(own_address, self.tls, self.tls.identity))
-        self._server, self._gatekeeper, self._calls, self._floods = server, gatekeeper, calls, floods
-        await server.start()
-        self._log.info("listening", address=self._listen, port=self.port, serial=self.certificate.serial)
+        return server
 
     def _reread_certificate(self) -> None:
         try:
@@ -157,7 +165,7 @@ class NodeServer:
         """Present ``tls`` in later handshakes, trust its authorities, and end streams that this now forbids."""
         self.tls = tls
         self.certificate.replace(tls)
-        if self._server is not None:
+        if self._servers:
             self._gatekeeper.revoked = tls.revoked
             self._gatekeeper.authorities_pem = tls.ca_pem
             self._calls.end_refused()
@@ -169,6 +177,13 @@ class NodeServer:
     async def stop(self, grace_s: float) -> None:
         """Report NOT_SERVING, give calls in flight up to ``grace_s`` to end, then stop."""
         self._health.end()
-        if self._server is not None:
-            await self._server.stop(grace_s)
+        if self._servers:
+            self._floods.lanes.close()
+            await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
             self._floods.close()
+
+
+async def _start_lane(lane: int, server: grpc.aio.Server) -> None:
+    """Start a server. Run it as a task, so that only this server's calls inherit the lane."""
+    current_lane.set(lane)
+    await server.start()

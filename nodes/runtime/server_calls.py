@@ -46,8 +46,6 @@ _WATCHING = frozenset(
 """Called constantly by monitoring. They are logged only when they fail, and have capacity of their own, so that
 nobody takes a busy node for dead."""
 
-_BYTES_AS_ONE_CALL = 16 * 1024
-"""Examining this much of an unreadable request costs as much as a cancelled call."""
 _PAY_MANY = "/interbank.v1.PaymentService/PayMany"
 _PAY_MANY_STREAMS_MAX = 128
 """Each stream may hold 6 MB of responses to malformed payments."""
@@ -128,7 +126,7 @@ class ServerCalls:
                     request = demand_message(asked)
                     self._floods.asked(context, request)
                     lines.asked(request)
-                    await self._floods.wait(incoming.peer, is_watch=is_watch)
+                    await self._floods.wait(incoming.peer, capacity.count(incoming.peer.holder), is_watch=is_watch)
                     caller = self._admit(incoming, capacity)
                     try:
                         response = await behaviour(request, context)
@@ -211,7 +209,7 @@ class ServerCalls:
             if isinstance(error, DISK_FAILURES):
                 die_of(error)
         if isinstance(refusal, Unreadable):
-            self._floods.charge(incoming.method, context, refusal.size / _BYTES_AS_ONE_CALL)
+            self._floods.charge(incoming.method, context, size=refusal.size)
         if refusal.code in _DENIED:
             peer = incoming.peer
             said = refusal.code.name, shorten(refusal.message)
@@ -230,6 +228,7 @@ class ServerCalls:
         peer = read_peer(context.auth_context())
         if refusal := self._floods.turn_away(context, peer):
             await tell_refusal(context, refusal)
+        self._floods.called(peer)
         metadata: Metadata = tuple(context.invocation_metadata() or ())
         request_id = _request_id(metadata)
         known = {"request_id": request_id, "rpc": method, "peer": name_caller(peer)}

@@ -239,6 +239,11 @@ class Peer:
     certificate_pem: bytes = b""
 
     @property
+    def kind(self) -> PeerKind | None:
+        """None if it is no member of any cluster."""
+        return self.identity.kind if self.identity is not None else None
+
+    @property
     def holder(self) -> str:
         """Whom limits apply to, whichever certificate is shown.
 

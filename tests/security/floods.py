@@ -250,6 +250,17 @@ def sound_calls(target: Target, count: int) -> bool:
     return False
 
 
+def single_payments(target: Target, count: int) -> bool:
+    """Pay with one call each, on ten connections at once."""
+    with ExitStack() as held:
+        stubs = [payment_pb2_grpc.PaymentServiceStub(held.enter_context(target.channel())) for _ in range(10)]
+        login = [_log_in(stubs[0])]
+        for _ in range(3):
+            calls = [stubs[number % 10].Pay.future(_make_payment(), 60, login) for number in range(count)]
+            assert {call.code() for call in calls} == {grpc.StatusCode.OK}
+    return False
+
+
 def logins(target: Target, count: int) -> bool:
     """Log in many times at once, with the right password."""
     with target.channel() as channel:
@@ -291,15 +302,16 @@ def malformed_payments(target: Target, count: int) -> bool:
 
 def bulk_payments(target: Target, count: int) -> bool:
     """Pay as fast as the gateway allows, in full messages."""
-    paid = {"payer_account": "bob@HDFC", "payee_account": "charlie@SBI", "amount_minor": 1, "currency": "INR"}
-    messages = (
-        payment_pb2.PayManyRequest(payments=[{"payment_id": str(uuid7()), **paid} for _ in range(4096)])
-        for _ in range(count)
-    )
+    messages = (payment_pb2.PayManyRequest(payments=[_make_payment() for _ in range(4096)]) for _ in range(count))
     with target.channel() as channel:
         stub = payment_pb2_grpc.PaymentServiceStub(channel)
         list(stub.PayMany(messages, timeout=60, metadata=[_log_in(stub)]))
     return False
+
+
+def _make_payment() -> payment_pb2.PayRequest:
+    between = {"payer_account": "bob@HDFC", "payee_account": "charlie@SBI"}
+    return payment_pb2.PayRequest(payment_id=str(uuid7()), amount_minor=1, currency="INR", **between)
 
 
 def _log_in(stub: payment_pb2_grpc.PaymentServiceStub) -> tuple[str, str]:
@@ -337,6 +349,7 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "silent calls, more": (silent_calls_everywhere, 40, False),
     "untaken answers": (untaken_answers, 40, False),
     "800 sound calls": (sound_calls, 800, False),
+    "800 payments": (single_payments, 800, False),
     "a thousand logins": (logins, 1000, True),
     "empty messages": (empty_messages, 200, False),
     "malformed payments": (malformed_payments, 2, False),
@@ -344,6 +357,8 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "strangers' calls": (strangers_calls, 1000, True),
 }
 """By name: the flood, its size in a test, and whether the node must turn it away."""
+SERVED = frozenset({"800 payments", "bulk payments"})
+"""Valid payments: nothing tells them from those of a busy shop, so they are slowed down but not shed."""
 
 
 def burn(share: float) -> None:

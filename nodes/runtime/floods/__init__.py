@@ -1,15 +1,16 @@
 """Keeps one caller from starving all others with more calls, bytes or work than the node can handle.
 
 gRPC for Python sets few limits and reports little: it serves calls one by one in arrival order, whoever sent
-them, and never closes a connection. So `guard` follows each call of a server from its arrival to its end. From
-the mildest measure to the harshest:
+them, and never closes a connection. So a node has several queues, and `lanes` keeps new connections out of those
+that clients are using. And `guard` follows each call from its arrival to its end. From the mildest measure to the
+harshest:
 
     a caller that                               gets                                      decided in
     ------------------------------------------  ----------------------------------------  ---------------
     has too many calls in flight                its next call refused, with a retry hint  `capacity`
     is refused again and again                  its refusals late                         `refusals`
     asks for work that takes milliseconds       its turn among all others                 `pace`
-    sends hundreds of calls at once             its calls delayed, out of others' way     `crowding`
+    sends many calls at once                    its calls delayed, out of others' way     `crowding`
     fills the memory with endless requests,     its connections reset                     `hoards`
     unread responses or calls without request
     cancels call after call                     its certificate cut off for a while       `wasted_calls`
@@ -18,4 +19,5 @@ the mildest measure to the harshest:
 Payments in bulk give way to single ones in `nodes.gateway.stream_pace`.
 
 `connections` finds sockets and cuts them off. `debts` is how all of these forget: a leaky bucket for each caller.
+`lately` remembers whether there is anybody to give way to.
 """

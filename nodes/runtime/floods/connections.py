@@ -26,9 +26,10 @@ _LOOKS_ONE_IN = 20
 """Finding connections means looking at every descriptor, which may take at most this fraction of the time.
 Connections to cut are collected in between."""
 _TELL_EVERY_S = 1.0
-_SO_ATTACH_FILTER = 26
+_SO_ATTACH_FILTER, _SO_ATTACH_REUSEPORT_CBPF = 26, 51
 INSTRUCTION = struct.Struct("HBBI")
-_RETURN_NOTHING = INSTRUCTION.pack(0x06, 0, 0, 0)
+RETURN = 0x06
+_RETURN_NOTHING = INSTRUCTION.pack(RETURN, 0, 0, 0)
 """A classic BPF program of one instruction that keeps zero bytes of each segment."""
 _HANG_UP_AT_ONCE = struct.pack("ii", 1, 0)
 
@@ -125,6 +126,19 @@ def find_sockets(is_wanted: Callable[[socket.socket], bool]) -> Iterator[socket.
             line.close()
 
 
+def find_listeners(port: int) -> Iterator[socket.socket]:
+    """Yield the sockets of this process that listen on ``port``, each as a duplicate, which keeps it open."""
+    return find_sockets(lambda line: _listens_on(line, port))
+
+
+def _listens_on(line: socket.socket, port: int) -> bool:
+    try:
+        is_listening = line.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+        return bool(is_listening) and line.getsockname()[1] == port
+    except (OSError, IndexError):
+        return False
+
+
 def look_at_sockets(look: Callable[[socket.socket], None]) -> None:
     """Call ``look`` with each socket of this process, which it must not keep. Its OSError skips the socket."""
     for descriptor in _list_descriptors():
@@ -199,9 +213,18 @@ def other_end(line: socket.socket) -> Address | None:
 
 def attach(line: socket.socket, program: bytes) -> None:
     """Let a BPF program filter what arrives on a socket; OSError if the kernel refuses."""
+    _load(line, _SO_ATTACH_FILTER, program)
+
+
+def attach_choice(listener: socket.socket, number: int) -> None:
+    """Send new connections to this one of the listeners that share an address; OSError if the kernel refuses."""
+    _load(listener, _SO_ATTACH_REUSEPORT_CBPF, INSTRUCTION.pack(RETURN, 0, 0, number))
+
+
+def _load(line: socket.socket, option: int, program: bytes) -> None:
     kept = ctypes.create_string_buffer(program, len(program))
     count = len(program) // INSTRUCTION.size
-    line.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", count, ctypes.addressof(kept)))
+    line.setsockopt(socket.SOL_SOCKET, option, struct.pack("HP", count, ctypes.addressof(kept)))
 
 
 def _silence(line: socket.socket) -> bool:

@@ -12,11 +12,11 @@ import math
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from nodes.runtime.floods.connections import INSTRUCTION, Address, attach, find_sockets
+from nodes.runtime.floods.connections import INSTRUCTION, RETURN, Address, attach, find_listeners
 from nodes.runtime.floods.debts import Debts
 
 _SHUT_S = 3.0
@@ -34,7 +34,7 @@ _LINES_MAX = 5000
 
 _SO_DETACH_FILTER = 27
 
-_LOAD_WORD, _LOAD_BYTE, _AND, _JUMP, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x30, 0x54, 0x05, 0x15, 0x06
+_LOAD_WORD, _LOAD_BYTE, _AND, _JUMP, _JUMP_IF_EQUAL = 0x20, 0x30, 0x54, 0x05, 0x15
 _ALL = 0xFFFFFFFF
 _TCP_FLAGS, _SYN, _ACK = 13, 0x02, 0x10
 _NETWORK_HEADER = 0xFFF00000
@@ -131,17 +131,12 @@ def find_place(host: str) -> str:
     return str(ip_network((host, 64), strict=False)) if ":" in host else host
 
 
-def find_listeners(port: int) -> Iterator[socket.socket]:
-    """Yield the sockets of this process that listen on ``port``, each as a duplicate to close at once."""
-    return find_sockets(lambda line: _listens_on(line, port))
-
-
 def write_filter(hosts: Iterable[str]) -> bytes:
     """Return a classic BPF program that drops segments which open a connection from one of ``hosts``."""
     networks = [ip_network(host) for host in sorted(hosts)]
     of_4 = [instruction for each in networks if each.version == 4 for instruction in _drop_if(_SOURCE_4, each)]
     of_6 = [instruction for each in networks if each.version == 6 for instruction in _drop_if(_SOURCE_6, each)]
-    keep = _instruction(_RETURN, _ALL)
+    keep = _instruction(RETURN, _ALL)
     return b"".join(
         [
             _instruction(_LOAD_BYTE, _TCP_FLAGS),
@@ -169,16 +164,8 @@ def _drop_if(source: int, network: IPv4Network | IPv6Network) -> list[bytes]:
     for number, word in enumerate(words):
         written.append(_instruction(_LOAD_WORD, source + 4 * number))
         written.append(_instruction(_JUMP_IF_EQUAL, word, otherwise=length - len(written) - 1))
-    return [*written, _instruction(_RETURN, 0)]
+    return [*written, _instruction(RETURN, 0)]
 
 
 def _instruction(code: int, constant: int, *, then: int = 0, otherwise: int = 0) -> bytes:
     return INSTRUCTION.pack(code, then, otherwise, constant)
-
-
-def _listens_on(line: socket.socket, port: int) -> bool:
-    try:
-        is_listening = line.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-        return bool(is_listening) and line.getsockname()[1] == port
-    except (OSError, IndexError):
-        return False

@@ -9,6 +9,7 @@ from traceback import format_exception
 import grpc
 from google.protobuf.message import Message
 
+from nodes.core.names import PeerKind
 from nodes.runtime.access import Denial
 from nodes.runtime.call_log import name_caller
 from nodes.runtime.event_log import EventLog
@@ -16,6 +17,7 @@ from nodes.runtime.floods.connections import Address, Cutter, parse_peer
 from nodes.runtime.floods.crowding import Crowding
 from nodes.runtime.floods.door import Door
 from nodes.runtime.floods.hoards import Hoards
+from nodes.runtime.floods.lanes import Lanes
 from nodes.runtime.floods.wasted_calls import CUT_OFF_S, WastedCalls
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import Context
@@ -31,31 +33,35 @@ _HOARDED = {
 }
 """Log texts, by the unit of what was held."""
 _WATCH_AGAIN_S = 1.0
+_BYTES_AS_ONE_CALL = 16 * 1024
+"""Examining this much of a request, or of metadata, costs as much as a cancelled call."""
 
 
 class FloodGuard:
     """One for each server and event loop. ``denied`` is called for each certificate that it cuts off."""
 
     def __init__(self, log: EventLog, denied: Callable[[Denial], None]) -> None:
+        self.lanes = Lanes()
         self._log = log
         self._denied = denied
         self._wasted = WastedCalls(time.monotonic)
         self._hoards = Hoards()
-        self._crowding = Crowding()
+        self._crowding = Crowding(time.monotonic)
         self._cutter = Cutter(lambda count: log.warning("connections_cut", count=count))
         self._door = Door(
             lambda host, for_s: log.warning("door_shut", host=host, for_s=for_s, details=_COMES_ANEW)
         )
         self._watching: list[asyncio.Task[None]] = []
 
-    def listen_on(self, port: int, dial: Callable[[], grpc.aio.Channel]) -> None:
-        """Start watching the connections to ``port``, where calls arrive; ``dial`` opens a channel to it."""
+    def listen_on(self, port: int) -> None:
+        """Start watching the connections to ``port``, where calls arrive."""
         self._door.port = self._cutter.port = port
+        self.lanes.steer()
         of_requests, of_answers = (partial(self._note_hoarders, *each) for each in _HOARDED.items())
         watches = (
             partial(self._hoards.watch_requests, port, of_requests),
             partial(self._hoards.watch_answers, port, of_answers),
-            partial(self._crowding.watch, dial),
+            self.lanes.watch,
         )
         self._watching = [asyncio.create_task(self._keep_up(watch)) for watch in watches]
 
@@ -69,7 +75,6 @@ class FloodGuard:
 
     def opened(self, metadata_bytes: int) -> bool:
         """Record a new call from an unknown caller; return whether to identify it before its request arrives."""
-        self._crowding.opened()
         return self._hoards.opened(metadata_bytes) or bool(self._wasted)
 
     def known(self, context: Context) -> None:
@@ -86,23 +91,26 @@ class FloodGuard:
             self._door.came(address)
         return RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, _TAKEN_BACK, retry_after_s=CUT_OFF_S)
 
+    def called(self, peer: Peer) -> None:
+        """Record a call from a caller that is not cut off."""
+        self.lanes.called(peer.holder, is_client=peer.kind is PeerKind.CLIENT)
+
     def asked(self, context: Context, request: Message) -> None:
         """Record a request that has arrived completely."""
         self._hoards.asked(context.peer(), request)
 
-    async def wait(self, peer: Peer, *, is_watch: bool) -> None:
-        """Return when the call may be served. Clients that only monitor the node never cause a delay."""
-        if self._crowding:
-            await self._crowding.wait(peer.holder, is_watch=is_watch)
+    async def wait(self, peer: Peer, served: int, *, is_watch: bool) -> None:
+        """Return when the call may be served, as `Crowding.wait` does."""
+        await self._crowding.wait(peer, served, is_watch=is_watch)
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""
         self._hoards.answered(context.peer())
 
-    def charge(self, method: str, context: Context, calls: float = 1.0) -> None:
-        """Record a cancelled call, or one as bad as ``calls`` of them; cut off a caller that has too many."""
+    def charge(self, method: str, context: Context, size: int | None = None) -> None:
+        """Record a cancelled call, or a useless one of ``size`` bytes; cut off a caller that has too many."""
         peer = read_peer(context.auth_context())
-        if self._wasted.charge(peer.holder, calls):
+        if self._wasted.charge(peer.holder, 1.0 if size is None else size / _BYTES_AS_ONE_CALL):
             name, thumbprint = name_caller(peer), peer.thumbprint
             self._log.warning("cut_off", rpc=method, peer=name, thumbprint=thumbprint, details=_TAKEN_BACK)
             self._denied(Denial(method, name, thumbprint, "RESOURCE_EXHAUSTED", _TAKEN_BACK, {}))

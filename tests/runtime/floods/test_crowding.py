@@ -1,128 +1,114 @@
-"""Clients with hundreds of calls in flight are delayed if others would have to wait, but never when alone."""
+"""Callers with many calls at once give way to clients with few, and to nobody else."""
 
 import asyncio
 
-import grpc
 import pytest
 
-from nodes.runtime.floods import crowding
+from nodes.core.names import Identity, PeerKind
 from nodes.runtime.floods.crowding import Crowding
-from tests.runtime.served import LOGGED_IN, pay
+from nodes.runtime.floods.pace import Pace
+from nodes.runtime.refusal import RequestRefused
+from nodes.runtime.tls import Peer
+from tests.runtime.served import CODE, LOGGED_IN, login, pay
+
+
+class Node:
+    """A `Crowding` whose clock stands still until the test moves it."""
+
+    def __init__(self):
+        self.now_s = 0.0
+        self.crowding = Crowding(lambda: self.now_s)
+
+    def call(self, name, calls=1, *, served=0, kind=PeerKind.CLIENT, is_watch=False):
+        peer = Peer(f"{kind.value}/{name}", Identity("test", kind, name), "", 0)
+        return [asyncio.create_task(self.crowding.wait(peer, served, is_watch=is_watch)) for _ in range(calls)]
+
+    async def count_delayed(self, *arguments, **options):
+        """Make calls at once; return how many could not begin on the spot."""
+        calls = self.call(*arguments, **options)
+        await asyncio.sleep(0)
+        delayed = sum(not call.done() for call in calls)
+        await asyncio.gather(*calls)
+        return delayed
 
 
 @pytest.fixture
-def waits(monkeypatch):
-    """Return the delays of all calls; nobody really waits."""
-    waits = []
-
-    async def note(wait_s):
-        waits.append(wait_s)
-
-    monkeypatch.setattr(crowding.asyncio, "sleep", note)
-    return waits
+def node():
+    return Node()
 
 
-async def come(crowd, calls, who, *, is_watch=False):
-    for _ in range(calls):
-        await crowd.wait(who, is_watch=is_watch)
+async def test_a_client_with_many_calls_in_flight_begins_sixteen_at_a_time_while_one_with_few_is_at_work(node):
+    await node.count_delayed("alice")
+    assert await node.count_delayed("shop", 50, served=8) == 50 - 16
 
 
-def note(crowd, took_s, since_s=0.5):
-    crowd.note(took_s, since_s, asyncio.get_running_loop().time())
+async def test_a_client_with_few_calls_in_flight_does_not_wait_behind_those_that_do(node):
+    await node.count_delayed("alice")
+    crowd = node.call("shop", 50, served=8)
+    assert await node.count_delayed("bob", 50, served=7) == 0
+    await asyncio.gather(*crowd)
 
 
-async def test_a_client_with_hundreds_of_calls_in_flight_is_delayed_for_as_long_as_they_take(waits):
-    crowd = Crowding()
-    await come(crowd, 1500, "mallory")
-    await come(crowd, 1, "alice")
-    note(crowd, took_s=0.3)
-    assert crowd
-    assert not waits
-    await come(crowd, 100, "mallory")
-    await come(crowd, 100, "alice")
-    # 900 calls are in flight, and 3,000 are served in a second, of which this client may use three quarters.
-    assert len(waits) == 100
-    assert sum(waits) / 100 == pytest.approx(0.4, rel=0.2)
+async def test_nobody_gives_way_to_itself_or_to_another_crowd(node):
+    for name in ("shop", "mall"):
+        await node.count_delayed(name)
+    await node.count_delayed("mall", served=8)
+    assert await node.count_delayed("shop", 50, served=8) == 0
 
 
-@pytest.mark.parametrize("watcher", [{}, {"supervisor": True}])
-async def test_a_client_that_is_alone_is_not_delayed_even_if_others_watch_the_nodes_health(waits, watcher):
-    crowd = Crowding()
-    for _ in range(3):
-        await come(crowd, 1500, "mallory")
-        for who, is_watch in watcher.items():
-            await come(crowd, 5, who, is_watch=is_watch)
-        note(crowd, took_s=0.3)
-    assert not waits
+@pytest.mark.parametrize("other", [{"is_watch": True}, {"kind": PeerKind.OPERATOR}, {"kind": PeerKind.BANK}])
+async def test_nobody_gives_way_to_monitors_operators_or_banks(node, other):
+    await node.count_delayed("other", **other)
+    assert await node.count_delayed("shop", 50, served=8) == 0
 
 
-async def test_a_few_hundred_fast_calls_are_no_crowd(waits):
-    crowd = Crowding()
-    await come(crowd, 1500, "shop")
-    await come(crowd, 1, "alice")
-    note(crowd, took_s=0.05)
-    assert not crowd
-    await come(crowd, 100, "shop")
-    assert not waits
+async def test_nobody_gives_way_to_a_client_that_has_left(node):
+    await node.count_delayed("alice")
+    node.now_s += 5
+    assert await node.count_delayed("shop", 50, served=8) == 0
 
 
-async def test_the_first_counted_calls_are_enough_to_find_a_crowd(waits):
-    crowd = Crowding()
-    note(crowd, took_s=0.3)
-    await come(crowd, 1500, "mallory")
-    await come(crowd, 1, "alice")
-    note(crowd, took_s=0.07)
-    await come(crowd, 1, "mallory")
-    assert len(waits) == 1
+async def test_the_gateway_never_waits(node):
+    await node.count_delayed("alice")
+    assert await node.count_delayed("", 500, served=500, kind=PeerKind.GATEWAY) == 0
 
 
-async def test_a_node_that_has_been_busy_for_hours_still_knows_its_capacity(waits):
-    crowd = Crowding()
-    await come(crowd, 100, "shop")
-    note(crowd, took_s=0.1)
-    for _ in range(100_000):
-        note(crowd, took_s=0.01)
-    await come(crowd, 1500, "mallory")
-    await come(crowd, 1, "alice")
-    note(crowd, took_s=0.3)
-    await come(crowd, 1, "mallory")
-    assert waits[0] > 0.1
+async def test_calls_that_are_answered_on_the_spot_make_a_crowd_by_their_rate(node):
+    await node.count_delayed("alice")
+    assert await node.count_delayed("mallory", 200) == 100 - 16
 
 
-async def test_a_failed_measurement_does_not_end_a_delay(monkeypatch):
-    monkeypatch.setattr(crowding, "_LOOK_AGAIN_S", 0)
-    crowd = Crowding()
-    await come(crowd, 1500, "mallory")
-    await come(crowd, 1, "alice")
-    note(crowd, took_s=0.3)
-    async with grpc.aio.insecure_channel("localhost:1") as nowhere:
-        await crowd._look(nowhere)
-    assert crowd
+async def test_endless_monitoring_is_slowed_even_if_nobody_else_calls(node):
+    assert await node.count_delayed("mallory", 200, is_watch=True) == 100 - 16
 
 
-async def test_delayed_calls_count_as_in_flight_until_they_have_left():
-    crowd = Crowding()
-    await come(crowd, 1500, "mallory")
-    await come(crowd, 1, "alice")
-    note(crowd, took_s=0.3)
-    waiting = [asyncio.create_task(crowd.wait("mallory")) for _ in range(900)]
-    await asyncio.sleep(0)
-    for _ in range(5):
-        note(crowd, took_s=0.01)
-        assert crowd
-    for task in waiting:
-        task.cancel()
-    await asyncio.gather(*waiting, return_exceptions=True)
-    note(crowd, took_s=0.01)
-    assert not crowd
+async def test_a_crowd_stays_one_between_its_bursts_and_is_forgiven_two_seconds_later(node):
+    await node.count_delayed("alice")
+    await node.count_delayed("shop", served=8)
+    node.now_s += 1.9
+    assert await node.count_delayed("shop", 20) > 0
+    node.now_s += 0.1
+    assert await node.count_delayed("shop", 20) == 0
 
 
-async def test_a_busy_node_calls_itself(served, monkeypatch):
-    for name, value in {"_CALLED_MUCH": 1, "_LOOK_EVERY_S": 0.01, "_LONG_S": 0.0}.items():
-        monkeypatch.setattr(crowding, name, value)
-    looked = asyncio.Event()
-    monkeypatch.setattr(Crowding, "note", lambda *_: looked.set())
-    async with served.client() as channel:
-        async with asyncio.timeout(20):
-            while not looked.is_set():
-                await pay(channel, LOGGED_IN)
+async def test_no_more_than_a_thousand_calls_of_one_certificate_wait(node):
+    await node.count_delayed("alice")
+    ends = await asyncio.gather(*node.call("mallory", 1100, served=8), return_exceptions=True)
+    assert [end.code for end in ends if isinstance(end, RequestRefused)] == [CODE.RESOURCE_EXHAUSTED] * (100 - 16)
+    assert await node.count_delayed("mallory", 100, served=8)
+
+
+async def test_a_server_counts_the_calls_that_a_certificate_has_in_flight(served, monkeypatch):
+    paced = []
+
+    async def note(_, pieces, name):
+        paced.append(name.rpartition("/")[2])
+
+    monkeypatch.setattr(Pace, "begin", note)
+    served.payments.is_slow = True
+    async with served.client() as alice, served.dial(served.authority.tls(PeerKind.CLIENT, "shop")) as shop:
+        slow = [login(shop) for _ in range(8)]
+        await served.wait_for("request", len(slow))
+        for channel in (alice, shop):
+            await pay(channel, LOGGED_IN)
+    assert paced == ["shop"]

@@ -9,7 +9,8 @@ from contextlib import ExitStack
 import pytest
 
 from nodes.runtime.floods import door
-from nodes.runtime.floods.door import Door, Newcomers, find_listeners, find_place
+from nodes.runtime.floods.connections import find_listeners
+from nodes.runtime.floods.door import Door, Newcomers, find_place
 from tests.runtime.filters import needs_filters
 from tests.watching import wait_until
 

@@ -1,0 +1,115 @@
+"""Keeps a flood out of the queue in which the calls of clients that are already connected wait.
+
+A gRPC server hands over its calls in arrival order, one in each iteration of the event loop. So a node runs
+several servers on one port (SO_REUSEPORT, socket(7)), its lanes: each iteration takes a call from every one of
+them, and a thousand calls in one lane delay those in another by one call at each step, not by a thousand.
+
+A connection cannot change its lane, and is given one before anybody knows whose it is. So a filter has the kernel
+send all new connections into one lane, that in which the fewest certificates are at home. A certificate has one
+home however often it connects, so a flooder reaches only the two emptiest lanes.
+"""
+
+import asyncio
+import socket
+import time
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from nodes.runtime.descriptors import has_room_for_a_lane
+from nodes.runtime.floods.connections import attach_choice, find_listeners
+
+_LANES = 8
+_MOVED_AFTER_S = 1.0
+"""How long a certificate must not have called in its home, for a call in another lane to make that its home."""
+_AT_WORK_FOR_S = 10.0
+_GONE_AFTER_S = 5 * 60.0
+"""After this long without a call, its connections have been closed."""
+_STEER_EVERY_S = 1.0
+
+current_lane: ContextVar[int] = ContextVar("lane", default=0)
+"""The lane of the call that is being served. Calls inherit it from whoever starts their server."""
+
+
+@dataclass(slots=True)
+class _Home:
+    lane: int
+    is_client: bool
+    called_s: float
+
+
+class Homes:
+    """In which lane each certificate is at home. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._homes: dict[str, _Home] = {}
+
+    def called(self, holder: str, lane: int, now_s: float, *, is_client: bool) -> bool:
+        """Record a call; return whether it has given the certificate a new home."""
+        home = self._homes.get(holder)
+        if home is not None and home.lane == lane:
+            home.called_s = now_s
+        elif home is None or now_s - home.called_s >= _MOVED_AFTER_S:
+            self._homes[holder] = _Home(lane, is_client, now_s)
+            return True
+        return False
+
+    def find_emptiest(self, lanes: int, now_s: float) -> int:
+        """Return the first lane with the fewest clients at work, then the fewest clients, then of all others."""
+        self._homes = {each: home for each, home in self._homes.items() if now_s - home.called_s < _GONE_AFTER_S}
+        at_work, clients, everybody = [0] * lanes, [0] * lanes, [0] * lanes
+        for home in self._homes.values():
+            at_work[home.lane] += home.is_client and now_s - home.called_s < _AT_WORK_FOR_S
+            clients[home.lane] += home.is_client
+            everybody[home.lane] += 1
+        return min(range(lanes), key=lambda lane: (at_work[lane], clients[lane], everybody[lane]))
+
+
+class Lanes:
+    """The lanes of one port, numbered in the order in which their servers bind it. For one event loop."""
+
+    def __init__(self) -> None:
+        self.count = 1
+        self._homes = Homes()
+        self._listeners: list[socket.socket] = []
+        """Those of the first lane: one for each address."""
+        self._open: int | None = None
+        """The lane that new connections enter."""
+
+    def share(self, port: int) -> None:
+        """Let further servers of this process bind ``port``; `count` tells how many there must be in all.
+
+        The first server has bound it for itself alone, and so has failed if anybody else listens there. It stays
+        the only one if the kernel cannot steer connections.
+        """
+        with suppress(OSError), socket.socket() as trial:
+            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            attach_choice(trial, 0)
+            self._listeners = list(find_listeners(port))
+        for line in self._listeners:
+            line.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            self.count = _LANES
+
+    def close(self) -> None:
+        """Stop steering. The port stays open for as long as this has not been called."""
+        while self._listeners:
+            self._listeners.pop().close()
+
+    def called(self, holder: str, *, is_client: bool) -> None:
+        """Record a call of a certificate in the current lane."""
+        if self._homes.called(holder, current_lane.get(), time.monotonic(), is_client=is_client):
+            self.steer()
+
+    async def watch(self) -> None:
+        """Follow the certificates that leave, until cancelled."""
+        while True:
+            await asyncio.sleep(_STEER_EVERY_S)
+            self.steer()
+
+    def steer(self) -> None:
+        """Send new connections into the lane that is now the emptiest. Call this once all servers are bound."""
+        lane = self._homes.find_emptiest(self.count, time.monotonic())
+        if self._open is None or (lane != self._open and has_room_for_a_lane()):
+            for line in self._listeners:
+                attach_choice(line, lane)
+            self._open = lane
