@@ -7,7 +7,7 @@ parallel, but never dozens at once: on a shared machine they would all compete w
 CPU, and payments would wait for seconds.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -107,8 +107,20 @@ def _read(
     """Read a node's append-only records."""
     line, newest = head
     records = spools.enter_context(Spool(pb.ReadRecordsResponse, line.records(newest.last_sequence), memory_bytes))
-    links = spools.enter_context(Spool(pb.ReadLinksResponse, line.links(newest.number), memory_bytes))
-    return _Read(standing, records, links)
+    recoveries = [] if isinstance(line, BankInspector) else [it for page in standing for it in page.recoveries]
+    pages = _read_links(line, newest.number, recoveries)
+    return _Read(standing, records, spools.enter_context(Spool(pb.ReadLinksResponse, pages, memory_bytes)))
+
+
+def _read_links(
+    line: NodeInspector, until: int, recoveries: Sequence[pb.RecoveryRecord]
+) -> Iterator[pb.ReadLinksResponse]:
+    """Yield the pages of a chain, without the numbers that recoveries skipped: a bad bank chooses how many."""
+    after = 0
+    for recovery in recoveries:
+        yield from line.links(min(recovery.follows, until), after)
+        after = recovery.link - 1
+    yield from line.links(until, after)
 
 
 def _open_gateway(epoch: int, until: int, read: _Read) -> GatewayBooks:

@@ -53,10 +53,10 @@ class NodeInspector(Connection):
         )
         return self._read_ahead(lambda: self._audit_stub.ReadRecords, requests)
 
-    def links(self, until: int) -> Iterator[audit_pb2.ReadLinksResponse]:
-        """Yield the pages of the chain, up to a link number."""
+    def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadLinksResponse]:
+        """Yield the pages of the chain with the link numbers in (after, until]."""
         requests = (
-            audit_pb2.ReadLinksRequest(after=after, until=until) for after in range(0, until, RECORDS_PAGE)
+            audit_pb2.ReadLinksRequest(after=start, until=until) for start in range(after, until, RECORDS_PAGE)
         )
         return self._read_ahead(lambda: self._audit_stub.ReadLinks, requests)
 
@@ -135,9 +135,9 @@ class BankInspector(NodeInspector):
         """Like `NodeInspector.records`; raises `Broken` if the bank returns fewer than it said there are."""
         return self._demand_all(super().records(until), lambda page: page.entries.sequences)
 
-    def links(self, until: int) -> Iterator[audit_pb2.ReadLinksResponse]:
+    def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadLinksResponse]:
         """Like `records`, for links: only the gateway's chain may skip numbers, which a recovery gave up."""
-        return self._demand_all(super().links(until), lambda page: page.links)
+        return self._demand_all(super().links(until, after), lambda page: page.links)
 
     def _demand_all(self, pages: Iterator[Answer], find: Callable[[Answer], Sequence[Any]]) -> Iterator[Answer]:
         for page in pages:

@@ -46,9 +46,6 @@ from nodes.core.recovery import RECORDS_LOST
 from nodes.core.resolution import Resolution
 from nodes.core.violations import format_payment_id
 
-_COUNTED_MAX = 2**62
-"""No gateway counts this far, and the next one needs room to continue."""
-
 
 class Unrecoverable(Exception):
     """The books are not sufficient; the message says why, and what is missing."""
@@ -148,14 +145,6 @@ class _Deciding:
         return _recall_decline(key, evidence, self._currencies)
 
 
-def demand_countable(bank: str, what: str, number: int) -> None:
-    """Raise `Unrecoverable` if a bank's books name an impossibly high epoch or link of the gateway."""
-    if number > _COUNTED_MAX:
-        raise Unrecoverable(
-            f"{bank}'s books name {what} {number} of the gateway, which is impossibly high: they were altered"
-        )
-
-
 def decide_by_hand(resolution: Resolution, held: Mapping[str, Hold]) -> Decision:
     """Return the decision that an operator's resolution implies; it gets its sequence later.
 
@@ -190,7 +179,9 @@ def _read_side_by_side(banks: Sequence[BankBooks]) -> Iterator[tuple[str, Entry 
     circle, and one has to go first: the payer's, if possible, because there the money was available by then, and
     at the payee's it only arrives early.
     """
-    records = {bank.name: merge(_read_entries(bank), _read_holds(bank), key=_read_time) for bank in banks}
+    records = {
+        bank.name: merge(_read_entries(bank), sorted(bank.holds, key=_read_time), key=_read_time) for bank in banks
+    }
     due: list[_Due] = []
     waiting: dict[TransactionKey, _Due] = {}
     passed: set[TransactionKey] = set()
@@ -229,14 +220,7 @@ def _read_side_by_side(banks: Sequence[BankBooks]) -> Iterator[tuple[str, Entry 
 
 def _read_entries(bank: BankBooks) -> Iterator[Entry | Hold]:
     for page in bank.entries():
-        demand_countable(bank.name, "epoch", max(page[3]))
         yield from (read_entry(row) for row in zip(*page, strict=True) if row[1] is not None)
-
-
-def _read_holds(bank: BankBooks) -> Iterator[Entry | Hold]:
-    for hold in sorted(bank.holds, key=_read_time):
-        demand_countable(bank.name, "epoch", hold.epoch)
-        yield hold
 
 
 def _read_time(found: Entry | Hold) -> tuple[int, int]:

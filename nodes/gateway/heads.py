@@ -126,7 +126,7 @@ class Heads:
         if len(self._witnesses) == _WITNESSES:
             self.fault = fault
             self._give_up(fault)
-        return fault
+        return self.fault or f"{fault}; but only {bank} says so, and may be at fault itself"
 
 
 def _explain_bank(asked: Asked, response: pb.CompareHeadsResponse) -> str:

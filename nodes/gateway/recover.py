@@ -9,7 +9,7 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,16 +17,19 @@ from typing import Any, NamedTuple
 import apsw
 
 from nodes.core.audit import audit, check_journal
-from nodes.core.books import BankBooks
+from nodes.core.books import BankBooks, read_entry
 from nodes.core.chain import Heard
+from nodes.core.ledger import Entry, Hold
 from nodes.core.messages import Outcome
 from nodes.core.names import is_user_name
-from nodes.core.rebuilding import Rebuilt, Unrecoverable, demand_countable, rebuild
+from nodes.core.rebuilding import Rebuilt, Unrecoverable, rebuild
 from nodes.core.recovery import Recovery, write_heads
 from nodes.core.resolution import WHY_MAX, is_reason
+from nodes.core.soundness import Unsound
 from nodes.core.violations import format_payment_id
 from nodes.gateway.heads import explain_told
 from nodes.gateway.store import GatewayStore
+from nodes.runtime.bank_words import demand_own_records
 from nodes.runtime.book_files import open_banks, open_books
 from nodes.runtime.complaints import Unusable
 from nodes.runtime.database import DatabaseUnusable
@@ -89,6 +92,32 @@ def _demand_sound(books: list[BankBooks]) -> None:
     if found:
         more = f" (and {len(found) - _SHOWN} more)" if len(found) > _SHOWN else ""
         raise Unrecoverable(f"the banks' books are damaged: {'; '.join(found[:_SHOWN])}{more}")
+    # A bad bank can chain whatever it likes, and its records are about to become the gateway's own.
+    for bank in books:
+        _demand_possible(bank.name, bank.holds)
+        for page in bank.entries():
+            _demand_possible(bank.name, [read_entry(row) for row in zip(*page, strict=True) if row[1] is not None])
+
+
+def _demand_possible(bank: str, records: Sequence[Entry | Hold]) -> None:
+    try:
+        demand_own_records(records)
+    except Unsound as error:
+        raise Unrecoverable(
+            f"{bank}'s books have a record that no bank writes ({error}): they were altered"
+        ) from error
+    _demand_countable(bank, "epoch", max((record.epoch for record in records), default=0))
+
+
+def _demand_countable(bank: str, what: str, number: int) -> None:
+    """Refuse an epoch or a link of the gateway that is higher than the microseconds since 1970.
+
+    A bad bank could name exactly a fixed limit, and the next recovery would blame the banks that passed it.
+    """
+    if number > time.time_ns() // 1000:
+        raise Unrecoverable(
+            f"{bank}'s books name {what} {number} of the gateway, which is impossibly high: they were altered"
+        )
 
 
 def _write(made: Path, books: list[BankBooks], who: str, why: str) -> Rebuilt:
@@ -97,7 +126,7 @@ def _write(made: Path, books: list[BankBooks], who: str, why: str) -> Rebuilt:
         rebuilt = rebuild(store.decided_keys(), store.last_sequence(), books, sort)
         heads = [told for bank in books if (told := _last_told(bank))]
         for head in heads:
-            demand_countable(head.node, "link", head.number)
+            _demand_countable(head.node, "link", head.number)
         _demand_need(store, heads, rebuilt)
         follows = store.chain.head.number
         link = 1 + max([follows, *(head.number for head in heads)])

@@ -5,21 +5,24 @@ banks. A bank that speaks for another one, or sends nonsense, is refused before 
 elsewhere (`nodes.core.soundness`).
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 
-from nodes.core.ledger import clearing_account, find_other_bank
+from nodes.core.ledger import Entry, Hold, clearing_account, find_other_bank
+from nodes.core.messages import Outcome, Reason
 from nodes.core.money import EXPONENTS
 from nodes.core.names import is_bank_name, is_user_name
-from nodes.core.soundness import Unsound
+from nodes.core.soundness import Unsound, demand_sound_keys
 from nodes.runtime.chain_messages import read_head, read_keys
 
 _COUNTERPARTIES_MAX = 1000
 """How many other banks one bank may owe."""
-_YEAR_10000_US = 253_402_300_800_000_000
+_YEAR_9999_US = 253_370_764_800_000_000
+"""Not 10000, the first that Python cannot show: rounding or a time zone would reach it."""
+_REASONS = frozenset(Reason)
 
 
 def demand_own_cut(bank: str, cut: pb.BankCut) -> None:
@@ -61,12 +64,23 @@ def demand_own_holds(response: pb.ListInDoubtResponse) -> None:
         _demand_moved(hold)
 
 
+def demand_own_records(records: Sequence[Entry | Hold]) -> None:
+    """Raise `Unsound` unless a bank's program can have written these records of payments into its file."""
+    demand_sound_keys([record[:3] for record in records])
+    for record in records:
+        _demand_time(record.at_us)
+        if isinstance(record, Hold) or record.outcome == Outcome.COMMITTED:
+            _demand_moved(record)
+        elif record.reason not in _REASONS:
+            raise Unsound("transactions: must have a known reason")
+
+
 def _demand_time(at_us: int) -> None:
-    if not 0 <= at_us < _YEAR_10000_US:
-        raise Unsound("transactions: must have a time before the year 10000")
+    if not 0 <= at_us < _YEAR_9999_US:
+        raise Unsound("transactions: must have a time before the year 9999")
 
 
-def _demand_moved(known: pb.BankTransaction | pb.HoldRecord) -> None:
+def _demand_moved(known: pb.BankTransaction | pb.HoldRecord | Entry | Hold) -> None:
     _demand_currencies("transactions", [known.currency])
     accounts = known.debit_account, known.credit_account
     if not any(map(is_user_name, accounts)) or not all(_is_account(name, known.currency) for name in accounts):

@@ -96,10 +96,19 @@ def test_a_resolution_after_the_cut_is_not_part_of_it():
         assert len(books.resolutions) == 2
 
 
-def test_links_after_numbers_skipped_by_a_recovery_are_read():
-    """The pages for the skipped numbers are empty."""
-    head = bank_pb2.ChainHead(number=9001, last_sequence=0, hash=bytes(32))
-    pages = [pb.ReadLinksResponse(), pb.ReadLinksResponse(), pb.ReadLinksResponse(links=[head])]
-    with Spool(pb.ReadRecordsResponse, (), 1_000) as records, Spool(pb.ReadLinksResponse, pages, 1_000) as links:
-        chain = book_lines._Read([], records, links).chain()
-        assert [link.number for link in chain.links()] == [9001]
+def test_numbers_that_recoveries_skipped_are_not_asked_for_however_many_they_are():
+    far = 10**15
+    numbers, asked = [1, 2, 3, far, far + 1, far + 2, 2 * far, 2 * far + 1], []
+
+    def read(request):
+        asked.append(request)
+        assert len(asked) < 10
+        links = [bank_pb2.ChainHead(number=it) for it in numbers if request.after < it <= request.until]
+        return pb.ReadLinksResponse(links=links)
+
+    gateway = NodeInspector.__new__(NodeInspector)
+    gateway._audit_stub = call_bank(ReadLinks=read)._audit_stub
+    skips = [(3, far), (far + 1, far + 2), (far + 2, 2 * far)]
+    recoveries = [pb.RecoveryRecord(follows=follows, link=link) for follows, link in skips]
+    pages = book_lines._read_links(gateway, 2 * far, recoveries)
+    assert [link.number for page in pages for link in page.links] == numbers[:-1]

@@ -95,15 +95,25 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
 @pytest.mark.parametrize(
     ("made_up", "said"),
     [
-        ("UPDATE heard SET number = 9223372036854775800 WHERE link = (SELECT max(link) FROM heard)", "link"),
-        ("UPDATE journal SET epoch = 9223372036854775800 WHERE payment_id IS NOT NULL", "epoch"),
+        (f"UPDATE heard SET number = {2**56} WHERE link = (SELECT max(link) FROM heard)", "link"),
+        (f"UPDATE journal SET epoch = {2**56} WHERE payment_id IS NOT NULL", "epoch"),
     ],
 )
 def test_a_bad_bank_cannot_use_up_the_numbers_of_the_gateway(cluster, made_up, said):
     cluster.paths["gateway"].unlink()
     alter(cluster.paths["HDFC"], made_up)
     make_chain_anew(cluster.paths["HDFC"], "HDFC")
-    with pytest.raises(Unrecoverable, match=f"HDFC's books name {said} 9223372036854775800 of the gateway"):
+    with pytest.raises(Unrecoverable, match=f"HDFC's books name {said} {2**56} of the gateway"):
+        run(cluster)
+    assert not cluster.paths["gateway"].exists()
+
+
+@pytest.mark.parametrize("made_up", [f"at_us = {2**62}", "payer = 'x' || char(27, 34, 10)", "reason = 99"])
+def test_a_bad_bank_cannot_plant_an_impossible_record_in_the_gateways_file(cluster, made_up):
+    cluster.paths["gateway"].unlink()
+    alter(cluster.paths["ICICI"], f"UPDATE journal SET {made_up} WHERE outcome = {Outcome.DECLINED}")
+    make_chain_anew(cluster.paths["ICICI"], "ICICI")
+    with pytest.raises(Unrecoverable, match="ICICI's books have a record that no bank writes"):
         run(cluster)
     assert not cluster.paths["gateway"].exists()
 
