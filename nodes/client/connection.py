@@ -6,7 +6,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from nodes.client.errors import Closed, GatewayAway, NotBegun, explain
+from nodes.client.errors import GATEWAY, Closed, GatewayAway, NotBegun, explain
 from nodes.client.forks import demand_unforked
 from nodes.core.names import Identity, PeerKind, is_address
 from nodes.runtime.tls import Tls, dial_blocking, heed_revocation, load_other
@@ -43,7 +43,7 @@ class Connection:
         self._tls = tls
         self._interceptors = interceptors
         self._peer = peer or Identity(tls.identity.cluster, PeerKind.GATEWAY)
-        self._whom = self._peer.name or "the gateway"
+        self._whom = self._peer.name or GATEWAY
         self._renewing = threading.Lock()
         self._open()
 

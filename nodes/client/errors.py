@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import grpc
+from google.protobuf.message import DecodeError
 from google.rpc.error_details_pb2 import BadRequest, RetryInfo
 from google.rpc.status_pb2 import Status
 from interbank.v1 import payment_pb2 as pb
@@ -30,6 +31,8 @@ _NEVER_CONNECTED = "failed to connect to all addresses"
 """How gRPC's message starts when a call had no connection to go out on."""
 _NEVER_FOUND = "errors resolving "
 """How it starts when the host name has no address."""
+GATEWAY = "the gateway"
+"""What errors call it; a bank goes by its name."""
 
 
 class ClientError(Exception):
@@ -104,7 +107,7 @@ class Contradicted(Broken):
     """A bank's record of this payment contradicts the gateway's: only the operator can tell the outcome."""
 
 
-def explain(error: grpc.RpcError, who: str = "the gateway") -> ClientError:
+def explain(error: grpc.RpcError, who: str = GATEWAY) -> ClientError:
     """Convert gRPC's error from a call to ``who``."""
     code, details = error.code(), make_visible(error.details() or "")
     retry_after_s = _read_retry_after_s(error)
@@ -125,8 +128,9 @@ def _explain_code(
     details: str,
     violations: Sequence[tuple[str, str]],
     retry_after_s: float | None,
-    who: str = "the gateway",
+    who: str = GATEWAY,
 ) -> ClientError:
+    said, details = details, details if who == GATEWAY else f"{who} says: {details}"
     if code in _TURNED_AWAY:
         return _TURNED_AWAY[code](details, retry_after_s)
     if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE):
@@ -135,7 +139,7 @@ def _explain_code(
         return NotTrusted(details)
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return OutcomeUnknown(f"{who} did not answer in time")
-    if code is grpc.StatusCode.CANCELLED and details in ("", code.name):
+    if code is grpc.StatusCode.CANCELLED and said in ("", code.name):
         # For a call cancelled by this side, gRPC's details say so.
         return OutcomeUnknown(f"{who} dropped the call")
     kind = _KINDS.get(code, Broken)
@@ -182,4 +186,7 @@ def _read_detail(error: grpc.RpcError, found: Detail) -> Detail | None:
     """Return the first detail of the error that has the type of ``found``, parsed into it."""
     metadata: tuple[tuple[str, Any], ...] = tuple(error.trailing_metadata() or ())  # type: ignore[arg-type]
     encoded = next((value for key, value in metadata if key == _DETAILS_KEY), b"")
-    return next((found for detail in Status.FromString(encoded).details if detail.Unpack(found)), None)
+    try:
+        return next((found for detail in Status.FromString(encoded).details if detail.Unpack(found)), None)
+    except DecodeError:
+        return None

@@ -11,6 +11,7 @@ from nodes.core.messages import Outcome
 from nodes.core.money import format_amount
 from nodes.core.reconciliation import Finding
 from nodes.core.violations import parse_payment_id
+from nodes.core.visible_text import make_visible
 from nodes.runtime.book_files import make_writable, open_books
 from orchestrator.console.errors import CannotDo
 from orchestrator.inspection.operator_line import call_bank, call_gateway
@@ -91,7 +92,7 @@ def describe_money(report: Report) -> str:
     """Return whether the books of all banks add up, and the totals."""
     money = report.money.items()
     amounts = ", ".join(f"{format_amount(sums.paid_in, currency)} {currency}" for currency, sums in money)
-    return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {amounts}"
+    return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {make_visible(amounts)}"
 
 
 def read_told(outbox: Path) -> list[Told]:

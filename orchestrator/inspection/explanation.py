@@ -86,13 +86,15 @@ def make_timeline(evidence: Evidence) -> list[Moment]:
     moments += [event for event in events if first <= event.at_us and (event.at_us <= last or not is_over)]
     # The state of each node when the payment began.
     before = {event.who: event for event in events if event.at_us < first}
-    return sorted(dict.fromkeys([*filter(_is_trouble, before.values()), *moments]), key=_AT_US)
+    ordered = sorted(dict.fromkeys([*filter(_is_trouble, before.values()), *moments]), key=_AT_US)
+    # Log lines quote banks.
+    return [moment._replace(what=make_visible(moment.what)) for moment in ordered]
 
 
 def conclude(evidence: Evidence) -> str:
     """Explain in one sentence why the payment ended as it did, or what it waits for."""
     if evidence.trace is None:
-        return _conclude_without_decision(evidence)
+        return _doubt_lone_bank(evidence) or _conclude_without_decision(evidence)
     payment = evidence.trace.payment
     if payment.outcome == Outcome.COMMITTED:
         waiting = [bank.bank for bank in evidence.banks if _has(bank, _IN_DOUBT)]
@@ -120,6 +122,17 @@ def conclude(evidence: Evidence) -> str:
 def _by_hand(evidence: Evidence) -> str:
     settled = evidence.trace.resolution
     return f"an operator settled it ({make_visible(settled)})" if settled else ""
+
+
+def _doubt_lone_bank(evidence: Evidence) -> str:
+    """Return the conclusion if one bank says that it posted what nobody else knows of; else an empty string."""
+    others_may_know = evidence.item or evidence.judged or "gateway" in evidence.silent
+    if others_may_know or [_has(bank, _POSTED) for bank in evidence.banks] != [True]:
+        return ""
+    return (
+        f"{evidence.banks[0].bank} says that it was paid, but nobody else has a record of it:"
+        " either the gateway's file is an old copy, or that is untrue; see `cluster audit`."
+    )
 
 
 def _conclude_without_decision(evidence: Evidence) -> str:
@@ -198,7 +211,9 @@ def _trouble_of(evidence: Evidence, banks: Iterable[str]) -> str:
                 lasting.setdefault(bank, seen[-1])
             elif moment.what.startswith(_WELL) or " has connected, " in moment.what:
                 lasting.pop(bank, None)
-    silent = [f"{bank} cannot be asked: {why}" for bank, why in evidence.silent.items() if bank in wanted]
+    silent = [
+        f"{bank} cannot be asked: {make_visible(why)}" for bank, why in evidence.silent.items() if bank in wanted
+    ]
     return [*lasting.values(), *seen, *silent, "no reason is on record"][0]
 
 

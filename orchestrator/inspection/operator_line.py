@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from nodes.client import BankInspector, Broken, GatewayAway, OperatorClient, OutcomeUnknown
+from nodes.client import BankInspector, ClientError, GatewayAway, OperatorClient, OutcomeUnknown
 from nodes.core.names import PeerKind
 from nodes.runtime.tls import Tls, TlsFiles, load_tls
 from orchestrator.layout.config import ClusterConfig
@@ -43,7 +43,7 @@ def ask_banks(
             answers[name] = answer.result()
         except (GatewayAway, OutcomeUnknown):
             silent[name] = SILENT
-        except Broken as error:
+        except ClientError as error:
             silent[name] = str(error)
     return answers, silent
 

@@ -17,7 +17,7 @@ from nodes.client import GatewayAway, NotFound, OutcomeUnknown
 from orchestrator.console.errors import CannotDo
 from orchestrator.inspection.auditing import read_items
 from orchestrator.inspection.explanation import Asking, Evidence
-from orchestrator.inspection.log_lines import Filter, read_last
+from orchestrator.inspection.log_lines import Filter, LogLine, read_last
 from orchestrator.inspection.operator_line import SILENT, ask_banks, call_gateway
 from orchestrator.layout.config import ClusterConfig
 
@@ -65,7 +65,7 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
             by_payer.get(user),
             _of_payer(banks, user),
             silent,
-            lines,
+            leave_out_others(lines, user),
             events,
             judged.get(user, ""),
             [asking for asking in askings if asking.user == user],
@@ -154,6 +154,16 @@ def _ask_for_judgement(config: ClusterConfig, banks: Sequence[pb.BankTrace]) -> 
     except (GatewayAway, OutcomeUnknown):
         return {}
     return {key.payer: each for key, each in zip(held, said, strict=True)}
+
+
+def leave_out_others(lines: Sequence[LogLine], payer: str) -> list[LogLine]:
+    """Return the lines without those of requests in which another user paid under the same id."""
+    of_others = {
+        line.fields.get("request_id")
+        for line in lines
+        if str(line.fields.get("payer_account", payer)).partition("@")[0] != payer
+    }
+    return [line for line in lines if line.fields.get("request_id", "") not in of_others]
 
 
 def _of_payer(banks: list[pb.BankTrace], payer: str) -> list[pb.BankTrace]:

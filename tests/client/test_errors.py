@@ -128,3 +128,12 @@ def test_every_error_of_the_library_can_be_pickled():
     for error in [Malformed("said", [("memo", "long")]), *(kind("said") for kind in kinds - {Malformed})]:
         again = pickle.loads(pickle.dumps(error))
         assert (type(again), str(again), vars(again)) == (type(error), "said", vars(error))
+
+
+def test_what_a_bank_says_cannot_pass_for_the_words_of_this_program():
+    assert str(explain(Failed(CODE.PERMISSION_DENIED, "you are revoked"), "SBI")) == "SBI says: you are revoked"
+
+
+def test_unreadable_details_of_an_error_are_ignored():
+    error = explain(Failed(CODE.INTERNAL, "x", (("grpc-status-details-bin", b"\xff\xff"),)))
+    assert (type(error), str(error)) == (Broken, "INTERNAL: x")

@@ -81,6 +81,7 @@ SENTENCES = [
     ("posted, the gateway away", Evidence(ID, banks=[bank("HDFC", POSTED), bank("ICICI", HELD)], silent={"gateway": "it does not answer"}), "It was paid: HDFC posted it, which only the gateway can have decided; the gateway cannot be asked (it does not answer)."),
     ("heard committed, all away", Evidence(ID, item(State.COMMITTED), silent={"gateway": "it does not answer"}), "It was paid: the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
     ("heard declined, all away", Evidence(ID, item(State.DECLINED, "insufficient_funds"), silent={"gateway": "it does not answer"}), "It was not paid (insufficient funds): the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
+    ("posted at one bank, no record", Evidence(ID, banks=[bank("SBI", POSTED)]), "SBI says that it was paid, but nobody else has a record of it: either the gateway's file is an old copy, or that is untrue; see `cluster audit`."),
     ("heard committed, no record", Evidence(ID, item(State.COMMITTED)), "It was paid: the client was told so, which is final; the gateway has no record of it, as if its file were an old copy: see `cluster audit`."),
     ("heard committed, held, the gateway away", Evidence(ID, item(State.COMMITTED), banks=[bank("HDFC", HELD)], silent={"gateway": "it does not answer"}), "It was paid: the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
     ("cancelled", Evidence(ID, item(State.CANCELLED)), "It was never started: the client's outbox has it as cancelled."),
@@ -157,3 +158,11 @@ def test_events_long_after_a_payment_has_ended_are_left_out():
     waits = Evidence(ID, item(State.UNKNOWN), silent={"gateway": "it does not answer"}, events=[later])
     assert [moment.who for moment in make_timeline(ended)] == ["client"]
     assert [moment.who for moment in make_timeline(waits)] == ["client", "SBI"]
+
+
+def test_a_bank_cannot_control_the_terminal_through_an_explanation():
+    alarm = line(11, "gateway", event="contradiction", said="\x1b[2JIt was not paid.\n", recorded="paid")
+    evidence = Evidence(ID, trace=trace(Outcome.PENDING), lines=[alarm], silent={"HDFC": "\x1b[8m"})
+    shown = [conclude(evidence), *(moment.what for moment in make_timeline(evidence))]
+    assert all(map(str.isprintable, shown))
+    assert "".join(shown).count("\\x1b") == 2

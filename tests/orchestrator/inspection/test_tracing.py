@@ -5,7 +5,8 @@ import os
 
 from orchestrator.inspection import tracing
 from orchestrator.inspection.explanation import Asking
-from orchestrator.inspection.tracing import read_askings
+from orchestrator.inspection.log_lines import LogLine
+from orchestrator.inspection.tracing import leave_out_others, read_askings
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 TILL = {"certificate": "shop/client/till"}
@@ -44,3 +45,15 @@ def test_thousands_of_repeats_by_another_user_hide_nothing_and_need_one_search_f
     assert {asking.at: asking.left_out for asking in shown if asking.left_out} == {"1990": 1980}
     assert [asking.at for asking in shown] == [*map(str, range(10)), *map(str, range(1990, 2000)), "B"]
     assert searched == ["9", "7"]
+
+
+def test_what_another_user_was_answered_under_the_same_id_is_not_shown():
+    logged = [
+        {"request_id": "1", "payer_account": "alice@ICICI"},
+        {"request_id": "1", "outcome": "OUTCOME_DECLINED"},
+        {"event": "contradiction"},
+        {"request_id": "2", "payer_account": "bob@HDFC"},
+        {"request_id": "2", "outcome": "OUTCOME_COMMITTED"},
+    ]
+    lines = [LogLine("", "gateway", json.dumps(fields)) for fields in logged]
+    assert leave_out_others(lines, "alice") == lines[:3]
