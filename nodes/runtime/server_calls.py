@@ -126,6 +126,8 @@ class ServerCalls:
                     request = demand_message(asked)
                     self._floods.asked(context, request)
                     lines.asked(request)
+                    # Nobody gives way to a revoked certificate, nor does it take the places of its successor.
+                    self._gatekeeper.identify(incoming.peer)
                     await self._floods.wait(incoming.peer, capacity.count(incoming.peer.holder), is_watch=is_watch)
                     caller = self._admit(incoming, capacity)
                     try:
@@ -228,7 +230,6 @@ class ServerCalls:
         peer = read_peer(context.auth_context())
         if refusal := self._floods.turn_away(context, peer):
             await tell_refusal(context, refusal)
-        self._floods.called(peer)
         metadata: Metadata = tuple(context.invocation_metadata() or ())
         request_id = _request_id(metadata)
         known = {"request_id": request_id, "rpc": method, "peer": name_caller(peer)}
@@ -241,6 +242,7 @@ class ServerCalls:
         capacity.demand_room()
         caller = self._gatekeeper.admit(incoming.method, incoming.peer, incoming.metadata)
         capacity.take(caller.holder)
+        self._floods.admitted(incoming.peer)
         set_caller(caller)
         return caller
 

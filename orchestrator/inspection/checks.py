@@ -22,7 +22,7 @@ from orchestrator.supervision.program import REPLACED, is_replaced
 _DISK_FREE_LOW = 1024**3
 DISK_FULL = 16 * 1024**2
 """With fewer bytes free, nodes may soon be unable to write, and then they do not serve."""
-_DESCRIPTORS_LOW = 1024
+_DESCRIPTORS_LOW = 4096
 _SQLITE_MIN = (3, 51, 3)
 
 
@@ -95,9 +95,9 @@ def _check_disk(path: Path) -> Finding:
 
 
 def _check_descriptors() -> Finding:
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # nodes raise their own limit as far as this allows
     if limit < _DESCRIPTORS_LOW:
-        return Finding("open files", "warn", f"at most {limit}", "raise it: ulimit -n 4096")
+        return Finding("open files", "warn", f"at most {limit}", "raise it: ulimit -n 16384")
     return Finding("open files", "ok", f"at most {limit}")
 
 

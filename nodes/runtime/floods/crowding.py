@@ -56,10 +56,14 @@ class Crowding:
             finally:
                 self._waiting.give_back(holder)
 
+    def has_many(self, holder: str) -> bool:
+        """Return whether a certificate had many calls a moment ago."""
+        return bool(self._crowding_for_s) and self._crowding_for_s.owe(holder, 0) > 0
+
     def _is_crowding(self, holder: str, served: int) -> bool:
         """Count a call; return whether its certificate has many, or had a moment ago."""
         if self._called.owe(holder) <= _FEW_AT_ONCE and served + self._waiting.count(holder) < _FEW:
-            return self._crowding_for_s.owe(holder, 0) > 0
+            return self.has_many(holder)
         self._called.keep(holder, 0)
         self._crowding_for_s.keep(holder, _CROWDING_FOR_S)
         self._with_few.forget(holder)

@@ -91,10 +91,6 @@ class FloodGuard:
             self._door.came(address)
         return RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, _TAKEN_BACK, retry_after_s=CUT_OFF_S)
 
-    def called(self, peer: Peer) -> None:
-        """Record a call from a caller that is not cut off."""
-        self.lanes.called(peer.holder, is_client=peer.kind is PeerKind.CLIENT)
-
     def asked(self, context: Context, request: Message) -> None:
         """Record a request that has arrived completely."""
         self._hoards.asked(context.peer(), request)
@@ -102,6 +98,11 @@ class FloodGuard:
     async def wait(self, peer: Peer, served: int, *, is_watch: bool) -> None:
         """Return when the call may be served, as `Crowding.wait` does."""
         await self._crowding.wait(peer, served, is_watch=is_watch)
+
+    def admitted(self, peer: Peer) -> None:
+        """Record that the call is served."""
+        has_few = not self._crowding.has_many(peer.holder)
+        self.lanes.called(peer.holder, is_client=peer.kind is PeerKind.CLIENT, has_few=has_few)
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""

@@ -6,10 +6,12 @@ them, and a thousand calls in one lane delay those in another by one call at eac
 
 A connection cannot change its lane, and is given one before anybody knows whose it is. So a filter has the kernel
 send all new connections into one lane, that in which the fewest certificates are at home. A certificate has one
-home however often it connects, so a flooder reaches only the two emptiest lanes.
+home however often it connects, so a flooder cannot push new connections into the lane of a client that has one to
+itself. It can only wait in a lane for those who come after it.
 """
 
 import asyncio
+import math
 import socket
 import time
 from contextlib import suppress
@@ -43,26 +45,40 @@ class Homes:
 
     def __init__(self) -> None:
         self._homes: dict[str, _Home] = {}
+        self._visited_s: dict[int, float] = {}
+        """When a client last called in each lane without being at home there."""
 
-    def called(self, holder: str, lane: int, now_s: float, *, is_client: bool) -> bool:
-        """Record a call; return whether it has given the certificate a new home."""
+    def called(self, holder: str, lane: int, now_s: float, *, is_client: bool, has_few: bool = True) -> bool:
+        """Record a call; return whether that may have changed which lane is the emptiest.
+
+        Further connections of a client count only while it ``has_few`` calls, or a flood would spread over all
+        lanes that are free.
+        """
         home = self._homes.get(holder)
         if home is not None and home.lane == lane:
             home.called_s = now_s
         elif home is None or now_s - home.called_s >= _MOVED_AFTER_S:
             self._homes[holder] = _Home(lane, is_client, now_s)
             return True
+        elif is_client and has_few:
+            was_visited = self._is_visited(lane, now_s)
+            self._visited_s[lane] = now_s
+            return not was_visited
         return False
 
+    def _is_visited(self, lane: int, now_s: float) -> bool:
+        return now_s - self._visited_s.get(lane, -math.inf) < _AT_WORK_FOR_S
+
     def find_emptiest(self, lanes: int, now_s: float) -> int:
-        """Return the first lane with the fewest clients at work, then the fewest clients, then of all others."""
+        """Return the lane with the fewest clients at work; ties go by visits, then by clients, then by others."""
         self._homes = {each: home for each, home in self._homes.items() if now_s - home.called_s < _GONE_AFTER_S}
         at_work, clients, everybody = [0] * lanes, [0] * lanes, [0] * lanes
         for home in self._homes.values():
             at_work[home.lane] += home.is_client and now_s - home.called_s < _AT_WORK_FOR_S
             clients[home.lane] += home.is_client
             everybody[home.lane] += 1
-        return min(range(lanes), key=lambda lane: (at_work[lane], clients[lane], everybody[lane]))
+        visited = [self._is_visited(lane, now_s) for lane in range(lanes)]
+        return min(zip(at_work, visited, clients, everybody, range(lanes), strict=True))[-1]
 
 
 class Lanes:
@@ -95,9 +111,9 @@ class Lanes:
         while self._listeners:
             self._listeners.pop().close()
 
-    def called(self, holder: str, *, is_client: bool) -> None:
-        """Record a call of a certificate in the current lane."""
-        if self._homes.called(holder, current_lane.get(), time.monotonic(), is_client=is_client):
+    def called(self, holder: str, *, is_client: bool, has_few: bool) -> None:
+        """Record a call of a certificate in the current lane, as `Homes.called` does."""
+        if self._homes.called(holder, current_lane.get(), time.monotonic(), is_client=is_client, has_few=has_few):
             self.steer()
 
     async def watch(self) -> None:
@@ -111,5 +127,6 @@ class Lanes:
         lane = self._homes.find_emptiest(self.count, time.monotonic())
         if self._open is None or (lane != self._open and has_room_for_a_lane()):
             for line in self._listeners:
-                attach_choice(line, lane)
+                with suppress(OSError):  # the other servers could not bind this address, so there is no choice
+                    attach_choice(line, lane)
             self._open = lane

@@ -1,6 +1,8 @@
 """Callers with many calls at once give way to clients with few, and to nobody else."""
 
 import asyncio
+import math
+from dataclasses import replace
 
 import pytest
 
@@ -98,7 +100,10 @@ async def test_no_more_than_a_thousand_calls_of_one_certificate_wait(node):
     assert await node.count_delayed("mallory", 100, served=8)
 
 
-async def test_a_server_counts_the_calls_that_a_certificate_has_in_flight(served, monkeypatch):
+@pytest.mark.parametrize("is_revoked", [False, True])
+async def test_a_server_makes_a_busy_client_give_way_to_another_unless_that_is_revoked(
+    served, monkeypatch, is_revoked
+):
     paced = []
 
     async def note(_, pieces, name):
@@ -109,6 +114,9 @@ async def test_a_server_counts_the_calls_that_a_certificate_has_in_flight(served
     async with served.client() as alice, served.dial(served.authority.tls(PeerKind.CLIENT, "shop")) as shop:
         slow = [login(shop) for _ in range(8)]
         await served.wait_for("request", len(slow))
-        for channel in (alice, shop):
-            await pay(channel, LOGGED_IN)
-    assert paced == ["shop"]
+        if is_revoked:
+            revoked = {served.authority.identity(PeerKind.CLIENT, "shell"): math.inf}
+            served.server.renew(replace(served.server.tls, revoked=revoked))
+        await asyncio.gather(pay(alice, LOGGED_IN), return_exceptions=True)
+        await pay(shop, LOGGED_IN)
+    assert paced == ([] if is_revoked else ["shop"])

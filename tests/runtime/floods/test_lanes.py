@@ -16,10 +16,10 @@ from nodes.runtime.server import NodeServer
 from tests.runtime.served import LOGGED_IN, Payments, Served, login, pay, target_of
 
 
-def settle(homes, name, now_s, count=4, *, is_client=True):
+def settle(homes, name, now_s, count=4, *, has_few=True):
     """Let a certificate call on a new connection; return the lane that it got."""
     lane = homes.find_emptiest(count, now_s)
-    homes.called(name, lane, now_s, is_client=is_client)
+    homes.called(name, lane, now_s, is_client=True, has_few=has_few)
     return lane
 
 
@@ -30,16 +30,29 @@ def test_each_certificate_gets_a_lane_of_its_own_while_there_are_enough_and_then
 
 @pytest.mark.parametrize("others", range(12))
 @pytest.mark.parametrize("pause_s", [0.01, 1.5])
-def test_a_certificate_that_connects_again_and_again_reaches_two_lanes(others, pause_s):
+def test_a_flooder_that_connects_again_and_again_reaches_two_lanes(others, pause_s):
     homes, now_s, reached = Homes(), 0.0, set()
     settled = {f"shop-{number}": settle(homes, f"shop-{number}", now_s) for number in range(others)}
     for _ in range(300):
         now_s += pause_s
         for name, lane in settled.items():
             homes.called(name, lane, now_s, is_client=True)
-        reached.add(settle(homes, "mallory", now_s))
+        reached.add(settle(homes, "mallory", now_s, has_few=False))
     assert len(reached) == 2
     assert others > 2 or reached.isdisjoint(settled.values())
+
+
+def test_further_connections_of_a_client_keep_newcomers_out_of_their_lanes_too():
+    homes = Homes()
+    assert [settle(homes, name, 0) for name in ("shop", "shop", "shop", "mallory")] == [0, 1, 2, 3]
+
+
+def test_no_number_of_connections_leads_into_the_lane_that_a_client_at_work_has_to_itself():
+    homes = Homes()
+    own = settle(homes, "alice", 0)
+    for number in range(100):
+        homes.called("alice", own, number / 3, is_client=True)
+        assert settle(homes, "mallory", number / 3) != own
 
 
 def test_new_connections_join_nodes_before_idle_clients_and_these_before_clients_at_work():
@@ -62,7 +75,8 @@ def test_the_lane_of_a_certificate_that_has_left_is_free_again():
 def test_a_certificate_moves_with_its_new_connection_once_the_old_one_is_silent():
     homes = Homes()
     settle(homes, "alice", 0)
-    assert [homes.called("alice", 1, now_s, is_client=True) for now_s in (0.9, 1.0, 1.1)] == [False, True, False]
+    moved = [homes.called("alice", 1, now_s, is_client=True, has_few=False) for now_s in (0.9, 1.0, 1.1)]
+    assert moved == [False, True, False]
     assert homes.find_emptiest(2, 1.1) == 0
 
 
@@ -79,9 +93,13 @@ def taken(monkeypatch):
     return taken
 
 
+def dial_as(served, name):
+    return served.dial(served.authority.tls(PeerKind.CLIENT, name))
+
+
 async def connect(held, served, name):
     """Return a channel of that client, on which it has paid once."""
-    channel = await held.enter_async_context(served.dial(served.authority.tls(PeerKind.CLIENT, name)))
+    channel = await held.enter_async_context(dial_as(served, name))
     await pay(channel, LOGGED_IN)
     return channel
 
@@ -89,7 +107,9 @@ async def connect(held, served, name):
 async def test_a_call_is_served_before_hundreds_that_came_earlier_on_younger_connections(taken, served):
     async with AsyncExitStack() as held:
         alice = await connect(held, served, "alice")
-        flooding = [await connect(held, served, "mallory") for _ in range(8)]
+        flooding = [await held.enter_async_context(dial_as(served, "mallory")) for _ in range(8)]
+        await asyncio.gather(*(channel.channel_ready() for channel in flooding))
+        await asyncio.gather(*(pay(channel, LOGGED_IN) for channel in flooding))
         [own, *others] = taken
         assert own not in others
         taken.clear()
