@@ -205,7 +205,7 @@ class Caller:
         self.user = user
         self.stub = payment_pb2_grpc.PaymentServiceStub(channel)
         request = payment_pb2.LoginRequest(user=user, password=f"{user}123")
-        self.login = self.stub.Login(request, timeout=20)
+        self.login = self.stub.Login(request, timeout=60)
         self.metadata = [("authorization", f"Bearer {self.login.token}")]
 
     def pay(self, payee: str, amount_minor: int, *, payer: str = "", payment_id: str = "", timeout: float = 5):

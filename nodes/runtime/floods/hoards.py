@@ -42,7 +42,8 @@ _SETTLE_EVERY_S = 10.0
 """How often these estimates are capped at what has arrived, so that a client cannot save up credit."""
 _GROWN_MUCH_BY = 512 * 1024 * 1024
 """From here on metadata does not count as consumed: compressed, it may have arrived in far fewer bytes."""
-_FREED_AFTER_S = 1.0
+_FREED_AFTER_S = (1.0, 5.0, 25.0)
+"""gRPC frees what a closed connection held when it gets to its calls, which on a busy machine takes a while."""
 _UNTAKEN_MAX = 2000
 """How many responses may go unread for `_STILL_FOR_S`, on all connections together."""
 _UNASKED_MAX = 200
@@ -150,7 +151,8 @@ class Hoards:
                 hoards = find_hoards(before, {address: held._replace(metadata=0) for address, held in now.items()})
             _end_hoards(hoards, port, report)
             if hoards:
-                asyncio.get_running_loop().call_later(_FREED_AFTER_S, _give_back_memory)
+                for after_s in _FREED_AFTER_S:
+                    asyncio.get_running_loop().call_later(after_s, _give_back_memory)
             else:  # the growth was legitimate
                 usual = read_size()
 
