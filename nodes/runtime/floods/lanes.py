@@ -107,7 +107,7 @@ class Lanes:
             self.count = _LANES
 
     def close(self) -> None:
-        """Stop steering. The port stays open for as long as this has not been called."""
+        """Stop steering, and let go of the listeners."""
         while self._listeners:
             self._listeners.pop().close()
 
