@@ -136,7 +136,8 @@ async def test_a_bank_that_keeps_changing_its_address_is_refused_and_leaves_few_
             files = site.leaf(PeerKind.BANK, BANK)
             end = await asyncio.to_thread(site.call, "RegistryService/RegisterBank", request, files=files)
             codes.append(end.code)
-        assert codes.count(CODE.OK) < len(codes) / 2
+        # After a refusal the next call names the current address, and is no move.
+        assert codes.count(CODE.RESOURCE_EXHAUSTED) > len(codes) / 4
         assert set(codes) == {CODE.OK, CODE.RESOURCE_EXHAUSTED}
         assert await asyncio.to_thread(is_alive, site)
     audited = map(json.loads, (site.nodes.folder / "audit.log").read_text().splitlines())
