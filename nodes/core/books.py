@@ -96,3 +96,8 @@ def read_decision(row: Row) -> Decision:
 def read_entry(row: Row) -> Entry:
     """Parse a row of a bank's table."""
     return Entry(*row[1:])
+
+
+def read_payments(page: Page) -> list[Entry]:
+    """Parse a page of a bank's table, without the openings of accounts."""
+    return [read_entry(row) for row in zip(*page, strict=True) if row[1] is not None]

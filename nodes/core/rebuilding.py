@@ -29,7 +29,7 @@ from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from nodes.core.books import BankBooks, read_entry
+from nodes.core.books import BankBooks, read_payments
 from nodes.core.ledger import Entry, Hold, find_other_bank
 from nodes.core.messages import (
     LOST_MEMO,
@@ -220,7 +220,7 @@ def _read_side_by_side(banks: Sequence[BankBooks]) -> Iterator[tuple[str, Entry 
 
 def _read_entries(bank: BankBooks) -> Iterator[Entry | Hold]:
     for page in bank.entries():
-        yield from (read_entry(row) for row in zip(*page, strict=True) if row[1] is not None)
+        yield from read_payments(page)
 
 
 def _read_time(found: Entry | Hold) -> tuple[int, int]:

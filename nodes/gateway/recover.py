@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from nodes.core.audit import audit, check_journal
-from nodes.core.books import BankBooks, read_entry
+from nodes.core.books import BankBooks, read_payments
 from nodes.core.chain import Heard
 from nodes.core.ledger import Entry, Hold
 from nodes.core.messages import Outcome
@@ -96,7 +96,7 @@ def _demand_sound(books: list[BankBooks]) -> None:
     for bank in books:
         _demand_possible(bank.name, bank.holds)
         for page in bank.entries():
-            _demand_possible(bank.name, [read_entry(row) for row in zip(*page, strict=True) if row[1] is not None])
+            _demand_possible(bank.name, read_payments(page))
 
 
 def _demand_possible(bank: str, records: Sequence[Entry | Hold]) -> None:

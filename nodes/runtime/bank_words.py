@@ -12,7 +12,7 @@ from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 
 from nodes.core.ledger import Entry, Hold, clearing_account, find_other_bank
-from nodes.core.messages import Outcome, Reason
+from nodes.core.messages import Outcome
 from nodes.core.money import EXPONENTS
 from nodes.core.names import is_bank_name, is_user_name
 from nodes.core.soundness import Unsound, demand_sound_keys
@@ -22,7 +22,6 @@ _COUNTERPARTIES_MAX = 1000
 """How many other banks one bank may owe."""
 _YEAR_9999_US = 253_370_764_800_000_000
 """Not 10000, the first that Python cannot show: rounding or a time zone would reach it."""
-_REASONS = frozenset(Reason)
 
 
 def demand_own_cut(bank: str, cut: pb.BankCut) -> None:
@@ -47,8 +46,7 @@ def demand_own_transactions(response: pb.GetTransactionsResponse) -> None:
     read_keys(known.key for known in response.transactions)
     for known in response.transactions:
         _demand_time(known.at_us)
-        if known.reason not in payment_pb2.DeclineReason.values():
-            raise Unsound("transactions: must have a known reason")
+        _demand_reason(known.reason)
         if known.state == pb.TRANSACTION_STATE_ABORTED:
             continue
         if known.state not in (pb.TRANSACTION_STATE_PREPARED, pb.TRANSACTION_STATE_COMMITTED):
@@ -71,8 +69,13 @@ def demand_own_records(records: Sequence[Entry | Hold]) -> None:
         _demand_time(record.at_us)
         if isinstance(record, Hold) or record.outcome == Outcome.COMMITTED:
             _demand_moved(record)
-        elif record.reason not in _REASONS:
-            raise Unsound("transactions: must have a known reason")
+        else:
+            _demand_reason(record.reason)
+
+
+def _demand_reason(reason: int) -> None:
+    if reason not in payment_pb2.DeclineReason.values():
+        raise Unsound("transactions: must have a known reason")
 
 
 def _demand_time(at_us: int) -> None:

@@ -36,9 +36,14 @@ def count_connection_places() -> int:
     return min(_CONNECTIONS_MAX, (soft - _OWN_FILES) // _SHARES)
 
 
+def list_descriptors() -> list[int]:
+    """Return the open descriptors of this process; OSError if none is left to look with."""
+    return [int(entry.name) for entry in Path("/proc/self/fd").iterdir()]
+
+
 def has_room_for_a_lane() -> bool:
     """Return whether a lane could be filled with connections, on top of all that is open now."""
     try:
-        return len(list(Path("/proc/self/fd").iterdir())) <= count_connection_places() + _OWN_FILES // 2
+        return len(list_descriptors()) <= count_connection_places() + _OWN_FILES // 2
     except (OSError, Unusable):
         return False

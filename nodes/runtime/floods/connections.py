@@ -16,9 +16,10 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from ipaddress import IPv6Address, ip_address
-from pathlib import Path
 from typing import TypeVar
 from urllib.parse import unquote
+
+from nodes.runtime.descriptors import list_descriptors
 
 SILENT_S = 10.0
 """How long a connection stays dead before it is reset."""
@@ -117,7 +118,7 @@ def read_host(peer: str) -> str:
 def find_sockets(is_wanted: Callable[[socket.socket], bool]) -> Iterator[socket.socket]:
     """Yield the wanted sockets of this process, each as a duplicate of its own."""
     # List them all first, or the duplicates made below would be among them.
-    for descriptor in [each for each in _list_descriptors() if _look_at(each, is_wanted)]:
+    for descriptor in [each for each in list_descriptors() if _look_at(each, is_wanted)]:
         line = _hold(descriptor)
         # By now gRPC may have closed it, and the number may belong to another socket.
         if line is not None and is_wanted(line):
@@ -127,7 +128,7 @@ def find_sockets(is_wanted: Callable[[socket.socket], bool]) -> Iterator[socket.
 
 
 def find_listeners(port: int) -> Iterator[socket.socket]:
-    """Yield the sockets of this process that listen on ``port``, each as a duplicate, which keeps it open."""
+    """Yield the sockets of this process that listen on ``port``, each as a duplicate for the caller to close."""
     return find_sockets(lambda line: _listens_on(line, port))
 
 
@@ -141,13 +142,9 @@ def _listens_on(line: socket.socket, port: int) -> bool:
 
 def look_at_sockets(look: Callable[[socket.socket], None]) -> None:
     """Call ``look`` with each socket of this process, which it must not keep. Its OSError skips the socket."""
-    for descriptor in _list_descriptors():
+    for descriptor in list_descriptors():
         with suppress(OSError):
             _look_at(descriptor, look)
-
-
-def _list_descriptors() -> list[int]:
-    return [int(entry.name) for entry in Path("/proc/self/fd").iterdir()]
 
 
 def _look_at(descriptor: int, is_wanted: Callable[[socket.socket], T]) -> T | None:
