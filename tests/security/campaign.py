@@ -6,9 +6,8 @@ much: beside the client runs a process that uses as much processor time as the f
 and contacts nobody. The client is connected when the flood begins; with ``--newcomer`` it connects during it.
 
 Printed are the 50th and 99th percentile of all three phases, the ratios of flooded to calm (the goal for the 99th
-is below 2), and the gateway's peak memory during the flood. The exit code is 1 if a ratio exceeds the bound: 2,
-and 5 for the two floods of valid payments, which miss the goal. Every payment must commit, however often it is
-sent.
+is below 2), and the gateway's peak memory during the flood. The exit code is 1 if a ratio exceeds the bound, as
+those of the two floods of valid payments still do. Every payment must commit, however often it is sent.
 """
 
 import argparse
@@ -30,12 +29,10 @@ from interbank.v1 import payment_pb2, payment_pb2_grpc
 from nodes.core.names import PeerKind
 from nodes.runtime.tls import dial, load_tls
 from tests.running_nodes import RunningNodes
-from tests.security.floods import FLOODS, SERVED, Target, burning, command
+from tests.security.floods import FLOODS, Target, burning, command
 from tests.security.site import Site
 
 _PAYMENTS_EACH_S = 50
-_SERVED = 2.5
-"""How many times the bound applies to floods of valid payments."""
 _FORGET_PEAK = "5"
 """Resets the recorded peak memory of a process (proc(5), clear_refs)."""
 _SENT_AGAIN = (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED)
@@ -171,9 +168,9 @@ def main() -> int:
             for name in FLOODS
             if not flags.floods or name in flags.floods
         }
-    beyond = [name for name, ratio in ratios.items() if ratio > flags.bound * (_SERVED if name in SERVED else 1)]
+    beyond = [name for name, ratio in ratios.items() if ratio > flags.bound]
     if beyond:
-        print(f"beyond their bound: {', '.join(beyond)}")
+        print(f"beyond {flags.bound:g}: {', '.join(beyond)}")
     return 1 if beyond else 0
 
 

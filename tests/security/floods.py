@@ -357,8 +357,6 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "strangers' calls": (strangers_calls, 1000, True),
 }
 """By name: the flood, its size in a test, and whether the node must turn it away."""
-SERVED = frozenset({"800 payments", "bulk payments"})
-"""Valid payments: nothing tells them from those of a busy shop, so they are slowed down but not shed."""
 
 
 def burn(share: float) -> None:
