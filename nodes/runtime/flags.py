@@ -7,7 +7,6 @@ wrong); anything else is a crash.
 
 import argparse
 import asyncio
-import gc
 import os
 import re
 import resource
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from nodes.core.names import is_address
+from nodes.runtime.collector import spare_the_collector
 from nodes.runtime.complaints import Unusable, UnusableNow, complain
 from nodes.runtime.database import DatabaseInUse, DatabaseUnusable, NotWhole, is_of_the_disk
 from nodes.runtime.lifeline import parse_descriptor
@@ -84,7 +84,7 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
     """
     # A core dump would contain the keys of this process, and the passwords of its users.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    _spare_the_collector()
+    spare_the_collector()
     try:
         asyncio.run(_serve_until_told(serve))
     except (UnusableNow, DatabaseInUse) as error:
@@ -96,13 +96,6 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
             raise
         return _complain(f"{error}{_RECOVER}" if isinstance(error, NotWhole) else error, EXIT_UNUSABLE)
     return 0
-
-
-def _spare_the_collector() -> None:
-    """Run the garbage collector seldom: payments create no cycles, but enough objects for it to cost a sixth."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(100_000, 20, 50)
 
 
 async def run_or_die(turns: Awaitable[None]) -> None:

@@ -5,12 +5,12 @@ call. When many calls lack a request, other handlers are used: they are called a
 """
 
 import asyncio
-import gc
 from collections.abc import Mapping
 from typing import Any
 
 import grpc
 
+from nodes.runtime.collector import Sweeper, collect_soon
 from nodes.runtime.event_log import EventLog, shorten
 from nodes.runtime.floods.capacity import Capacity
 from nodes.runtime.floods.guard import FloodGuard
@@ -32,6 +32,7 @@ class Methods(grpc.GenericRpcHandler):
         self._handlers = handlers
         self._floods = floods
         self._log = log
+        self._sweeper = Sweeper()
         # One limit for each certificate, none in total: a full total would make innocent callers count as
         # wasteful.
         self._unasked = Capacity("calls without a request", None, _UNASKED_EACH_MAX)
@@ -41,6 +42,7 @@ class Methods(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: Any) -> Any:
         """Return the handler of a call, or None."""
+        self._sweeper.called()
         method = handler_call_details.method
         size = sum(len(name) + len(value) for name, value in handler_call_details.invocation_metadata)
         if size > METADATA_BYTES_MAX:
@@ -105,9 +107,7 @@ class Methods(grpc.GenericRpcHandler):
 
     def _refuse_metadata(self, method: str, size: int) -> Any:
         """Return a handler that refuses a call whose metadata is too large. gRPC has read it by now."""
-        # gRPC leaves the metadata to the garbage collector, which would otherwise run once in some thousand calls.
-        # It must not run right now: it would find the metadata in use, and rarely look at it again.
-        asyncio.get_running_loop().call_soon(gc.collect, 0)
+        collect_soon()  # gRPC leaves the metadata to it
         said = f"the call's metadata has {size} bytes, but at most {METADATA_BYTES_MAX} are allowed"
         self._log.warning("metadata_refused", rpc=method, details=said)
         refusal = RequestRefused(grpc.StatusCode.RESOURCE_EXHAUSTED, said)
