@@ -38,6 +38,7 @@ from nodes.gateway.turn import (
 )
 from nodes.runtime.chain_messages import read_head, read_keys
 from nodes.runtime.crash_points import reach
+from nodes.runtime.floods.right_of_way import CROWD_BATCH, RightOfWay
 from nodes.runtime.turns import Inbox
 
 T = TypeVar("T")
@@ -55,7 +56,8 @@ _SAID_MAX = 200
 class GatewayLoop:
     """The coordinator, its store and the links to the banks, driven in turns.
 
-    ``record`` is called with each turn's decisions, ``report`` with each contradiction.
+    ``record`` is called with each turn's decisions, ``report`` with each contradiction. ``crowd_batch`` is the
+    ``batch`` of `RightOfWay`.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class GatewayLoop:
         *,
         record: Callable[[Iterable[Decision]], None],
         report: Callable[[Contradiction], None],
+        crowd_batch: int = CROWD_BATCH,
     ) -> None:
         self.coordinator = coordinator
         recall(coordinator, store)
@@ -78,6 +81,7 @@ class GatewayLoop:
         self.durations = Durations()
         self._report = report
         self._inbox: Inbox[Event] = Inbox()
+        self.right_of_way = RightOfWay(crowd_batch, lambda: bool(coordinator.open or self._inbox))
         self._single_callers = 0
         """Calls in flight that brought one payment each."""
         self._most_callers = _Peak()
@@ -107,6 +111,9 @@ class GatewayLoop:
         lately = self._most_callers.lately(began)
         voters = self.coordinator.count_voters()
         several = max(lately, self._single_callers, voters)
+        if self.right_of_way.is_in_force():
+            # No more than a batch can come, and whoever has the right of way would wait here for nothing.
+            several = min(several, self.right_of_way.batch)
         if several < _SEVERAL:
             return
         until, gathered = began + min(_GATHERING_S_MAX, _GATHERING_S_EACH * several), 0

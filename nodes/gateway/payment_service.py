@@ -113,7 +113,6 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         if isinstance(payment, RequestRefused):
             raise payment
         self._audit.pay(current_caller(), [payment])
-        self.streams.pace.note(payment.payer, 1)
         reach("gateway.pay.admitted")
         answer = await self._loop.pay(payment, note_authority(current_caller(), payment, time.time_ns() // 1000))
         reach("gateway.pay.unanswered")

@@ -20,6 +20,7 @@ from nodes.gateway.stream_pace import StreamPace
 from nodes.gateway.turn import Begin
 from nodes.runtime.access import Caller, current_caller, current_user
 from nodes.runtime.crash_points import reach
+from nodes.runtime.floods.right_of_way import Requester
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import PAYMENT_ID_ECHOED_MAX
 from nodes.runtime.turns import Inbox
@@ -33,6 +34,10 @@ _BYTES_EACH_MAX = 1024
 _RESULTS_MAX = 512
 """Results in one message: each may carry a kilobyte of errors, and take four in memory."""
 _CLIENTS_PAUSE_WITHIN_S = 0.2
+_THERE_WITHIN_S = 0.003
+"""gRPC does not show how many messages wait. One that comes this soon, before the last is answered, has waited."""
+_QUEUED_MAX = 16
+"""So many in a row make a crowd, but a small one: it may be an honest client that is merely fast."""
 
 
 class PaymentStreams:
@@ -46,7 +51,7 @@ class PaymentStreams:
         """Limits each user's payments in flight on streams."""
         self._reading: set[asyncio.Task[None]] = set()
         self._is_ending = asyncio.Event()
-        self.pace = StreamPace(self._reading)
+        self._pace = StreamPace(self._reading, loop.right_of_way)
 
     async def end(self) -> None:
         """Begin no more payments, and end each stream once it has answered those that have begun.
@@ -63,7 +68,7 @@ class PaymentStreams:
     async def carry(self, requests: AsyncIterator[pb.PayManyRequest]) -> AsyncIterator[pb.PayManyResponse]:
         """Carry out the payments of the current call, and yield their results."""
         caller, room = current_caller(), self._rooms.setdefault(current_user(), _Room())
-        stream = _PaymentStream(caller, self._loop, self._audit, self.pace, room, self._is_ending)
+        stream = _PaymentStream(caller, self._loop, self._audit, self._pace, room, self._is_ending)
         reading = asyncio.create_task(stream.read(requests, partial(self._demand_login, caller)))
         self._reading.add(reading)
         try:
@@ -128,7 +133,7 @@ class _PaymentStream:
     ) -> None:
         assert caller.login is not None, "the access rule of PayMany asks for a login"
         self._caller = caller
-        self._user = caller.login.user
+        self._client = Requester(caller.holder, caller.login.user)
         self._audit = audit
         self._loop = loop
         self._pace = pace
@@ -139,21 +144,24 @@ class _PaymentStream:
 
     async def read(self, requests: AsyncIterator[pb.PayManyRequest], demand_login: Callable[[], object]) -> None:
         """Begin all payments that come, no faster than earlier ones end."""
+        queued, asked_s = 0, time.monotonic()
         try:
             async for request in requests:
+                was_there = self._room.taken > 0 and time.monotonic() - asked_s < _THERE_WITHIN_S
+                queued = min(queued + 1, _QUEUED_MAX) if was_there else 0
                 reach("gateway.pay-many.read")
                 _demand_few(len(request.payments))
-                self._pace.note(self._user, len(request.payments))
                 items, begun = max(1, len(request.payments), request.ByteSize() // _BYTES_EACH_MAX), 0
                 while begun < items:
-                    some = await self._pace.take_turn(self._user, items - begun)
+                    some = await self._pace.take_turn(self._client, items - begun, self._users_room.taken + queued)
                     await self._users_room.wait()
-                    some = self._pace.cut(self._user, some)  # somebody may have come in the meantime
+                    some = self._pace.cut(self._client, some)  # somebody may have come in the meantime
                     # A thief of a login can have payments wait for a minute, in which its user may have ended it.
                     demand_login()
                     self._begin_all(request.payments[begun : begun + some])
                     begun += some
                 await self._room.wait()
+                asked_s = time.monotonic()
         finally:
             self._results.put(None)
 
@@ -168,7 +176,7 @@ class _PaymentStream:
                 refused = countOf(map(type, sent), _RefusedItem)
                 while refused:
                     # They cost the client nothing, and the gateway as much as payments that begin.
-                    refused -= await self._pace.take_turn(self._user, refused)
+                    refused -= await self._pace.take_turn(self._client, refused, self._users_room.taken)
                 reach("gateway.pay-many.unanswered")
                 yield _write_results(sent)
             # Only now, so that no more payments begin for a caller that does not read the results.
@@ -180,7 +188,7 @@ class _PaymentStream:
         self._room.take(len(items))
         self._users_room.take(len(items))
         refusal = _refuse_at_end() if self._is_ending.is_set() else None
-        asked = [(item.payment_id, refusal or read_own_payment(item, self._user)) for item in items]
+        asked = [(item.payment_id, refusal or read_own_payment(item, self._client.user)) for item in items]
         self._audit.pay(self._caller, [payment for _, payment in asked if not isinstance(payment, RequestRefused)])
         self._loop.begin(self._accept(asked, time.time_ns() // 1000))
 

@@ -22,6 +22,7 @@ from nodes.runtime.event_log import EventLog
 from nodes.runtime.file_watch import FileWatch
 from nodes.runtime.floods.guard import FloodGuard
 from nodes.runtime.floods.lanes import current_lane
+from nodes.runtime.floods.right_of_way import RightOfWay
 from nodes.runtime.health_service import HealthService
 from nodes.runtime.methods import METADATA_BYTES_MAX, Methods
 from nodes.runtime.ports import find_free_address
@@ -66,7 +67,7 @@ class NodeServer:
     """One node's server. `add` its services, then `start`. ``denied`` is called for each denied call.
 
     ``tls`` is the newest usable certificate of the node. ``watch`` rereads it, and other files of the node, on
-    change.
+    change. ``right_of_way`` is for a node whose services take part in it.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class NodeServer:
         *,
         authenticate: Authenticate | None = None,
         denied: Callable[[Denial], None] = lambda _: None,
+        right_of_way: RightOfWay | None = None,
     ) -> None:
         self.port = 0
         self.certificate = ServedCertificate(tls, log)
@@ -89,6 +91,7 @@ class NodeServer:
         self._log = log
         self._authenticate = authenticate
         self._denied = denied
+        self._right_of_way = right_of_way or RightOfWay()
         self._handlers: dict[str, Any] = {}
         """By ``/package.Service/Method``."""
         self._health = HealthService()
@@ -115,7 +118,7 @@ class NodeServer:
         gatekeeper = Gatekeeper(self.tls.identity.cluster, rules, self._authenticate)
         gatekeeper.revoked = self.tls.revoked
         options = [*_OPTIONS, ("grpc.max_allowed_incoming_connections", count_connection_places())]
-        floods = FloodGuard(self._log, self._denied)
+        floods = FloodGuard(self._log, self._denied, self._right_of_way)
         calls = ServerCalls(gatekeeper, self._log, floods, self._denied)
         methods = {method: calls.wrap(method, self._handlers[method]) for method in rules}
         handlers = [Methods(methods, floods, self._log)]

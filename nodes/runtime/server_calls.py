@@ -126,11 +126,12 @@ class ServerCalls:
                     request = demand_message(asked)
                     self._floods.asked(context, request)
                     lines.asked(request)
-                    # Nobody gives way to a revoked certificate, nor does it take the places of its successor.
+                    # A revoked certificate must not make a crowd of its successor, nor take its places.
                     self._gatekeeper.identify(incoming.peer)
                     await self._floods.wait(incoming.peer, capacity.count(incoming.peer.holder), is_watch=is_watch)
                     caller = self._admit(incoming, capacity)
                     try:
+                        self._floods.begun(caller)
                         response = await behaviour(request, context)
                     finally:
                         capacity.give_back(caller.holder)

@@ -63,6 +63,7 @@ from nodes.runtime.audit_service import AuditService
 from nodes.runtime.columns import write_columns
 from nodes.runtime.floods import pace, refusals
 from nodes.runtime.floods.guard import FloodGuard
+from nodes.runtime.floods.right_of_way import RightOfWay
 from nodes.runtime.health_service import HealthService
 from nodes.runtime.node_service import NodeService
 from nodes.runtime.passwords import hash_password
@@ -476,7 +477,7 @@ class World:
     def _wrap(self, node: str, registered: Registered) -> dict[tuple[str, str], Any]:
         rules = collect_rules(SERVICES[node])
         mute: Any = _Mute()
-        floods = FloodGuard(mute, mute.denied)
+        floods = FloodGuard(mute, mute.denied, RightOfWay())
         calls = ServerCalls(Gatekeeper(CLUSTER, rules, self._authenticate), mute, floods, mute.denied)
         return {(node, _shorten(name)): calls.wrap(name, registered.handlers[name]) for name in rules}
 

@@ -338,7 +338,8 @@ async def test_long_lists_of_logins_let_other_work_run_in_between(gateway: Gatew
     records.write(
         [], [HeldLogin(str(n), "alice", stamp, "client/shell", SHELL, 0.0, ends) for n in range(1000)], []
     )
-    service: Any = PaymentService(gateway.start(), *[cast("Any", None)] * 3)
+    loop: Any = SimpleNamespace(right_of_way=None)
+    service: Any = PaymentService(gateway.start(), loop, *[cast("Any", None)] * 2)
     set_caller(caller()._replace(login=Login("alice", Role.CUSTOMER, "1", ends)))
     call: Any = SimpleNamespace(add_done_callback=lambda _: None)
     listings = [asyncio.create_task(service.ListLogins(pb.ListLoginsRequest(), call)) for _ in range(8)]

@@ -11,13 +11,17 @@ from interbank.v1 import payment_pb2 as pb
 
 from nodes.core.coordinator import Decided, Overloaded
 from nodes.core.messages import Decision, Outcome, Reason
+from nodes.gateway import payment_stream
 from nodes.gateway.payment_service import PaymentService
 from nodes.gateway.payment_stream import _OPEN_MAX, _PaymentStream, _RefusedItem, _Room
 from nodes.gateway.stream_pace import StreamPace
 from nodes.runtime.access import set_caller
 from nodes.runtime.floods.pace import Pace
+from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 from nodes.runtime.refusal import RequestRefused
 from tests.gateway.callers import ALICE
+
+OWN, BOB = Requester(ALICE.holder, "alice"), Requester(ALICE.holder, "bob")
 
 
 class Loop:
@@ -25,6 +29,7 @@ class Loop:
 
     def __init__(self):
         self.begun = []
+        self.right_of_way = RightOfWay()
 
     def begin(self, asked):
         self.begun += asked
@@ -49,7 +54,7 @@ class Hasty(StreamPace):
     """Never rests."""
 
     def __init__(self):
-        super().__init__(())
+        super().__init__((), RightOfWay())
         self._whole = Pace(10**9)
 
 
@@ -104,6 +109,16 @@ def request(amount_minor=1, payer="alice@ICICI"):
         amount_minor=amount_minor,
         currency="INR",
     )
+
+
+def standing_still():
+    return RightOfWay(clock=lambda: 0)
+
+
+def claimed():
+    way = standing_still()
+    way.claim(BOB)
+    return way
 
 
 async def settled():
@@ -190,7 +205,7 @@ async def test_all_streams_of_one_user_share_one_limit():
 async def test_the_more_streams_are_open_the_fewer_small_messages_begin_at_once(monkeypatch, streams, begun):
     """Otherwise those of 64 streams kept others' calls waiting for seconds."""
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)  # the rest after them never ends
-    loop, pace = Loop(), StreamPace(range(streams))
+    loop, pace = Loop(), StreamPace(range(streams), RightOfWay())
     for _ in range(streams):
         await Call(loop, pace=pace).send(request())
     await settled()
@@ -200,62 +215,64 @@ async def test_the_more_streams_are_open_the_fewer_small_messages_begin_at_once(
 async def test_a_full_message_of_refused_payments_is_answered_only_after_others_had_their_turn(monkeypatch):
     """They cost a client nothing: one that sent them on eight streams kept payments of others out for good."""
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    call = Call(pace=StreamPace(()))
+    call = Call(pace=StreamPace((), RightOfWay()))
     await call.send(*(pb.PayRequest() for _ in range(4096)))
     await settled()
     assert call.read == 1
     assert not call.results
 
 
-@pytest.mark.parametrize(
-    ("asked", "ago_s", "begun"),
-    [
-        ([("bob", 1)], 0, 128),
-        ([("bob", 1), ("alice", 1), ("alice", 1)], 0, 128),
-        ([("bob", 1)], 6, 1000),
-        ([("bob", 17)], 0, 1000),
-        ([("bob", 0)], 0, 1000),
-        ([("alice", 1), ("alice", 1)], 0, 1000),
-    ],
-)
-async def test_a_large_message_begins_in_slices_only_while_another_user_pays_singly(
-    monkeypatch, asked, ago_s, begun
+@pytest.mark.parametrize(("other", "payments", "begun"), [(BOB, 1, 24), (BOB, 200, 1000), (OWN, 1, 1000)])
+async def test_a_large_message_begins_in_slices_only_while_somebody_else_has_few_payments(
+    monkeypatch, other, payments, begun
 ):
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    now_s = 0
-    pace = StreamPace((), lambda: now_s)
-    for user, payments in asked:
-        pace.note(user, payments)
-    now_s += ago_s
+    pace = StreamPace((), standing_still())
+    await pace.take_turn(other, payments, 0)
     call = Call(pace=pace)
     await call.send(*(request() for _ in range(1000)))
     await settled()
     assert len(call.loop.begun) == begun
 
 
-async def test_a_single_payment_does_not_let_its_users_bulk_pass_that_of_others():
-    pace = StreamPace((), lambda: 0)
-    pace.note("bob", 1)
-    assert [await pace.take_turn(user, 1000) for user in ("bob", "alice", "bob")] == [1000, 128, 128]
+@pytest.mark.parametrize(("in_flight", "gives_way"), [(7, False), (8, True)])
+async def test_a_small_message_gives_way_if_its_user_has_many_payments_in_flight(in_flight, gives_way):
+    way, room = claimed(), _Room()
+    room.take(in_flight)
+    call = Call(users_room=room, pace=StreamPace((), way))
+    await call.send(request())
+    await begun(call, 1)
+    assert way.is_in_force() is gives_way
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+async def test_small_messages_give_way_unless_their_client_waits_for_each_answer(monkeypatch, is_waiting):
+    """With two in flight and thousands unread, a client kept the gateway busy and counted as having few."""
+    monkeypatch.setattr(payment_stream, "_THERE_WITHIN_S", 600)
+    way = claimed()
+    call = Call(pace=StreamPace((), way))
+    earlier = []
+    for _ in range(12):
+        await call.send(request())
+        await begun(call, 1)
+        if not is_waiting:
+            call.loop.begun, earlier = earlier, call.loop.begun
+        call.loop.commit_all()
+        await settled()
+    assert way.is_in_force() is not is_waiting
 
 
 async def test_a_message_that_waits_for_room_gives_way_to_somebody_who_comes_meanwhile(monkeypatch):
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    pace, room = StreamPace((), lambda: 0), _Room()
+    way, room = standing_still(), _Room()
     room.take(_OPEN_MAX)
-    call = Call(users_room=room, pace=pace)
+    call = Call(users_room=room, pace=StreamPace((), way))
     await call.send(*(request() for _ in range(1000)))
     await settled()
-    pace.note("bob", 1)
+    way.claim(BOB)
     room.give_back(_OPEN_MAX)
     await settled()
-    assert len(call.loop.begun) == 2 * 128
-
-
-def slicing():
-    pace = StreamPace((), lambda: 0)
-    pace.note("bob", 1)
-    return pace
+    assert len(call.loop.begun) == 2 * 24
 
 
 async def begun(call, payments):
@@ -265,7 +282,7 @@ async def begun(call, payments):
 
 
 async def test_all_slices_begin_once_and_in_order_without_waiting_for_answers():
-    call, asked = Call(pace=slicing()), [request() for _ in range(300)]
+    call, asked = Call(pace=StreamPace((), claimed())), [request() for _ in range(300)]
     await call.send(*asked)
     await begun(call, len(asked))
     call.loop.commit_all()
@@ -274,14 +291,14 @@ async def test_all_slices_begin_once_and_in_order_without_waiting_for_answers():
 
 
 async def test_no_further_slice_begins_once_the_login_has_ended_and_the_first_is_answered():
-    call = Call(pace=slicing())
+    call = Call(pace=StreamPace((), claimed()))
     await call.send(*(request() for _ in range(300)))
     await begun(call, 1)
     call.has_login_ended = True
     call.loop.commit_all()
     with pytest.raises(RequestRefused, match="this login has ended"):
         await call.end()
-    assert (len(call.results), call.loop.begun) == (128, [])
+    assert (len(call.results), call.loop.begun) == (24, [])
 
 
 async def test_payments_that_wait_for_room_do_not_begin_once_their_login_has_ended():

@@ -15,8 +15,8 @@ from interbank.v1 import payment_pb2, payment_pb2_grpc
 
 from nodes.core.names import PeerKind
 from nodes.runtime.tls import TlsFiles
-from tests.running_nodes import Caller
-from tests.security.floods import FLOODS, Target
+from tests.running_nodes import Caller, read_lines
+from tests.security.floods import FLOODS, Target, single_payments
 from tests.security.raw_http2 import DATA, END_HEADERS, HEADERS, TAKE_NOTHING, RawConnection, call_headers, frame
 from tests.security.site import CODE, Site, run_site
 from tests.watching import wait_until
@@ -30,6 +30,11 @@ PAYMENTS_AT_LEAST = 5
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """Run a cluster for these tests only, so that no others suffer from the floods."""
     with run_site(tmp_path_factory.mktemp("flooded")) as site:
+        # In batches of the usual size, the floods of payments would take minutes.
+        site.nodes.kill("gateway")
+        site.nodes.spawn("gateway", "--crowd-batch=32")
+        for name in site.nodes.processes:
+            site.nodes.wait_ready(name)
         yield site
 
 
@@ -150,6 +155,13 @@ def test_a_client_that_is_cut_off_is_in_the_audit_log_and_refused_on_other_conne
     again = site.call("PaymentService/Login", files=site.leaf(PeerKind.CLIENT, "resetter"))
     assert again.code is CODE.RESOURCE_EXHAUSTED
     assert "cut off" in again.details
+
+
+def test_a_client_that_gives_way_is_named_in_the_log(site):
+    with paying(site):
+        single_payments(target_of(site, "flooder-again"), 100)
+    [line, *_] = [line for line in read_lines(site.nodes.folder / "gateway.log") if line["event"] == "giving_way"]
+    assert "/client/" in line["holder"]
 
 
 def test_after_all_floods_the_books_add_up_and_nothing_is_in_doubt(site):

@@ -10,14 +10,12 @@ harshest:
     has too many calls in flight                its next call refused, with a retry hint  `capacity`
     is refused again and again                  its refusals late                         `refusals`
     asks for work that takes milliseconds       its turn among all others                 `pace`
-    sends many calls at once                    its calls delayed, out of others' way     `crowding`
+    sends many calls or payments at once        them delayed, out of others' way          `right_of_way`
     fills the memory with endless requests,     its connections reset                     `hoards`
     unread responses or calls without request
     cancels call after call                     its certificate cut off for a while       `wasted_calls`
     reconnects while it is cut off              the port briefly closed to its host       `door`
 
-Payments in bulk give way to single ones in `nodes.gateway.stream_pace`.
-
 `connections` finds sockets and cuts them off. `debts` is how all of these forget: a leaky bucket for each caller.
-`lately` remembers whether there is anybody to give way to.
+`crowding` counts each certificate's calls for `right_of_way`.
 """

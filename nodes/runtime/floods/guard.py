@@ -10,7 +10,7 @@ import grpc
 from google.protobuf.message import Message
 
 from nodes.core.names import PeerKind
-from nodes.runtime.access import Denial
+from nodes.runtime.access import Caller, Denial
 from nodes.runtime.call_log import name_caller
 from nodes.runtime.event_log import EventLog
 from nodes.runtime.floods.connections import Address, Cutter, parse_peer
@@ -18,6 +18,7 @@ from nodes.runtime.floods.crowding import Crowding
 from nodes.runtime.floods.door import Door
 from nodes.runtime.floods.hoards import Hoards
 from nodes.runtime.floods.lanes import Lanes
+from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 from nodes.runtime.floods.wasted_calls import CUT_OFF_S, WastedCalls
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import Context
@@ -33,6 +34,8 @@ _HOARDED = {
 }
 """Log texts, by the unit of what was held."""
 _WATCH_AGAIN_S = 1.0
+_KEPT_WAITING_S = 0.25
+"""A call that is given up after it had to give way for this long is not the fault of its caller."""
 _BYTES_AS_ONE_CALL = 16 * 1024
 """Examining this much of a request, or of metadata, costs as much as a cancelled call."""
 
@@ -40,13 +43,14 @@ _BYTES_AS_ONE_CALL = 16 * 1024
 class FloodGuard:
     """One for each server and event loop. ``denied`` is called for each certificate that it cuts off."""
 
-    def __init__(self, log: EventLog, denied: Callable[[Denial], None]) -> None:
+    def __init__(self, log: EventLog, denied: Callable[[Denial], None], right_of_way: RightOfWay) -> None:
         self.lanes = Lanes()
         self._log = log
         self._denied = denied
         self._wasted = WastedCalls(time.monotonic)
         self._hoards = Hoards()
-        self._crowding = Crowding(time.monotonic)
+        self._right_of_way = right_of_way
+        self._crowding = Crowding(right_of_way, time.monotonic)
         self._cutter = Cutter(lambda count: log.warning("connections_cut", count=count))
         self._door = Door(
             lambda host, for_s: log.warning("door_shut", host=host, for_s=for_s, details=_COMES_ANEW)
@@ -97,12 +101,23 @@ class FloodGuard:
 
     async def wait(self, peer: Peer, served: int, *, is_watch: bool) -> None:
         """Return when the call may be served, as `Crowding.wait` does."""
-        await self._crowding.wait(peer, served, is_watch=is_watch)
+        began_s = time.monotonic()
+        try:
+            await self._crowding.wait(peer, served, is_watch=is_watch)
+        except asyncio.CancelledError:
+            if time.monotonic() - began_s >= _KEPT_WAITING_S:
+                self._wasted.pardon(peer.holder)
+            raise
 
     def admitted(self, peer: Peer) -> None:
         """Record that the call is served."""
-        has_few = not self._crowding.has_many(peer.holder)
+        has_few = not self._right_of_way.is_crowd(Requester(peer.holder))
         self.lanes.called(peer.holder, is_client=peer.kind is PeerKind.CLIENT, has_few=has_few)
+
+    def begun(self, caller: Caller) -> None:
+        """Record that a unary call is served. Only a user who is logged in gets the right of way by it."""
+        if caller.login is not None:
+            self._right_of_way.claim(Requester(caller.holder, caller.login.user))
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""

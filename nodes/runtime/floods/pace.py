@@ -7,13 +7,16 @@ monitors the node would take it for dead.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Generic, TypeVar
 
 Waiting = TypeVar("Waiting")
 _REST_MAX_S = 1.0
 """Work never takes that long. But if the process was frozen during it, the rest would be as long again."""
+_LOOK_EVERY_S = 0.001
+_GAP_WITHIN_S = 0.012
+"""A node with many clients, or with a bank that is far away, has no gaps."""
 
 
 class _Queue(Generic[Waiting]):
@@ -82,12 +85,16 @@ class Places:
 class Pace:
     """Lets ``pieces_max`` pieces of work begin at once, and more after a rest as long as the work took.
 
-    With ``rests``, so many times as long. Those that wait take turns by name. For one event loop.
+    With ``rests``, so many times as long. With ``is_busy``, the rest goes on until there is a gap: for a moment
+    that has returned False, and no more work has come. Those that wait take turns by name. For one event loop.
     """
 
-    def __init__(self, pieces_max: int, *, rests: float = 1) -> None:
+    def __init__(self, pieces_max: int, *, rests: float = 1, is_busy: Callable[[], bool] | None = None) -> None:
         self._pieces_max = pieces_max
         self._rests = rests
+        self._is_busy = is_busy
+        self._was_busy = False
+        """Whether the node was busy at the last look, or work has come since."""
         self._begun = 0
         self._waiting: _Queue[tuple[asyncio.Future[None], int]] = _Queue()
 
@@ -101,6 +108,7 @@ class Pace:
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.put(name, (turn, pieces))
+        self._was_busy = True
         await turn
 
     def _let_in(self, pieces: int) -> None:
@@ -112,7 +120,17 @@ class Pace:
 
     def _rest(self, began_s: float) -> None:
         loop = asyncio.get_running_loop()
-        loop.call_later(min(self._rests * (loop.time() - began_s), _REST_MAX_S), self._go_on)
+        rest_s = min(self._rests * (loop.time() - began_s), _REST_MAX_S)
+        loop.call_later(rest_s, self._seek_gap, loop.time() + _GAP_WITHIN_S)
+
+    def _seek_gap(self, until_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if self._is_busy is not None and loop.time() < until_s:
+            was_busy, self._was_busy = self._was_busy, self._is_busy()
+            if was_busy or self._was_busy:
+                loop.call_later(_LOOK_EVERY_S, self._seek_gap, until_s)
+                return
+        self._go_on()
 
     def _go_on(self) -> None:
         self._begun = 0

@@ -43,6 +43,10 @@ class WastedCalls:
         self._cut_off_until[holder] = self._clock() + CUT_OFF_S
         return not was_cut_off
 
+    def pardon(self, holder: str) -> None:
+        """Take one call off a certificate's debt."""
+        self._owed.owe(holder, -1)
+
     def is_cut_off(self, holder: str) -> bool:
         """Return whether a certificate is cut off."""
         until = self._cut_off_until.get(holder)

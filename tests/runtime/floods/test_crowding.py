@@ -1,4 +1,4 @@
-"""Callers with many calls at once give way to clients with few, and to nobody else."""
+"""Certificates with many calls at once give way to clients with few."""
 
 import asyncio
 import math
@@ -7,19 +7,22 @@ from dataclasses import replace
 import pytest
 
 from nodes.core.names import Identity, PeerKind
+from nodes.runtime.floods import guard, right_of_way, wasted_calls
 from nodes.runtime.floods.crowding import Crowding
-from nodes.runtime.floods.pace import Pace
+from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.tls import Peer
 from tests.runtime.served import CODE, LOGGED_IN, login, pay
 
+ALICE = Requester("laptop", "alice")
+
 
 class Node:
-    """A `Crowding` whose clock stands still until the test moves it."""
+    """A `Crowding` whose clock stands still."""
 
     def __init__(self):
-        self.now_s = 0.0
-        self.crowding = Crowding(lambda: self.now_s)
+        self.way = RightOfWay(clock=lambda: 0)
+        self.crowding = Crowding(self.way, lambda: 0)
 
     def call(self, name, calls=1, *, served=0, kind=PeerKind.CLIENT, is_watch=False):
         peer = Peer(f"{kind.value}/{name}", Identity("test", kind, name), "", 0)
@@ -39,84 +42,81 @@ def node():
     return Node()
 
 
-async def test_a_client_with_many_calls_in_flight_begins_sixteen_at_a_time_while_one_with_few_is_at_work(node):
-    await node.count_delayed("alice")
-    assert await node.count_delayed("shop", 50, served=8) == 50 - 16
+async def test_a_client_with_many_calls_in_flight_begins_four_at_a_time_while_one_with_few_is_at_work(node):
+    node.way.claim(ALICE)
+    assert await node.count_delayed("shop", 50, served=8) == 50 - 4
 
 
 async def test_a_client_with_few_calls_in_flight_does_not_wait_behind_those_that_do(node):
-    await node.count_delayed("alice")
+    node.way.claim(ALICE)
     crowd = node.call("shop", 50, served=8)
     assert await node.count_delayed("bob", 50, served=7) == 0
     await asyncio.gather(*crowd)
 
 
-async def test_nobody_gives_way_to_itself_or_to_another_crowd(node):
-    for name in ("shop", "mall"):
-        await node.count_delayed(name)
-    await node.count_delayed("mall", served=8)
-    assert await node.count_delayed("shop", 50, served=8) == 0
-
-
-@pytest.mark.parametrize("other", [{"is_watch": True}, {"kind": PeerKind.OPERATOR}, {"kind": PeerKind.BANK}])
-async def test_nobody_gives_way_to_monitors_operators_or_banks(node, other):
-    await node.count_delayed("other", **other)
-    assert await node.count_delayed("shop", 50, served=8) == 0
-
-
-async def test_nobody_gives_way_to_a_client_that_has_left(node):
-    await node.count_delayed("alice")
-    node.now_s += 5
-    assert await node.count_delayed("shop", 50, served=8) == 0
-
-
 async def test_the_gateway_never_waits(node):
-    await node.count_delayed("alice")
+    node.way.claim(ALICE)
     assert await node.count_delayed("", 500, served=500, kind=PeerKind.GATEWAY) == 0
 
 
 async def test_calls_that_are_answered_on_the_spot_make_a_crowd_by_their_rate(node):
-    await node.count_delayed("alice")
-    assert await node.count_delayed("mallory", 200) == 100 - 16
+    node.way.claim(ALICE)
+    assert await node.count_delayed("mallory", 200) == 100 - 4
 
 
 async def test_endless_monitoring_is_slowed_even_if_nobody_else_calls(node):
     assert await node.count_delayed("mallory", 200, is_watch=True) == 100 - 16
 
 
-async def test_a_crowd_stays_one_between_its_bursts_and_is_forgiven_two_seconds_later(node):
-    await node.count_delayed("alice")
-    await node.count_delayed("shop", served=8)
-    node.now_s += 1.9
-    assert await node.count_delayed("shop", 20) > 0
-    node.now_s += 0.1
-    assert await node.count_delayed("shop", 20) == 0
-
-
 async def test_no_more_than_a_thousand_calls_of_one_certificate_wait(node):
-    await node.count_delayed("alice")
+    node.way.claim(ALICE)
     ends = await asyncio.gather(*node.call("mallory", 1100, served=8), return_exceptions=True)
-    assert [end.code for end in ends if isinstance(end, RequestRefused)] == [CODE.RESOURCE_EXHAUSTED] * (100 - 16)
+    assert [end.code for end in ends if isinstance(end, RequestRefused)] == [CODE.RESOURCE_EXHAUSTED] * (100 - 4)
     assert await node.count_delayed("mallory", 100, served=8)
 
 
-@pytest.mark.parametrize("is_revoked", [False, True])
-async def test_a_server_makes_a_busy_client_give_way_to_another_unless_that_is_revoked(
-    served, monkeypatch, is_revoked
-):
+@pytest.mark.parametrize("other", ["logged in", "not logged in", "revoked"])
+async def test_a_server_makes_a_busy_client_give_way_to_a_user_who_is_logged_in(served, monkeypatch, other):
+    monkeypatch.setattr(right_of_way, "_CLAIM_MAX_S", 600)  # however slow the machine is
+    monkeypatch.setattr(right_of_way, "_CLAIM_MIN_S", 600)
+    monkeypatch.setattr(right_of_way, "_HALVED_AFTER_S", 600)
     paced = []
 
-    async def note(_, pieces, name):
-        paced.append(name.rpartition("/")[2])
+    async def note(_, client):
+        paced.append(client.holder.rpartition("/")[2])
 
-    monkeypatch.setattr(Pace, "begin", note)
+    monkeypatch.setattr(RightOfWay, "give_way", note)
     served.payments.is_slow = True
     async with served.client() as alice, served.dial(served.authority.tls(PeerKind.CLIENT, "shop")) as shop:
         slow = [login(shop) for _ in range(8)]
         await served.wait_for("request", len(slow))
-        if is_revoked:
+        if other == "revoked":
             revoked = {served.authority.identity(PeerKind.CLIENT, "shell"): math.inf}
             served.server.renew(replace(served.server.tls, revoked=revoked))
-        await asyncio.gather(pay(alice, LOGGED_IN), return_exceptions=True)
+        metadata = [] if other == "not logged in" else [LOGGED_IN]
+        await asyncio.gather(pay(alice, *metadata), return_exceptions=True)
         await pay(shop, LOGGED_IN)
-    assert paced == ([] if is_revoked else ["shop"])
+    assert paced == (["shop"] if other == "logged in" else [])
+
+
+@pytest.mark.parametrize(("kept_waiting_s", "is_cut_off"), [(0, False), (600, True)])
+async def test_calls_that_are_given_up_after_long_waiting_do_not_get_their_client_cut_off(
+    served, monkeypatch, kept_waiting_s, is_cut_off
+):
+    waiting = asyncio.Queue()
+
+    async def wait(*_, **__):
+        waiting.put_nowait(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Crowding, "wait", wait)
+    monkeypatch.setattr(guard, "_KEPT_WAITING_S", kept_waiting_s)
+    monkeypatch.setattr(wasted_calls, "_OWED_MAX", 4.5)
+    monkeypatch.setattr(served.server._floods._wasted._owed, "_melts_each_s", 0)
+    async with served.client() as channel, asyncio.timeout(60):
+        for _ in range(5):
+            call = pay(channel, LOGGED_IN)
+            serving = await waiting.get()
+            call.cancel()
+            await asyncio.wait([serving])
+    assert bool(served.lines("cut_off")) is is_cut_off

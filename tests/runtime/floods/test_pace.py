@@ -73,6 +73,30 @@ async def test_a_process_that_was_frozen_during_its_work_does_not_rest_as_long_a
     assert time.perf_counter() - thawed_s < 1
 
 
+async def test_work_waits_for_a_gap_of_two_looks(monkeypatch):
+    monkeypatch.setattr(pace, "_GAP_WITHIN_S", 600)
+    looks = [True, False, True, False, False]
+    paced = Pace(1, is_busy=lambda: looks.pop(0))
+    await paced.begin(1, "alice")
+    await paced.begin(1, "alice")
+    assert looks == []
+
+
+async def test_there_is_no_gap_just_after_more_work_has_come(monkeypatch):
+    monkeypatch.setattr(pace, "_GAP_WITHIN_S", 600)
+    looks = [False, False]
+    paced = Pace(1, is_busy=looks.pop)
+    await paced.begin(1, "alice")
+    await paced.begin(1, "alice")
+    assert looks == []
+
+
+async def test_work_goes_on_in_a_node_that_is_always_busy():
+    workers = Workers(Pace(1, is_busy=lambda: True))
+    await workers.run(1, 1, 1)
+    assert len(workers.done) == 3
+
+
 async def test_a_worker_that_left_while_waiting_delays_nobody(workers):
     leaving = [asyncio.create_task(workers.work(who, 2)) for who in range(8)]
     await asyncio.sleep(0)

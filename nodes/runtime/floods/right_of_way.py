@@ -1,0 +1,145 @@
+"""Makes clients with many requests at once, crowds, give way to those with few.
+
+A payment takes some twenty iterations of the event loop and three turns with a sync each. In a node that works as
+fast as it can, each of them also does the work of others: beside single calls the payment takes eight times as
+long, beside bulk twenty times. So while a client with few requests is at work, those of crowds begin in small
+batches, each in a gap between other payments. A payment then meets one small batch at most. Without such a client
+nobody waits.
+
+`crowding` counts the requests that come as calls, `nodes.gateway.stream_pace` those that come on streams.
+"""
+
+import math
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+from nodes.runtime.floods.pace import Pace
+
+CROWD_BATCH = 4
+"""Calls that begin together, unless the operator has chosen otherwise: some 2 ms of the gateway's work."""
+_PAYMENTS_AS_ONE_CALL = 6
+"""So many payments on a stream cost as much as one in a call of its own."""
+_RESTS = 2
+_FEW = 8
+"""Requests in flight."""
+_MUCH_LARGER = 8
+"""A crowd gives way to one so many times smaller, too. Behind a flood, the requests of a steady client pile up
+until it is a crowd itself, and it would never get out of there."""
+_HALVED_AFTER_S = 0.5
+"""How a crowd is forgotten. It stays one between its bursts."""
+_CROWDS_MAX = 1000
+_CLAIM_MIN_S, _CLAIM_MAX_S = 1.0, 5.0
+"""A claim lasts as long as its client has been at work with few requests, within these bounds. Whoever looked at a
+balance before a bulk run, or made the run before, has probably left."""
+_CLAIMS_MAX = 8
+"""The smallest would answer the question, if it never ended."""
+_IN_FORCE_FOR_S = 0.25
+_TOLD_EVERY_S = 60.0
+
+
+class Requester(NamedTuple):
+    """A user with a certificate; with an empty ``user``, everybody with that certificate."""
+
+    holder: str
+    user: str = ""
+
+    def covers(self, other: "Requester") -> bool:
+        """Return whether ``other`` is this client, or one of its users."""
+        return self.holder == other.holder and self.user in ("", other.user)
+
+
+class _Claim(NamedTuple):
+    """To the right of way, by a client with so many requests (0 for few), which began to work at ``since_s``."""
+
+    requests: float
+    since_s: float
+    until_s: float
+
+
+class RightOfWay:
+    """Who has it at one node, and the pace of those who give way. For one event loop.
+
+    ``batch`` calls of a certificate begin together. ``is_busy`` tells whether the node has payments in flight, and
+    ``clock`` gives monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        batch: int = CROWD_BATCH,
+        is_busy: Callable[[], bool] = lambda: False,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.batch = batch
+        self.payments_at_once = batch * _PAYMENTS_AS_ONE_CALL
+        """The size of a batch of payments from streams."""
+        self.on_giving_way: Callable[[Requester], None] = lambda _: None
+        """Called with a crowd that gives way, at most once a minute."""
+        self._is_busy = is_busy
+        self._clock = clock
+        self._paces = WeakValueDictionary[str, Pace]()
+        """One for each certificate. In a common one, a flood would leave too little for an honest crowd."""
+        self._crowds: dict[Requester, tuple[int, float]] = {}
+        """The requests of each at its peak, and when that was. The newest comes last."""
+        self._claims: dict[Requester, _Claim] = {}
+        self._gave_way_s = self._told_s = -math.inf
+
+    def count(self, client: Requester, requests: int) -> None:
+        """Record that ``client`` has so many requests in flight or waiting."""
+        if requests <= _FEW:
+            return
+        now_s = self._clock()
+        if requests > self._measure(client, now_s):
+            self._crowds.pop(client, None)
+            self._crowds[client] = requests, now_s
+            if len(self._crowds) > _CROWDS_MAX:
+                del self._crowds[next(iter(self._crowds))]
+
+    def claim(self, client: Requester) -> None:
+        """Record that ``client`` is at work, so that much larger crowds give way to it."""
+        now_s = self._clock()
+        size = max(self._measure(client, now_s), self._measure(Requester(client.holder), now_s))
+        last = self._claims.get(client)
+        since_s = last.since_s if last and not size and now_s < last.until_s + _CLAIM_MAX_S else now_s
+        self._claims[client] = _Claim(size, since_s, now_s + min(max(now_s - since_s, _CLAIM_MIN_S), _CLAIM_MAX_S))
+        if len(self._claims) > _CLAIMS_MAX:
+            ranks = ((claim.until_s <= now_s, claim, each) for each, claim in self._claims.items())
+            del self._claims[max(ranks)[-1]]
+
+    def is_crowd(self, client: Requester) -> bool:
+        """Return whether ``client`` had many requests a moment ago."""
+        return self._measure(client, self._clock()) > 0
+
+    def must_give_way(self, client: Requester) -> bool:
+        """Return whether ``client`` is a crowd, and somebody else who is much smaller is at work."""
+        now_s = self._clock()
+        size = self._measure(client, now_s)
+        return size > 0 and any(
+            now_s < claim.until_s and claim.requests * _MUCH_LARGER <= size and not client.covers(other)
+            for other, claim in self._claims.items()
+        )
+
+    async def give_way(self, client: Requester, payments: int = 0) -> None:
+        """Return when ``client`` may begin one call, or so many ``payments`` of a stream.
+
+        The users of a certificate take turns. A message on a stream counts as a call at least.
+        """
+        pace = self._paces.get(client.holder)
+        if pace is None:
+            pace = self._paces[client.holder] = Pace(self.payments_at_once, rests=_RESTS, is_busy=self._is_busy)
+        await pace.begin(max(payments, _PAYMENTS_AS_ONE_CALL), client.user)
+        now_s = self._gave_way_s = self._clock()
+        if now_s - self._told_s >= _TOLD_EVERY_S:
+            self._told_s = now_s
+            self.on_giving_way(client)
+
+    def is_in_force(self) -> bool:
+        """Return whether requests begin in batches at the moment."""
+        return self._clock() - self._gave_way_s < _IN_FORCE_FOR_S
+
+    def _measure(self, client: Requester, now_s: float) -> float:
+        """Return how many requests a crowd counts as having; 0 for a client with few."""
+        peak, at_s = self._crowds.get(client, (0, now_s))
+        size: float = peak * 0.5 ** ((now_s - at_s) / _HALVED_AFTER_S)
+        return size if size > _FEW else 0
