@@ -6,8 +6,9 @@ much: beside the client runs a process that uses as much processor time as the f
 and contacts nobody. The client is connected when the flood begins; with ``--newcomer`` it connects during it.
 
 Printed are the 50th and 99th percentile of all three phases, the ratios of flooded to calm (the goal for the 99th
-is below 2), and the gateway's peak memory during the flood. The exit code is 1 if a ratio exceeds the bound, as
-those of the two floods of valid payments still do. Every payment must commit, however often it is sent.
+is below 2), the gateway's peak memory during the flood, and how much of the processors a virtual machine's host
+took meanwhile: beyond a few percent, the figures say little. The exit code is 1 if a ratio exceeds the bound.
+Every payment must commit, however often it is sent.
 """
 
 import argparse
@@ -120,6 +121,7 @@ async def measure(nodes: RunningNodes, name: str, for_s: float, *, is_newcomer: 
     beside: list[float] = []
     gateway = Path("/proc", str(nodes.processes["gateway"].pid))
     peaks_kb = []
+    psutil.cpu_times_percent()  # the next call reports on the time since this one
     for _ in range(2):
         async with _dial(nodes) as connected, _dial(nodes) as new:
             calm += await pay_steadily(connected, token, for_s / 2)
@@ -133,7 +135,8 @@ async def measure(nodes: RunningNodes, name: str, for_s: float, *, is_newcomer: 
     (calm_50, calm_99), (flooded_50, flooded_99) = _percentiles(calm), _percentiles(flooded)
     print(
         f"{name:21} {_show(calm)} {_show(beside)} {_show(flooded)}"
-        f" {flooded_50 / calm_50:6.1f} {flooded_99 / calm_99:6.1f} {max(map(int, peaks_kb)) // 1024:5}",
+        f" {flooded_50 / calm_50:6.1f} {flooded_99 / calm_99:6.1f} {max(map(int, peaks_kb)) // 1024:5}"
+        f" {psutil.cpu_times_percent().steal:6.0f} %",
         flush=True,
     )
     return flooded_99 / calm_99
@@ -160,7 +163,8 @@ def main() -> int:
         nodes.start()
         print(
             f"of {_PAYMENTS_EACH_S} payments a second, 50 % and 99 % within so many ms\n"
-            f"{'':21} {'calm':>15} {'processor used':>15} {'flooded':>15} {'flooded / calm':>13} {'MB':>5}",
+            f"{'':21} {'calm':>15} {'processor used':>15} {'flooded':>15} {'flooded / calm':>13} {'MB':>5}"
+            f" {'stolen':>8}",
             flush=True,
         )
         ratios = {

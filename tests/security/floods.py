@@ -302,7 +302,16 @@ def malformed_payments(target: Target, count: int) -> bool:
 
 def bulk_payments(target: Target, count: int) -> bool:
     """Pay as fast as the gateway allows, in full messages."""
-    messages = (payment_pb2.PayManyRequest(payments=[_make_payment() for _ in range(4096)]) for _ in range(count))
+    return _stream_payments(target, count, 4096)
+
+
+def small_messages(target: Target, count: int) -> bool:
+    """Pay as fast as the gateway allows, with one payment in each message."""
+    return _stream_payments(target, count, 1)
+
+
+def _stream_payments(target: Target, count: int, each: int) -> bool:
+    messages = (payment_pb2.PayManyRequest(payments=[_make_payment() for _ in range(each)]) for _ in range(count))
     with target.channel() as channel:
         stub = payment_pb2_grpc.PaymentServiceStub(channel)
         list(stub.PayMany(messages, timeout=60, metadata=[_log_in(stub)]))
@@ -354,6 +363,7 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "empty messages": (empty_messages, 200, False),
     "malformed payments": (malformed_payments, 2, False),
     "bulk payments": (bulk_payments, 3, False),
+    "small messages": (small_messages, 2000, False),
     "strangers' calls": (strangers_calls, 1000, True),
 }
 """By name: the flood, its size in a test, and whether the node must turn it away."""
