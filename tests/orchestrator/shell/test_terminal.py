@@ -118,7 +118,8 @@ def test_only_an_interactive_user_is_told_that_an_answer_is_late(open_room, monk
 
     def hear(text, **_):
         said.append(text)
-        room.gateway.hold.set()
+        if "No answer yet" in text:  # on a slow disk, it first says that the payment is not saved yet
+            room.gateway.hold.set()
 
     monkeypatch.setattr(terminal.click, "echo", hear)
     monkeypatch.setattr(terminal, "_SILENT_S", 0.01)
