@@ -16,6 +16,6 @@ harshest:
     cancels call after call                     its certificate cut off for a while       `wasted_calls`
     reconnects while it is cut off              the port briefly closed to its host       `door`
 
-`connections` finds sockets and cuts them off. `debts` is how all of these forget: a leaky bucket for each caller.
+`connections` finds sockets and cuts them off. `debts` is how most of these forget: a leaky bucket for each caller.
 `crowding` counts each certificate's calls for `right_of_way`.
 """

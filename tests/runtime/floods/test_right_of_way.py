@@ -66,20 +66,13 @@ def test_the_users_of_a_crowd_have_no_right_of_way(node):
     assert not node.gives_way(BOB)
 
 
-def test_a_client_that_was_there_for_a_moment_is_forgotten_after_a_second(node):
-    node.work(ALICE)
-    node.now_s = 0.9
-    assert node.gives_way(SHOP)
-    node.now_s = 1.0
-    assert not node.gives_way(SHOP)
-
-
-def test_a_client_that_keeps_coming_is_expected_for_five_seconds(node):
-    for node.now_s in (0, 4, 8):
+@pytest.mark.parametrize(("calls_s", "expected_s", "forgotten_s"), [([0], 0.9, 1), ([0, 4, 8], 12.9, 13)])
+def test_a_client_is_expected_for_a_second_or_for_five_if_it_keeps_coming(node, calls_s, expected_s, forgotten_s):
+    for node.now_s in calls_s:
         node.work(ALICE)
-    node.now_s = 12.9
+    node.now_s = expected_s
     assert node.gives_way(SHOP)
-    node.now_s = 13
+    node.now_s = forgotten_s
     assert not node.gives_way(SHOP)
 
 
