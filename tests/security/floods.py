@@ -191,16 +191,16 @@ def endless_message(target: Target, count: int) -> bool:
 def endless_requests(target: Target, count: int) -> bool:
     """Begin calls with requests of the largest allowed size, and withhold the last byte of each."""
     headers = call_headers("PaymentService/Pay")
-    left = dict.fromkeys(range(1, 2 * count, 2), _REQUEST_BYTES - 1)
+    request = memoryview(bytes(1) + _REQUEST_BYTES.to_bytes(4) + bytes(_REQUEST_BYTES - 1))
+    left = dict.fromkeys(range(1, 2 * count, 2), request)
     with target.http2() as line:
         for stream in left:
             line.send(frame(raw.HEADERS, headers, flags=raw.END_HEADERS, stream=stream))
-            line.send(frame(raw.DATA, bytes(1) + _REQUEST_BYTES.to_bytes(4), stream=stream))
         while any(left.values()):
-            if not line.attend():
+            if not line.attend() or line.has_ended_a_call:
                 return True
-            sent = {stream: line.send_data(stream, size) for stream, size in left.items()}
-            left = {stream: size - sent[stream] for stream, size in left.items()}
+            sent = {stream: line.send_data(stream, rest) for stream, rest in left.items()}
+            left = {stream: rest[sent[stream] :] for stream, rest in left.items()}
             time.sleep(0 if any(sent.values()) else 0.001)
         return line.is_sent_away()
 
@@ -282,7 +282,7 @@ def empty_messages(target: Target, count: int) -> bool:
             line.send(frame(raw.HEADERS, headers, flags=raw.END_HEADERS, stream=stream))
         for _ in range(count):
             for stream in streams:
-                line.send_data(stream, 100 * _EMPTY_MESSAGE_BYTES)
+                line.send_data(stream, bytes(100 * _EMPTY_MESSAGE_BYTES))
             if not line.attend():
                 return True
             time.sleep(0.01)

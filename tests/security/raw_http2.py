@@ -81,6 +81,8 @@ class RawConnection:
         self._line = line
         self._unread = b""
         self._has_ended = False
+        self.has_ended_a_call = False
+        """Whether `attend` has seen the peer end one."""
         self._window = 65_535
         self._windows = Counter({0: 65_535})
         """How much may be sent on each stream beyond the initial window; stream 0 is the whole connection."""
@@ -121,6 +123,7 @@ class RawConnection:
             return False
         while len(self._unread) >= 9 and len(self._unread) >= (end := 9 + int.from_bytes(self._unread[:3])):
             kind, flags, payload = self._unread[3], self._unread[4], self._unread[9:end]
+            self.has_ended_a_call |= kind == RST_STREAM or (kind == HEADERS and bool(flags & END_STREAM))
             if kind == WINDOW_UPDATE:
                 self._windows[int.from_bytes(self._unread[5:9])] += int.from_bytes(payload)
             self._unread = self._unread[end:]
@@ -130,11 +133,11 @@ class RawConnection:
                 self.send(frame(kind, payload if kind == PING else b"", flags=1))
         return True
 
-    def send_data(self, stream: int, size: int) -> int:
-        """Send this many zeros on a stream, or as many as the peer accepts now; return how many."""
-        size = max(0, min(size, _FRAME_BYTES_MAX, self._windows[0], self._window + self._windows[stream]))
+    def send_data(self, stream: int, content: bytes | memoryview) -> int:
+        """Send as much of ``content`` on a stream as the peer accepts now; return how many bytes."""
+        size = max(0, min(len(content), _FRAME_BYTES_MAX, self._windows[0], self._window + self._windows[stream]))
         self._windows.subtract({0: size, stream: size})
-        return size if size and self.send(frame(DATA, bytes(size), stream=stream)) else 0
+        return size if size and self.send(frame(DATA, bytes(content[:size]), stream=stream)) else 0
 
     def is_answered(self) -> bool:
         """Return whether the peer ends the call, or all calls."""
