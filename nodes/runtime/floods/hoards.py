@@ -153,8 +153,9 @@ class Hoards:
             if hoards:
                 for after_s in _FREED_AFTER_S:
                     asyncio.get_running_loop().call_later(after_s, _give_back_memory)
-            else:  # the growth was legitimate
-                usual = read_size()
+            else:
+                # The growth was legitimate, but for what connections hold: one may have just come, or stop next.
+                usual = max(usual, read_size() - sum(held.size for held in now.values()))
 
     def measure(self, port: int) -> dict[Address, Held]:
         """Return what is held for each connection to ``port`` of this process."""

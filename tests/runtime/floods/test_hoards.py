@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import ExitStack
+from itertools import chain, repeat
 
 import pytest
 from interbank.v1 import payment_pb2 as pb
@@ -120,6 +121,19 @@ async def test_a_hoarder_is_disconnected_and_others_stay(server, monkeypatch):
     watching.cancel()
     assert hoarder[1].recv(1) == b"", "gRPC finds it closed"
     carry(*small, MB)
+
+
+async def test_a_hoard_that_comes_between_two_measurements_is_found_by_the_next(monkeypatch):
+    sizes, hoarder = chain([100, 229], repeat(529)), ("127.0.0.1", 1)
+    received = chain([{}], repeat({hoarder: 300 * MB}))
+    replaced = {"read_size": lambda: next(sizes) * MB, "read_received": lambda _: next(received)}
+    for name, value in (replaced | {"_LOOK_EVERY_S": 0, "_STILL_FOR_S": 0}).items():
+        monkeypatch.setattr(hoards, name, value)
+    told = asyncio.Queue()
+    watching = asyncio.create_task(Hoards().watch_requests(50051, lambda *ended: told.put_nowait(ended)))
+    async with asyncio.timeout(10):
+        assert await told.get() == ([hoarder], 300 * MB)
+    watching.cancel()
 
 
 async def test_connections_are_measured_only_once_the_process_has_grown_much(monkeypatch):
