@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from nodes.runtime.floods.right_of_way import CROWD_BATCH
 from orchestrator.console.errors import CannotDo
 from orchestrator.layout.config import ConfigMistaken, demand_test_profile, load
 
@@ -37,6 +38,11 @@ def test_the_commented_values_are_the_defaults(read):
     keys = "currency payment_timeout crowd_batch profile clients users restart give_up_after liveness hung_after"
     for key in keys.split():
         assert f"\n{key}:" in uncommented or f" {key}:" in uncommented
+
+
+def test_crowds_get_the_same_batch_as_from_a_gateway_that_is_started_by_hand(read):
+    """The number is written twice, since importing the gateway's would slow every command."""
+    assert read(GOOD).gateway.crowd_batch == CROWD_BATCH
 
 
 def _is_a_commented_key(line):
