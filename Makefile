@@ -71,8 +71,8 @@ bench-peers: .venv-bench/.stamp ## the same loads on this project and on two Pos
 bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC for Python allows on this machine
 	$(PY) -m benchmarks.ceiling $(OPTIONS)
 
-floods: setup ## measure how much each flood slows a well-behaved client; FOR=seconds per flood, NEWCOMER=1
-	PYTHONPATH=.:proto $(PY) -m tests.security.campaign --for $(or $(FOR),20) $(if $(NEWCOMER),--newcomer)
+floods: setup ## measure how much each flood slows a well-behaved client; FOR=seconds each, NEWCOMER=1, SHARED=1
+	PYTHONPATH=.:proto $(PY) -m tests.security.campaign --for $(or $(FOR),20) $(if $(NEWCOMER),--newcomer) $(if $(SHARED),--shared)
 
 torture: setup ## 500 kills under load, judged by the files; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m orchestrator.campaign.torture --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)

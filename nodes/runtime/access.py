@@ -152,7 +152,10 @@ class Gatekeeper:
             )
         if not rule.roles:
             return Caller(identity, peer.thumbprint, None)
-        token = _bearer_token(metadata)
+        token = find_token(metadata)
+        if token is None:
+            said = "log in first: exactly one 'authorization: Bearer <token>' is needed"
+            raise RequestRefused(grpc.StatusCode.UNAUTHENTICATED, said)
         return Caller(identity, peer.thumbprint, self._check_login(method, rule, token, peer.thumbprint), token)
 
     def identify(self, peer: Peer) -> Identity:
@@ -210,12 +213,11 @@ def _refuse_certificate(said: str) -> RequestRefused:
     return RequestRefused(grpc.StatusCode.PERMISSION_DENIED, said, [(CERTIFICATE, said)])
 
 
-def _bearer_token(metadata: Metadata) -> str:
+def find_token(metadata: Metadata) -> str | None:
+    """Return the bearer token of a call, unchecked; None unless it has exactly one."""
     found = [value for key, value in metadata if key == "authorization"]
     if len(found) != 1 or not isinstance(found[0], str) or not found[0].startswith("Bearer "):
-        raise RequestRefused(
-            grpc.StatusCode.UNAUTHENTICATED, "log in first: exactly one 'authorization: Bearer <token>' is needed"
-        )
+        return None
     return found[0].removeprefix("Bearer ")
 
 

@@ -118,6 +118,18 @@ class ServerCalls:
         is_watch = method in _WATCHING
         capacity = self._looks if is_watch else self._unary_calls
 
+        async def serve(incoming: _Incoming, request: Message) -> Message:
+            # A revoked certificate must not make a crowd of its successor, nor take its places.
+            self._gatekeeper.identify(incoming.peer)
+            with self._floods.count(incoming.peer, incoming.metadata) as client:
+                await self._floods.wait(client, is_watch=is_watch)
+                caller = self._admit(incoming, capacity)
+                try:
+                    self._floods.begun(caller)
+                    return await behaviour(request, incoming.context)
+                finally:
+                    capacity.give_back(caller.holder)
+
         async def call(asked: Request, context: Context) -> Message:
             try:
                 incoming = await self._take_up(method, context)
@@ -126,15 +138,7 @@ class ServerCalls:
                     request = demand_message(asked)
                     self._floods.asked(context, request)
                     lines.asked(request)
-                    # A revoked certificate must not make a crowd of its successor, nor take its places.
-                    self._gatekeeper.identify(incoming.peer)
-                    await self._floods.wait(incoming.peer, capacity.count(incoming.peer.holder), is_watch=is_watch)
-                    caller = self._admit(incoming, capacity)
-                    try:
-                        self._floods.begun(caller)
-                        response = await behaviour(request, context)
-                    finally:
-                        capacity.give_back(caller.holder)
+                    response = await serve(incoming, request)
                     lines.answered(response)
                 except Exception as error:
                     await self._fail(error, incoming)

@@ -4,6 +4,7 @@ One client pays at a steady rate, with and without the flood in turn, because th
 flood runs in its own process, which slows others merely by using the same processors. A third phase shows how
 much: beside the client runs a process that uses as much processor time as the flooder did, at the same priority,
 and contacts nobody. The client is connected when the flood begins; with ``--newcomer`` it connects during it.
+With ``--shared`` the flooder is another user with the client's own certificate, which all users of the shell are.
 
 Printed are the 50th and 99th percentile of all three phases, the ratios of flooded to calm (the goal for the 99th
 is below 2), the gateway's peak memory during the flood, and how much of the processors a virtual machine's host
@@ -36,6 +37,8 @@ from tests.security.site import Site
 _PAYMENTS_EACH_S = 50
 _FORGET_PEAK = "5"
 """Resets the recorded peak memory of a process (proc(5), clear_refs)."""
+_PAYING_FLOODS = ("800 payments", "bulk payments", "small messages")
+"""The default with a shared certificate. Many others would get it cut off, and the client with it."""
 _SENT_AGAIN = (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED)
 """Status codes that do not tell how a payment ended."""
 
@@ -106,11 +109,11 @@ class Rival:
         return float(used.user + used.system)
 
 
-async def measure(nodes: RunningNodes, name: str, for_s: float, *, is_newcomer: bool) -> float:
+async def measure(nodes: RunningNodes, name: str, for_s: float, *, is_newcomer: bool, is_shared: bool) -> float:
     """Print one line; return the ratio of the 99th percentiles, flooded to calm."""
     site = Site(nodes)
     host, port = site.host_and_port("gateway")
-    files = site.leaf(PeerKind.CLIENT, f"flooder-{list(FLOODS).index(name)}")
+    files = nodes.client_files if is_shared else site.leaf(PeerKind.CLIENT, f"flooder-{list(FLOODS).index(name)}")
     target = Target(
         host, port, site.peer("gateway").tls_name, str(files.ca), str(files.certificate), str(files.key)
     )
@@ -157,8 +160,12 @@ def main() -> int:
     parser.add_argument("--for", dest="for_s", type=float, default=20.0, help="seconds of each flood (20)")
     parser.add_argument("--bound", type=float, default=2.0, help="largest ratio of the 99th percentiles (2)")
     parser.add_argument("--newcomer", action="store_true", help="connect during the flood, not before it")
+    parser.add_argument("--shared", action="store_true", help="flood with the client's own certificate")
     parser.add_argument("floods", nargs="*", default=[], help="which floods; all if none is named")
     flags = parser.parse_args()
+    names = flags.floods or (_PAYING_FLOODS if flags.shared else FLOODS)
+    if unknown := set(names) - set(FLOODS):
+        parser.error(f"no flood is called {min(unknown)!r}; there are: {'; '.join(FLOODS)}")
     with tempfile.TemporaryDirectory() as folder, RunningNodes(Path(folder)) as nodes:
         nodes.start()
         print(
@@ -168,9 +175,10 @@ def main() -> int:
             flush=True,
         )
         ratios = {
-            name: asyncio.run(measure(nodes, name, flags.for_s, is_newcomer=flags.newcomer))
-            for name in FLOODS
-            if not flags.floods or name in flags.floods
+            name: asyncio.run(
+                measure(nodes, name, flags.for_s, is_newcomer=flags.newcomer, is_shared=flags.shared)
+            )
+            for name in names
         }
     beyond = [name for name, ratio in ratios.items() if ratio > flags.bound]
     if beyond:

@@ -17,5 +17,5 @@ harshest:
     reconnects while it is cut off              the port briefly closed to its host       `door`
 
 `connections` finds sockets and cuts them off. `debts` is how most of these forget: a leaky bucket for each caller.
-`crowding` counts each certificate's calls for `right_of_way`.
+`crowding` counts the calls of each certificate and user for `right_of_way`.
 """

@@ -29,10 +29,6 @@ class Capacity:
         self._taken = 0
         self._taken_by: Counter[str] = Counter()
 
-    def count(self, holder: str) -> int:
-        """Return how many places ``holder`` has."""
-        return self._taken_by.get(holder, 0)
-
     def demand_room(self) -> None:
         """Raise `RequestRefused` if all places are taken. Cheap, and needs to know nothing about the caller."""
         if self._taken >= self._places:

@@ -1,9 +1,11 @@
-"""Counts the calls of each certificate, and has them wait if it must give way (`right_of_way`).
+"""Counts the calls of each certificate and of each of its users, and has crowds wait (`right_of_way`).
 
 Asking for the node's health without end is slowed even if nobody else is there.
 """
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from nodes.core.names import PeerKind
 from nodes.runtime.floods.capacity import UNARY_CALLS_MAX, Capacity
@@ -25,26 +27,49 @@ class Crowding:
 
     def __init__(self, right_of_way: RightOfWay, clock: Callable[[], float]) -> None:
         self._right_of_way = right_of_way
+        self._calls: Counter[Requester] = Counter()
+        """Waiting or in flight."""
         self._called = Debts(clock, melts_each_s=_FEW_EACH_S, debtors_max=_CALLERS_MAX)
+        self._users: dict[tuple[str, str], str] = {}
+        """By certificate and token, the newest last. A call waits before its token is checked, which is work."""
         self._watches = Pace(_WATCHES_AT_ONCE, rests=_RESTS_AFTER_WATCHES)
         self._waiting = Capacity("calls", None, UNARY_CALLS_MAX // 2)
 
-    async def wait(self, peer: Peer, served: int, *, is_watch: bool) -> None:
-        """Return when a call may join the ``served`` ones that its certificate has in flight.
+    @contextmanager
+    def count(self, peer: Peer, token: str) -> Iterator[Requester]:
+        """Count a call for as long as the context lasts; yield whose it seems to be, which proves nothing.
 
-        The gateway never waits, since it calls for all clients.
-        Raises `RequestRefused` if too many calls of the certificate wait already.
+        The gateway is never counted, since it calls for all clients.
         """
-        if peer.kind is PeerKind.GATEWAY:
-            return
-        holder, client, way = peer.holder, Requester(peer.holder), self._right_of_way
-        way.count(client, served + self._waiting.count(holder) + 1)
-        if self._called.owe(holder) > _FEW_AT_ONCE:
-            self._called.keep(holder, 0)
-            way.count(client, _FEW_AT_ONCE)
-        if way.is_crowd(client) if is_watch else way.must_give_way(client):
+        client = Requester(peer.holder, self._users.get((peer.holder, token), ""))
+        counted = () if peer.kind is PeerKind.GATEWAY else {client, Requester(peer.holder)}
+        for each in counted:
+            self._calls[each] += 1
+            self._right_of_way.count(each, self._calls[each])
+            if self._called.owe(each) > _FEW_AT_ONCE:
+                self._called.keep(each, 0)
+                self._right_of_way.count(each, _FEW_AT_ONCE)
+        try:
+            yield client
+        finally:
+            for each in counted:
+                self._calls[each] -= 1
+                if not self._calls[each]:
+                    del self._calls[each]
+
+    async def wait(self, client: Requester, *, is_watch: bool) -> None:
+        """Return when a counted call may begin; raises `RequestRefused` if too many of its certificate wait."""
+        holder, way = client.holder, self._right_of_way
+        if way.is_crowd(Requester(holder)) if is_watch else way.must_give_way(client):
             self._waiting.take(holder)
             try:
                 await (self._watches.begin(1, holder) if is_watch else way.give_way(client))
             finally:
                 self._waiting.give_back(holder)
+
+    def begun(self, client: Requester, token: str) -> None:
+        """Record that a call is served, and that its ``token`` is that of ``client``."""
+        self._right_of_way.claim(client)
+        self._users[client.holder, token] = client.user
+        if len(self._users) > _CALLERS_MAX:
+            del self._users[next(iter(self._users))]

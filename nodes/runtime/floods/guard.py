@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from traceback import format_exception
 
@@ -10,7 +11,7 @@ import grpc
 from google.protobuf.message import Message
 
 from nodes.core.names import PeerKind
-from nodes.runtime.access import Caller, Denial
+from nodes.runtime.access import Caller, Denial, find_token
 from nodes.runtime.call_log import name_caller
 from nodes.runtime.event_log import EventLog
 from nodes.runtime.floods.connections import Address, Cutter, parse_peer
@@ -21,7 +22,7 @@ from nodes.runtime.floods.lanes import Lanes
 from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 from nodes.runtime.floods.wasted_calls import CUT_OFF_S, WastedCalls
 from nodes.runtime.refusal import RequestRefused
-from nodes.runtime.rpc import Context
+from nodes.runtime.rpc import Context, Metadata
 from nodes.runtime.tls import Peer, read_peer
 
 _TAKEN_BACK = (
@@ -99,14 +100,18 @@ class FloodGuard:
         """Record a request that has arrived completely."""
         self._hoards.asked(context.peer(), request)
 
-    async def wait(self, peer: Peer, served: int, *, is_watch: bool) -> None:
+    def count(self, peer: Peer, metadata: Metadata) -> AbstractContextManager[Requester]:
+        """Count a unary call, as `Crowding.count` does."""
+        return self._crowding.count(peer, find_token(metadata) or "")
+
+    async def wait(self, client: Requester, *, is_watch: bool) -> None:
         """Return when the call may be served, as `Crowding.wait` does."""
         began_s = time.monotonic()
         try:
-            await self._crowding.wait(peer, served, is_watch=is_watch)
+            await self._crowding.wait(client, is_watch=is_watch)
         except asyncio.CancelledError:
             if time.monotonic() - began_s >= _KEPT_WAITING_S:
-                self._wasted.pardon(peer.holder)
+                self._wasted.pardon(client.holder)
             raise
 
     def admitted(self, peer: Peer) -> None:
@@ -117,7 +122,7 @@ class FloodGuard:
     def begun(self, caller: Caller) -> None:
         """Record that a unary call is served. Only a user who is logged in gets the right of way by it."""
         if caller.login is not None:
-            self._right_of_way.claim(Requester(caller.holder, caller.login.user))
+            self._crowding.begun(Requester(caller.holder, caller.login.user), caller.token)
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""

@@ -27,6 +27,9 @@ _FEW = 8
 _MUCH_LARGER = 8
 """A crowd gives way to one so many times smaller, too. Behind a flood, the requests of a steady client pile up
 until it is a crowd itself, and it would never get out of there."""
+_STANDS_OUT = 64
+"""Among the users of one certificate, a crowd gives way only with so many requests, or half of them all. In a busy
+shop, somebody or other always has a few more than `_FEW`."""
 _HALVED_AFTER_S = 0.5
 """How a crowd is forgotten. It stays one between its bursts."""
 _CROWDS_MAX = 1000
@@ -51,9 +54,11 @@ class Requester(NamedTuple):
 
 
 class _Claim(NamedTuple):
-    """To the right of way, by a client with so many requests (0 for few), which began to work at ``since_s``."""
+    """To the right of way, by a client that began to work at ``since_s``. Sizes are in requests, and 0 for few."""
 
-    requests: float
+    size: float
+    """As other certificates see it: that of its certificate counts, too."""
+    own_size: float
     since_s: float
     until_s: float
 
@@ -99,10 +104,11 @@ class RightOfWay:
     def claim(self, client: Requester) -> None:
         """Record that ``client`` is at work, so that much larger crowds give way to it."""
         now_s = self._clock()
-        size = max(self._measure(client, now_s), self._measure(Requester(client.holder), now_s))
+        own, whole = self._measure(client, now_s), self._measure(Requester(client.holder), now_s)
         last = self._claims.get(client)
-        since_s = last.since_s if last and not size and now_s < last.until_s + _CLAIM_MAX_S else now_s
-        self._claims[client] = _Claim(size, since_s, now_s + min(max(now_s - since_s, _CLAIM_MIN_S), _CLAIM_MAX_S))
+        since_s = last.since_s if last and not own and now_s < last.until_s + _CLAIM_MAX_S else now_s
+        until_s = now_s + min(max(now_s - since_s, _CLAIM_MIN_S), _CLAIM_MAX_S)
+        self._claims[client] = _Claim(max(own, whole), own, since_s, until_s)
         if len(self._claims) > _CLAIMS_MAX:
             ranks = ((claim.until_s <= now_s, claim, each) for each, claim in self._claims.items())
             del self._claims[max(ranks)[-1]]
@@ -112,12 +118,17 @@ class RightOfWay:
         return self._measure(client, self._clock()) > 0
 
     def must_give_way(self, client: Requester) -> bool:
-        """Return whether ``client`` is a crowd, and somebody else who is much smaller is at work."""
+        """Return whether ``client`` or its certificate is a crowd, and somebody much smaller is at work."""
         now_s = self._clock()
-        size = self._measure(client, now_s)
+        own, whole = self._measure(client, now_s), self._measure(Requester(client.holder), now_s)
+        size = max(own, whole)
+        stands_out = own >= min(size / 2, _STANDS_OUT)
         return size > 0 and any(
-            now_s < claim.until_s and claim.requests * _MUCH_LARGER <= size and not client.covers(other)
+            claim.size * _MUCH_LARGER <= size
+            if other.holder != client.holder
+            else stands_out and claim.own_size * _MUCH_LARGER <= own
             for other, claim in self._claims.items()
+            if now_s < claim.until_s and not client.covers(other)
         )
 
     async def give_way(self, client: Requester, payments: int = 0) -> None:

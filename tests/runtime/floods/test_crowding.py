@@ -1,7 +1,8 @@
-"""Certificates with many calls at once give way to clients with few."""
+"""Certificates and users with many calls at once give way to clients with few."""
 
 import asyncio
 import math
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
@@ -23,10 +24,23 @@ class Node:
     def __init__(self):
         self.way = RightOfWay(clock=lambda: 0)
         self.crowding = Crowding(self.way, lambda: 0)
+        self.served = ExitStack()
 
-    def call(self, name, calls=1, *, served=0, kind=PeerKind.CLIENT, is_watch=False):
-        peer = Peer(f"{kind.value}/{name}", Identity("test", kind, name), "", 0)
-        return [asyncio.create_task(self.crowding.wait(peer, served, is_watch=is_watch)) for _ in range(calls)]
+    def log_in(self, name, user):
+        """Have one call of ``user`` served, whose token is its name."""
+        self.crowding.begun(Requester(name, user), user)
+
+    def call(self, name, calls=1, *, token="", served=0, kind=PeerKind.CLIENT, is_watch=False):
+        """Make calls, beside so many that are ``served`` until the test ends."""
+        peer = Peer(name, Identity("test", kind, name), "", 0)
+        for _ in range(served):
+            self.served.enter_context(self.crowding.count(peer, token))
+
+        async def call():
+            with self.crowding.count(peer, token) as client:
+                await self.crowding.wait(client, is_watch=is_watch)
+
+        return [asyncio.create_task(call()) for _ in range(calls)]
 
     async def count_delayed(self, *arguments, **options):
         """Make calls at once; return how many could not begin on the spot."""
@@ -39,7 +53,10 @@ class Node:
 
 @pytest.fixture
 def node():
-    return Node()
+    node = Node()
+    with node.served:
+        yield node
+    assert not node.crowding._calls
 
 
 async def test_a_client_with_many_calls_in_flight_begins_four_at_a_time_while_one_with_few_is_at_work(node):
@@ -54,14 +71,39 @@ async def test_a_client_with_few_calls_in_flight_does_not_wait_behind_those_that
     await asyncio.gather(*crowd)
 
 
+async def test_a_user_with_many_calls_gives_way_to_another_with_the_same_certificate_who_does_not_wait(node):
+    node.log_in("shop", "alice")
+    node.log_in("shop", "mallory")
+    crowd = node.call("shop", 50, token="mallory", served=8)
+    assert await node.count_delayed("shop", 8, token="alice") == 0
+    assert sum(call.done() for call in crowd) < 50
+    await asyncio.gather(*crowd)
+
+
+async def test_a_user_is_not_known_by_a_token_that_was_issued_to_another_certificate(node):
+    node.log_in("laptop", "alice")
+    told = []
+    node.way.on_giving_way = told.append
+    await node.count_delayed("thief", token="alice", served=8)
+    assert told == [Requester("thief")]
+
+
+def test_no_more_than_a_thousand_tokens_are_remembered(node):
+    for number in range(2000):
+        node.log_in("shop", str(number))
+    assert len(node.crowding._users) == 1000
+
+
 async def test_the_gateway_never_waits(node):
     node.way.claim(ALICE)
     assert await node.count_delayed("", 500, served=500, kind=PeerKind.GATEWAY) == 0
 
 
-async def test_calls_that_are_answered_on_the_spot_make_a_crowd_by_their_rate(node):
-    node.way.claim(ALICE)
-    assert await node.count_delayed("mallory", 200) == 100 - 4
+@pytest.mark.parametrize("certificate", ["shop", ALICE.holder])
+async def test_calls_that_are_answered_on_the_spot_make_a_crowd_by_their_rate(node, certificate):
+    node.log_in(*ALICE)
+    node.log_in(certificate, "mallory")
+    assert await node.count_delayed(certificate, 200, token="mallory") == 100 - 4
 
 
 async def test_endless_monitoring_is_slowed_even_if_nobody_else_calls(node):
@@ -72,7 +114,7 @@ async def test_no_more_than_a_thousand_calls_of_one_certificate_wait(node):
     node.way.claim(ALICE)
     ends = await asyncio.gather(*node.call("mallory", 1100, served=8), return_exceptions=True)
     assert [end.code for end in ends if isinstance(end, RequestRefused)] == [CODE.RESOURCE_EXHAUSTED] * (100 - 4)
-    assert await node.count_delayed("mallory", 100, served=8)
+    assert await node.count_delayed("mallory", 100)
 
 
 @pytest.mark.parametrize("other", ["logged in", "not logged in", "revoked"])
@@ -83,20 +125,21 @@ async def test_a_server_makes_a_busy_client_give_way_to_a_user_who_is_logged_in(
     paced = []
 
     async def note(_, client):
-        paced.append(client.holder.rpartition("/")[2])
+        paced.append((client.holder.rpartition("/")[2], client.user))
 
     monkeypatch.setattr(RightOfWay, "give_way", note)
     served.payments.is_slow = True
     async with served.client() as alice, served.dial(served.authority.tls(PeerKind.CLIENT, "shop")) as shop:
+        await pay(shop, LOGGED_IN)
         slow = [login(shop) for _ in range(8)]
-        await served.wait_for("request", len(slow))
+        await served.wait_for("request", 1 + len(slow))
         if other == "revoked":
             revoked = {served.authority.identity(PeerKind.CLIENT, "shell"): math.inf}
             served.server.renew(replace(served.server.tls, revoked=revoked))
         metadata = [] if other == "not logged in" else [LOGGED_IN]
         await asyncio.gather(pay(alice, *metadata), return_exceptions=True)
         await pay(shop, LOGGED_IN)
-    assert paced == (["shop"] if other == "logged in" else [])
+    assert paced == ([("shop", "alice")] if other == "logged in" else [])
 
 
 @pytest.mark.parametrize(("kept_waiting_s", "is_cut_off"), [(0, False), (600, True)])

@@ -36,14 +36,31 @@ def node():
     ("other", "requests", "gives_way"),
     [(1, 8, False), (1, 9, True), (8, 9, True), (9, 71, False), (9, 72, True), (1000, 1000, False)],
 )
-def test_a_crowd_gives_way_to_a_client_with_few_requests_or_an_eighth_of_its_own(node, other, requests, gives_way):
+@pytest.mark.parametrize("crowd", [SHOP, BOB], ids=["another certificate", "the same certificate"])
+def test_a_crowd_gives_way_to_a_client_with_few_requests_or_an_eighth_of_its_own(
+    node, crowd, other, requests, gives_way
+):
     node.work(ALICE, other)
-    assert node.gives_way(SHOP, requests) is gives_way
+    assert node.gives_way(crowd, requests) is gives_way
 
 
-def test_two_users_with_one_certificate_are_told_apart(node):
+@pytest.mark.parametrize(
+    ("all_users", "requests", "gives_way"),
+    [(9, 8, False), (18, 9, True), (19, 9, False), (1000, 63, False), (1000, 64, True)],
+)
+def test_a_user_gives_way_within_its_certificate_only_with_half_its_calls_or_64(
+    node, all_users, requests, gives_way
+):
+    node.way.count(SHOP, all_users)
+    node.work(CUSTOMER)
+    assert node.gives_way(Requester("shop", "mallory"), requests) is gives_way
+    assert not node.way.must_give_way(CUSTOMER)
+
+
+def test_a_flood_shared_out_among_the_users_of_a_certificate_gives_way_to_another(node):
     node.work(ALICE)
-    assert node.gives_way(BOB)
+    node.way.count(SHOP, 9)
+    assert node.gives_way(CUSTOMER, 1)
 
 
 @pytest.mark.parametrize("crowd", [CUSTOMER, SHOP])
@@ -74,6 +91,14 @@ def test_a_client_is_expected_for_a_second_or_for_five_if_it_keeps_coming(node, 
     assert node.gives_way(SHOP)
     node.now_s = forgotten_s
     assert not node.gives_way(SHOP)
+
+
+def test_a_user_who_keeps_coming_is_expected_as_long_if_the_flooder_has_the_same_certificate(node):
+    for node.now_s in (0, 4, 8):
+        node.way.count(Requester(ALICE.holder), 1000)
+        node.work(ALICE)
+    node.now_s = 12.9
+    assert node.gives_way(BOB)
 
 
 def test_a_client_that_comes_back_after_a_minute_is_new(node):
