@@ -8,6 +8,7 @@ The limit is on time, not on payments in flight: those with a bank that is slow 
 wait, and must not hold up the next ones.
 """
 
+from collections import Counter
 from collections.abc import Sized
 
 from nodes.runtime.floods.pace import Pace
@@ -27,6 +28,8 @@ class StreamPace:
         self._streams = streams
         self._right_of_way = right_of_way
         self._whole = Pace(_ITEMS_AT_ONCE)
+        self._giving_way: Counter[Requester] = Counter()
+        """Streams that wait. They count, or a flood with a stream for each payment would seem small meanwhile."""
 
     def cut(self, client: Requester, items: int) -> int:
         """Return how many of ``items`` payments of ``client`` may begin together at this moment."""
@@ -38,11 +41,17 @@ class StreamPace:
 
         It has ``in_flight`` payments besides these.
         """
-        self._right_of_way.count(client, items + in_flight)
+        self._right_of_way.count(client, items + in_flight + self._giving_way[client])
         self._right_of_way.claim(client)
         if self._right_of_way.must_give_way(client):
             items = min(items, self._right_of_way.payments_at_once)
-            await self._right_of_way.give_way(client, items)
+            self._giving_way[client] += 1
+            try:
+                await self._right_of_way.give_way(client, items)
+            finally:
+                self._giving_way[client] -= 1
+                if not self._giving_way[client]:
+                    del self._giving_way[client]
         else:
             await self._whole.begin(max(items, _ITEMS_EACH_STREAM * len(self._streams)), client.user)
         return items

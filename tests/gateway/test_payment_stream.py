@@ -262,6 +262,23 @@ async def test_small_messages_give_way_unless_their_client_waits_for_each_answer
     assert way.is_in_force() is not is_waiting
 
 
+async def test_streams_that_give_way_count_as_requests_of_their_user_until_they_end(monkeypatch):
+    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
+    now_s = 0
+    way = RightOfWay(clock=lambda: now_s)
+    way.claim(BOB)
+    pace = StreamPace((), way)
+    turns = [asyncio.create_task(pace.take_turn(OWN, 1, 8)) for _ in range(20)]
+    await settled()
+    now_s = 60
+    await pace.take_turn(OWN, 1, 0)
+    assert way.is_crowd(OWN)
+    for turn in turns:
+        turn.cancel()
+    await asyncio.wait(turns)
+    assert not pace._giving_way
+
+
 async def test_a_message_that_waits_for_room_gives_way_to_somebody_who_comes_meanwhile(monkeypatch):
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)
     way, room = standing_still(), _Room()
