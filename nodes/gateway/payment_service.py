@@ -34,6 +34,7 @@ from nodes.runtime.crash_points import reach
 from nodes.runtime.floods.capacity import Capacity
 from nodes.runtime.floods.connections import read_host
 from nodes.runtime.floods.pace import Pace, Places
+from nodes.runtime.floods.right_of_way import Requester
 from nodes.runtime.refusal import RequestRefused, refuse_fields
 from nodes.runtime.rpc import Context
 
@@ -46,6 +47,10 @@ _ROWS_AT_ONCE = 500
 _BALANCE_WITHIN_S = 0.006
 """Each bank gets one balance request at a time, or the next after this delay, since a bank may be far away.
 Waiting requests cost nothing, while sixty at once would delay all payments by a quarter of a second."""
+_ROWS_AS_ONE_PAYMENT = 4
+"""Reading so many costs as much as a payment on a stream."""
+_ROWS_AS_ONE_REQUEST = 12
+"""So a page of more than about a hundred makes its reader a crowd (`nodes.runtime.floods.right_of_way`)."""
 _NEWEST = 2**63 - 1
 
 
@@ -188,13 +193,30 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE
         before = self._find_place(request.page_token, user) if request.page_token else _NEWEST
         self._take_page(current_caller().holder, context)
-        await self._page_pace.begin(size, _login().user)
-        decisions = self._store.history(user, before, size + 1)
-        page = decisions[:size]
-        return pb.ListPaymentsResponse(
-            payments=[write_decision(decision, user) for decision in page],
-            next_page_token=_write_page_token(page[-1]) if len(decisions) > size else "",
-        )
+        reader, page = Requester(current_caller().holder, _login().user), pb.ListPaymentsResponse()
+        while len(page.payments) < size:
+            rows = await self._take_turn(reader, size - len(page.payments))
+            decisions = self._store.history(user, before, rows + 1)
+            page.payments.extend(write_decision(decision, user) for decision in decisions[:rows])
+            if len(decisions) <= rows:
+                break
+            last = decisions[rows - 1]
+            before = last.sequence
+        else:
+            page.next_page_token = _write_page_token(last)
+        # Only now: whoever asks for a large page of a short history is no crowd.
+        self._loop.right_of_way.count(reader, len(page.payments) // _ROWS_AS_ONE_REQUEST)
+        return page
+
+    async def _take_turn(self, reader: Requester, rows: int) -> int:
+        """Wait until ``reader`` may read some of ``rows`` rows of history; return how many."""
+        way = self._loop.right_of_way
+        if way.must_give_way(reader):
+            rows = min(rows, way.payments_at_once * _ROWS_AS_ONE_PAYMENT)
+            await way.give_way(reader, rows // _ROWS_AS_ONE_PAYMENT)
+        else:
+            await self._page_pace.begin(rows, reader.user)
+        return rows
 
     def _find_place(self, page_token: str, user: str) -> int:
         """Return the sequence of the payment that the previous page ended with; it must concern the user."""

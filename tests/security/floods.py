@@ -310,6 +310,18 @@ def small_messages(target: Target, count: int) -> bool:
     return _stream_payments(target, count, 1)
 
 
+def large_pages(target: Target, count: int) -> bool:
+    """Read the largest page of history again and again, with too few calls at once to be noticed for them."""
+    request = payment_pb2.ListPaymentsRequest(page_size=500)
+    with target.channel() as channel, ThreadPoolExecutor(8) as readers:
+        stub = payment_pb2_grpc.PaymentServiceStub(channel)
+        login = [_log_in(stub)]
+        if not stub.ListPayments(request, 60, login).next_page_token:
+            _stream_payments(target, 1, request.page_size)
+        list(readers.map(lambda _: stub.ListPayments(request, 60, login), range(count)))
+    return False
+
+
 def _stream_payments(target: Target, count: int, each: int) -> bool:
     messages = (payment_pb2.PayManyRequest(payments=[_make_payment() for _ in range(each)]) for _ in range(count))
     with target.channel() as channel:
@@ -364,6 +376,7 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "malformed payments": (malformed_payments, 2, False),
     "bulk payments": (bulk_payments, 3, False),
     "small messages": (small_messages, 2000, False),
+    "large pages": (large_pages, 50, False),
     "strangers' calls": (strangers_calls, 1000, True),
 }
 """By name: the flood, its size in a test, and whether the node must turn it away."""
