@@ -121,11 +121,11 @@ class ServerCalls:
         async def serve(incoming: _Incoming, request: Message) -> Message:
             # A revoked certificate must not make a crowd of its successor, nor take its places.
             self._gatekeeper.identify(incoming.peer)
-            with self._floods.count(incoming.peer, incoming.metadata) as client:
+            with self._floods.count(incoming.context, incoming.peer, incoming.metadata) as client:
                 await self._floods.wait(client, is_watch=is_watch)
                 caller = self._admit(incoming, capacity)
                 try:
-                    self._floods.begun(caller)
+                    self._floods.begun(incoming.context, caller)
                     return await behaviour(request, incoming.context)
                 finally:
                     capacity.give_back(caller.holder)

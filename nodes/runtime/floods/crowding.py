@@ -27,8 +27,8 @@ class Crowding:
 
     def __init__(self, right_of_way: RightOfWay, clock: Callable[[], float]) -> None:
         self._right_of_way = right_of_way
-        self._calls: Counter[Requester] = Counter()
-        """Waiting or in flight."""
+        self._calls: Counter[Requester | str] = Counter()
+        """Waiting or in flight, by client and by connection."""
         self._called = Debts(clock, melts_each_s=_FEW_EACH_S, debtors_max=_CALLERS_MAX)
         self._users: dict[tuple[str, str], str] = {}
         """By certificate and token, the newest last. A call waits before its token is checked, which is work."""
@@ -36,13 +36,14 @@ class Crowding:
         self._waiting = Capacity("calls", None, UNARY_CALLS_MAX // 2)
 
     @contextmanager
-    def count(self, peer: Peer, token: str) -> Iterator[Requester]:
+    def count(self, peer: Peer, connection: str, token: str) -> Iterator[Requester]:
         """Count a call for as long as the context lasts; yield whose it seems to be, which proves nothing.
 
         The gateway is never counted, since it calls for all clients.
         """
         client = Requester(peer.holder, self._users.get((peer.holder, token), ""))
         counted = () if peer.kind is PeerKind.GATEWAY else {client, Requester(peer.holder)}
+        self._calls[connection] += 1
         for each in counted:
             self._calls[each] += 1
             self._right_of_way.count(each, self._calls[each])
@@ -52,10 +53,10 @@ class Crowding:
         try:
             yield client
         finally:
-            for each in counted:
-                self._calls[each] -= 1
-                if not self._calls[each]:
-                    del self._calls[each]
+            for key in (connection, *counted):
+                self._calls[key] -= 1
+                if not self._calls[key]:
+                    del self._calls[key]
 
     async def wait(self, client: Requester, *, is_watch: bool) -> None:
         """Return when a counted call may begin; raises `RequestRefused` if too many of its certificate wait."""
@@ -67,9 +68,9 @@ class Crowding:
             finally:
                 self._waiting.give_back(holder)
 
-    def begun(self, client: Requester, token: str) -> None:
-        """Record that a call is served, and that its ``token`` is that of ``client``."""
-        self._right_of_way.claim(client)
+    def begun(self, client: Requester, connection: str, token: str) -> None:
+        """Record that a counted call is served, and that its ``token`` is that of ``client``."""
+        self._right_of_way.claim(client, is_alone=self._calls[connection] <= self._calls[client])
         self._users[client.holder, token] = client.user
         if len(self._users) > _CALLERS_MAX:
             del self._users[next(iter(self._users))]

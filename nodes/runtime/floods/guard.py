@@ -100,9 +100,9 @@ class FloodGuard:
         """Record a request that has arrived completely."""
         self._hoards.asked(context.peer(), request)
 
-    def count(self, peer: Peer, metadata: Metadata) -> AbstractContextManager[Requester]:
+    def count(self, context: Context, peer: Peer, metadata: Metadata) -> AbstractContextManager[Requester]:
         """Count a unary call, as `Crowding.count` does."""
-        return self._crowding.count(peer, find_token(metadata) or "")
+        return self._crowding.count(peer, context.peer(), find_token(metadata) or "")
 
     async def wait(self, client: Requester, *, is_watch: bool) -> None:
         """Return when the call may be served, as `Crowding.wait` does."""
@@ -119,10 +119,10 @@ class FloodGuard:
         has_few = not self._right_of_way.is_crowd(Requester(peer.holder))
         self.lanes.called(peer.holder, is_client=peer.kind is PeerKind.CLIENT, has_few=has_few)
 
-    def begun(self, caller: Caller) -> None:
+    def begun(self, context: Context, caller: Caller) -> None:
         """Record that a unary call is served. Only a user who is logged in gets the right of way by it."""
         if caller.login is not None:
-            self._crowding.begun(Requester(caller.holder, caller.login.user), caller.token)
+            self._crowding.begun(Requester(caller.holder, caller.login.user), context.peer(), caller.token)
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""

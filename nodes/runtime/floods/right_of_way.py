@@ -6,7 +6,8 @@ long, beside bulk twenty times. So while a client with few requests is at work, 
 batches, each in a gap between other payments. A payment then meets one small batch at most. Without such a client
 nobody waits.
 
-`crowding` counts the requests that come as calls, `nodes.gateway.stream_pace` those that come on streams.
+`crowding` counts the requests that come as calls, `nodes.gateway.stream_pace` those that come on streams,
+and `nodes.gateway.payment_service` large pages of history.
 """
 
 import math
@@ -101,14 +102,19 @@ class RightOfWay:
             if len(self._crowds) > _CROWDS_MAX:
                 del self._crowds[next(iter(self._crowds))]
 
-    def claim(self, client: Requester) -> None:
-        """Record that ``client`` is at work, so that much larger crowds give way to it."""
+    def claim(self, client: Requester, *, is_alone: bool = True) -> None:
+        """Record that ``client`` is at work, so that much larger crowds give way to it.
+
+        Unless it ``is_alone`` on its connection, it is part of a program that would only give way to itself.
+        """
         now_s = self._clock()
-        own, whole = self._measure(client, now_s), self._measure(Requester(client.holder), now_s)
+        own = self._measure(client, now_s)
+        size = max(own, self._measure(Requester(client.holder), now_s))
+        own = own if is_alone else size
         last = self._claims.get(client)
         since_s = last.since_s if last and not own and now_s < last.until_s + _CLAIM_MAX_S else now_s
         until_s = now_s + min(max(now_s - since_s, _CLAIM_MIN_S), _CLAIM_MAX_S)
-        self._claims[client] = _Claim(max(own, whole), own, since_s, until_s)
+        self._claims[client] = _Claim(size, own, since_s, until_s)
         if len(self._claims) > _CLAIMS_MAX:
             ranks = ((claim.until_s <= now_s, claim, each) for each, claim in self._claims.items())
             del self._claims[max(ranks)[-1]]
@@ -120,8 +126,8 @@ class RightOfWay:
     def must_give_way(self, client: Requester) -> bool:
         """Return whether ``client`` or its certificate is a crowd, and somebody much smaller is at work."""
         now_s = self._clock()
-        own, whole = self._measure(client, now_s), self._measure(Requester(client.holder), now_s)
-        size = max(own, whole)
+        own = self._measure(client, now_s)
+        size = max(own, self._measure(Requester(client.holder), now_s))
         stands_out = own >= min(size / 2, _STANDS_OUT)
         return size > 0 and any(
             claim.size * _MUCH_LARGER <= size

@@ -26,18 +26,18 @@ class Node:
         self.crowding = Crowding(self.way, lambda: 0)
         self.served = ExitStack()
 
-    def log_in(self, name, user):
-        """Have one call of ``user`` served, whose token is its name."""
-        self.crowding.begun(Requester(name, user), user)
+    def log_in(self, name, user, connection=None):
+        """Have one call of ``user`` served. Its token is its name, and so is its usual connection."""
+        self.crowding.begun(Requester(name, user), connection or user, user)
 
     def call(self, name, calls=1, *, token="", served=0, kind=PeerKind.CLIENT, is_watch=False):
         """Make calls, beside so many that are ``served`` until the test ends."""
         peer = Peer(name, Identity("test", kind, name), "", 0)
         for _ in range(served):
-            self.served.enter_context(self.crowding.count(peer, token))
+            self.served.enter_context(self.crowding.count(peer, token, token))
 
         async def call():
-            with self.crowding.count(peer, token) as client:
+            with self.crowding.count(peer, token, token) as client:
                 await self.crowding.wait(client, is_watch=is_watch)
 
         return [asyncio.create_task(call()) for _ in range(calls)]
@@ -78,6 +78,15 @@ async def test_a_user_with_many_calls_gives_way_to_another_with_the_same_certifi
     assert await node.count_delayed("shop", 8, token="alice") == 0
     assert sum(call.done() for call in crowd) < 50
     await asyncio.gather(*crowd)
+
+
+@pytest.mark.parametrize(("connection", "delayed"), [("alice", 50 - 4), ("busy", 0)])
+async def test_a_program_does_not_give_way_to_the_other_users_on_its_connection(node, connection, delayed):
+    """One that paid mostly for one of its users lost two thirds of its speed."""
+    node.log_in("shop", "busy")
+    node.call("shop", 0, token="busy", served=9)
+    node.log_in("shop", "alice", connection)
+    assert await node.count_delayed("shop", 50, token="busy") == delayed
 
 
 async def test_a_user_is_not_known_by_a_token_that_was_issued_to_another_certificate(node):
