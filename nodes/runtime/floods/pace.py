@@ -17,6 +17,8 @@ _REST_MAX_S = 1.0
 _LOOK_EVERY_S = 0.001
 _GAP_WITHIN_S = 0.012
 """A node with many clients, or with a bank that is far away, has no gaps."""
+_LATER_EACH_S, _LATER_MAX_S = 0.0005, 0.25
+"""So much longer for each by which the queue grows. Accepting a burst of calls is work enough for the node."""
 
 
 class _Queue(Generic[Waiting]):
@@ -96,6 +98,8 @@ class Pace:
         self._was_busy = False
         """Whether the node was busy at the last look, or work has come since."""
         self._begun = 0
+        self._grown = 0
+        """By how many the queue is longer than before the last work began."""
         self._waiting: _Queue[tuple[asyncio.Future[None], int]] = _Queue()
 
     async def begin(self, pieces: int, name: str) -> None:
@@ -109,6 +113,7 @@ class Pace:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.put(name, (turn, pieces))
         self._was_busy = True
+        self._grown += 1
         await turn
 
     def _let_in(self, pieces: int) -> None:
@@ -125,7 +130,8 @@ class Pace:
 
     def _seek_gap(self, until_s: float) -> None:
         loop = asyncio.get_running_loop()
-        if self._is_busy is not None and loop.time() < until_s:
+        later_s = min(max(self._grown, 0) * _LATER_EACH_S, _LATER_MAX_S)
+        if self._is_busy is not None and loop.time() < until_s + later_s:
             was_busy, self._was_busy = self._was_busy, self._is_busy()
             if was_busy or self._was_busy:
                 loop.call_later(_LOOK_EVERY_S, self._seek_gap, until_s)
@@ -133,9 +139,10 @@ class Pace:
         self._go_on()
 
     def _go_on(self) -> None:
-        self._begun = 0
+        self._begun = self._grown = 0
         while self._waiting and self._begun < self._pieces_max:
             turn, pieces = self._waiting.take()
+            self._grown -= 1
             # A waiter that was cancelled has no work.
             if not turn.done():
                 self._let_in(pieces)

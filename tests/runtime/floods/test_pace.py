@@ -91,7 +91,26 @@ async def test_there_is_no_gap_just_after_more_work_has_come(monkeypatch):
     assert looks == []
 
 
-async def test_work_goes_on_in_a_node_that_is_always_busy():
+@pytest.mark.parametrize(("waiting", "more", "is_held"), [(1, 1, False), (1, 2, True), (50, 0, False)])
+async def test_a_busy_node_begins_work_later_only_while_its_queue_grows(monkeypatch, waiting, more, is_held):
+    for name, value in {"_GAP_WITHIN_S": 0, "_LATER_EACH_S": 600, "_LATER_MAX_S": 600}.items():
+        monkeypatch.setattr(pace, name, value)
+    monkeypatch.setattr(Pace, "_rest", lambda *_: None)  # the test ends each rest
+    paced = Pace(1, is_busy=lambda: True)
+    work = [asyncio.create_task(paced.begin(1, "alice")) for _ in range(1 + waiting)]
+    await asyncio.sleep(0)
+    paced._go_on()
+    work += [asyncio.create_task(paced.begin(1, "alice")) for _ in range(more)]
+    await asyncio.sleep(0)
+    paced._seek_gap(asyncio.get_running_loop().time())
+    await asyncio.sleep(0)
+    assert work[2].done() is not is_held
+    for each in work:
+        each.cancel()
+
+
+async def test_work_goes_on_in_a_node_that_is_always_busy(monkeypatch):
+    monkeypatch.setattr(pace, "_LATER_EACH_S", 600)
     workers = Workers(Pace(1, is_busy=lambda: True))
     await workers.run(1, 1, 1)
     assert len(workers.done) == 3
