@@ -125,7 +125,7 @@ class GatewayConfig(_Model):
 
     address: Address = "localhost:50052"
     payment_timeout: Duration = 2.0
-    crowd_batch: Annotated[int, BeforeValidator(_parse_crowd_batch)] = 4
+    crowd_batch: Annotated[int, BeforeValidator(_parse_crowd_batch)] = 2
 
 
 class BankConfig(_Model):

@@ -59,9 +59,9 @@ def node():
     assert not node.crowding._calls
 
 
-async def test_a_client_with_many_calls_in_flight_begins_four_at_a_time_while_one_with_few_is_at_work(node):
+async def test_a_client_with_many_calls_in_flight_begins_two_at_a_time_while_one_with_few_is_at_work(node):
     node.way.claim(ALICE)
-    assert await node.count_delayed("shop", 50, served=8) == 50 - 4
+    assert await node.count_delayed("shop", 50, served=8) == 50 - 2
 
 
 async def test_a_client_with_few_calls_in_flight_does_not_wait_behind_those_that_do(node):
@@ -80,7 +80,7 @@ async def test_a_user_with_many_calls_gives_way_to_another_with_the_same_certifi
     await asyncio.gather(*crowd)
 
 
-@pytest.mark.parametrize(("connection", "delayed"), [("alice", 50 - 4), ("busy", 0)])
+@pytest.mark.parametrize(("connection", "delayed"), [("alice", 50 - 2), ("busy", 0)])
 async def test_a_program_does_not_give_way_to_the_other_users_on_its_connection(node, connection, delayed):
     """One that paid mostly for one of its users lost two thirds of its speed."""
     node.log_in("shop", "busy")
@@ -112,7 +112,7 @@ async def test_the_gateway_never_waits(node):
 async def test_calls_that_are_answered_on_the_spot_make_a_crowd_by_their_rate(node, certificate):
     node.log_in(*ALICE)
     node.log_in(certificate, "mallory")
-    assert await node.count_delayed(certificate, 200, token="mallory") == 100 - 4
+    assert await node.count_delayed(certificate, 200, token="mallory") == 100 - 2
 
 
 async def test_endless_monitoring_is_slowed_even_if_nobody_else_calls(node):
@@ -122,7 +122,7 @@ async def test_endless_monitoring_is_slowed_even_if_nobody_else_calls(node):
 async def test_no_more_than_a_thousand_calls_of_one_certificate_wait(node):
     node.way.claim(ALICE)
     ends = await asyncio.gather(*node.call("mallory", 1100, served=8), return_exceptions=True)
-    assert [end.code for end in ends if isinstance(end, RequestRefused)] == [CODE.RESOURCE_EXHAUSTED] * (100 - 4)
+    assert [end.code for end in ends if isinstance(end, RequestRefused)] == [CODE.RESOURCE_EXHAUSTED] * (100 - 2)
     assert await node.count_delayed("mallory", 100)
 
 

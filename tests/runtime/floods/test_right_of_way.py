@@ -14,7 +14,7 @@ SHOP, CUSTOMER = Requester("shop"), Requester("shop", "carol")
 class Node:
     """A `RightOfWay` whose clock stands still until the test moves it."""
 
-    def __init__(self, batch=4):
+    def __init__(self, batch=2):
         self.now_s = 0.0
         self.way = RightOfWay(batch, clock=lambda: self.now_s)
 
@@ -143,12 +143,12 @@ def test_clients_that_have_left_do_not_push_out_one_that_is_at_work(node):
 
 
 @pytest.mark.parametrize("batch", [1, 4, 50])
-async def test_a_batch_has_so_many_calls_or_six_times_as_many_payments_of_streams(monkeypatch, batch):
+async def test_a_batch_has_so_many_calls_or_twelve_times_as_many_payments_of_streams(monkeypatch, batch):
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)  # the rest after it never ends
     way = Node(batch).way
     calls = [asyncio.create_task(way.give_way(SHOP)) for _ in range(60)]
     await asyncio.sleep(0)
-    assert sum(call.done() for call in calls) == batch == way.payments_at_once / 6
+    assert sum(call.done() for call in calls) == batch == way.payments_at_once / 12
     for call in calls:
         call.cancel()
 
@@ -156,9 +156,9 @@ async def test_a_batch_has_so_many_calls_or_six_times_as_many_payments_of_stream
 async def test_a_flood_takes_nothing_from_the_batches_of_another_certificate(node, monkeypatch):
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)
     await node.way.give_way(BOB, 24)
-    calls = [asyncio.create_task(node.way.give_way(each, 1)) for each in (ALICE, *[SHOP] * 5)]
+    calls = [asyncio.create_task(node.way.give_way(each, 1)) for each in (ALICE, *[SHOP] * 3)]
     await asyncio.sleep(0)
-    assert [call.done() for call in calls] == [False, True, True, True, True, False]
+    assert [call.done() for call in calls] == [False, True, True, False]
     for call in calls:
         call.cancel()
 
