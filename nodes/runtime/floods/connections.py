@@ -143,8 +143,7 @@ def _listens_on(line: socket.socket, port: int) -> bool:
 def look_at_sockets(look: Callable[[socket.socket], None]) -> None:
     """Call ``look`` with each socket of this process, which it must not keep. Its OSError skips the socket."""
     for descriptor in list_descriptors():
-        with suppress(OSError):
-            _look_at(descriptor, look)
+        _look_at(descriptor, look)
 
 
 def _look_at(descriptor: int, is_wanted: Callable[[socket.socket], T]) -> T | None:
@@ -155,6 +154,8 @@ def _look_at(descriptor: int, is_wanted: Callable[[socket.socket], T]) -> T | No
         return None
     try:
         return is_wanted(line)
+    except OSError:  # gRPC has just closed it
+        return None
     finally:
         line.detach()
 

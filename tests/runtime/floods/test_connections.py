@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import socket
 import time
 from contextlib import closing
@@ -166,3 +167,19 @@ def test_looking_at_a_descriptor_does_not_close_it(tmp_path):
         for opened in (file, line):
             assert not connections._look_at(opened.fileno(), connections.other_end)
             assert not connections._look_at(opened.fileno(), connections.other_end)
+
+
+def test_a_socket_that_is_closed_while_it_is_looked_at_hides_no_other():
+    with socket.socket() as wanted:
+        wanted.bind(("127.0.0.1", 0))
+        doomed = socket.socket().detach()
+
+        def is_wanted(line):
+            if line.fileno() == doomed and not closed:
+                closed.append(os.close(doomed))
+            return line.getsockname() == wanted.getsockname()
+
+        closed = []
+        [found] = connections.find_sockets(is_wanted)
+        found.close()
+    assert closed
