@@ -247,7 +247,7 @@ class ServerCalls:
         capacity.demand_room()
         caller = self._gatekeeper.admit(incoming.method, incoming.peer, incoming.metadata)
         capacity.take(caller.holder)
-        self._floods.admitted(incoming.peer)
+        self._floods.admitted(caller)
         set_caller(caller)
         return caller
 

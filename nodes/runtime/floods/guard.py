@@ -114,15 +114,15 @@ class FloodGuard:
                 self._wasted.pardon(client.holder)
             raise
 
-    def admitted(self, peer: Peer) -> None:
+    def admitted(self, caller: Caller) -> None:
         """Record that the call is served."""
-        has_few = not self._right_of_way.is_crowd(Requester(peer.holder))
-        self.lanes.called(peer.holder, is_client=peer.kind is PeerKind.CLIENT, has_few=has_few)
+        has_few = not self._right_of_way.is_crowd(_name_requester(caller))
+        self.lanes.called(caller.holder, is_client=caller.identity.kind is PeerKind.CLIENT, has_few=has_few)
 
     def begun(self, context: Context, caller: Caller) -> None:
         """Record that a unary call is served. Only a user who is logged in gets the right of way by it."""
         if caller.login is not None:
-            self._crowding.begun(Requester(caller.holder, caller.login.user), context.peer(), caller.token)
+            self._crowding.begun(_name_requester(caller), context.peer(), caller.token)
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""
@@ -155,3 +155,7 @@ class FloodGuard:
         # For bytes only the largest counts: one program may have many connections, and be honest but in a hurry.
         for address in hoarders if unit == "answers" else hoarders[:1]:
             self._door.came(address)
+
+
+def _name_requester(caller: Caller) -> Requester:
+    return Requester(caller.holder, caller.login.user if caller.login else "")

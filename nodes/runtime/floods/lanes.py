@@ -51,13 +51,15 @@ class Homes:
     def called(self, holder: str, lane: int, now_s: float, *, is_client: bool, has_few: bool = True) -> bool:
         """Record a call; return whether that may have changed which lane is the emptiest.
 
-        Further connections of a client count only while it ``has_few`` calls, or a flood would spread over all
-        lanes that are free.
+        Further connections of a client count only while their user ``has_few`` calls, or a flood would spread
+        over all lanes that are free.
         """
         home = self._homes.get(holder)
         if home is not None and home.lane == lane:
             home.called_s = now_s
         elif home is None or now_s - home.called_s >= _MOVED_AFTER_S:
+            if home is not None and is_client and has_few:  # another program with it may only be pausing
+                self._visited_s[home.lane] = max(home.called_s, self._visited_s.get(home.lane, -math.inf))
             self._homes[holder] = _Home(lane, is_client, now_s)
             return True
         elif is_client and has_few:

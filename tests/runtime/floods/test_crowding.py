@@ -151,6 +151,18 @@ async def test_a_server_makes_a_busy_client_give_way_to_a_user_who_is_logged_in(
     assert paced == ([("shop", "alice")] if other == "logged in" else [])
 
 
+async def test_a_user_with_few_calls_keeps_its_lane_although_its_certificate_is_a_crowd(served, monkeypatch):
+    monkeypatch.setattr(right_of_way, "_HALVED_AFTER_S", 600)
+    few = []
+    monkeypatch.setattr(served.server._floods.lanes, "called", lambda *_, has_few, **__: few.append(has_few))
+    served.payments.is_slow = True
+    async with served.client() as channel:
+        slow = [login(channel) for _ in range(9)]
+        await served.wait_for("request", len(slow))
+        await pay(channel, LOGGED_IN)
+    assert few == [*[True] * 8, False, True]
+
+
 @pytest.mark.parametrize(("kept_waiting_s", "is_cut_off"), [(0, False), (600, True)])
 async def test_calls_that_are_given_up_after_long_waiting_do_not_get_their_client_cut_off(
     served, monkeypatch, kept_waiting_s, is_cut_off

@@ -72,6 +72,13 @@ def test_the_lane_of_a_certificate_that_has_left_is_free_again():
     assert [homes.find_emptiest(2, now_s) for now_s in (299, 300)] == [1, 0]
 
 
+def test_a_flooder_with_the_certificate_of_a_client_that_pauses_does_not_get_its_lane():
+    homes = Homes()
+    own = settle(homes, "shell", 0)
+    settle(homes, "shell", 2)
+    assert settle(homes, "shell", 2, has_few=False) != own
+
+
 def test_a_certificate_moves_with_its_new_connection_once_the_old_one_is_silent():
     homes = Homes()
     settle(homes, "alice", 0)
