@@ -222,7 +222,7 @@ async def test_a_full_message_of_refused_payments_is_answered_only_after_others_
     assert not call.results
 
 
-@pytest.mark.parametrize(("other", "payments", "begun"), [(BOB, 1, 24), (BOB, 200, 1000), (OWN, 1, 1000)])
+@pytest.mark.parametrize(("other", "payments", "begun"), [(BOB, 1, 12), (BOB, 200, 1000), (OWN, 1, 1000)])
 async def test_a_large_message_begins_in_slices_only_while_somebody_else_has_few_payments(
     monkeypatch, other, payments, begun
 ):
@@ -289,7 +289,7 @@ async def test_a_message_that_waits_for_room_gives_way_to_somebody_who_comes_mea
     way.claim(BOB)
     room.give_back(_OPEN_MAX)
     await settled()
-    assert len(call.loop.begun) == 2 * 24
+    assert len(call.loop.begun) == 2 * 12
 
 
 async def begun(call, payments):
@@ -315,7 +315,7 @@ async def test_no_further_slice_begins_once_the_login_has_ended_and_the_first_is
     call.loop.commit_all()
     with pytest.raises(RequestRefused, match="this login has ended"):
         await call.end()
-    assert (len(call.results), call.loop.begun) == (24, [])
+    assert (len(call.results), call.loop.begun) == (12, [])
 
 
 async def test_payments_that_wait_for_room_do_not_begin_once_their_login_has_ended():

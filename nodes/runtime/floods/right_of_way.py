@@ -20,7 +20,7 @@ from nodes.runtime.floods.pace import Pace
 
 CROWD_BATCH = 2
 """Calls that begin together, unless the operator has chosen otherwise: 1 to 2 ms of the gateway's work."""
-_PAYMENTS_AS_ONE_CALL = 12
+_PAYMENTS_AS_ONE_CALL = 6
 """So many payments on a stream cost as much as one in a call of its own."""
 _RESTS = 2
 _FEW = 8

@@ -143,12 +143,12 @@ def test_clients_that_have_left_do_not_push_out_one_that_is_at_work(node):
 
 
 @pytest.mark.parametrize("batch", [1, 4, 50])
-async def test_a_batch_has_so_many_calls_or_twelve_times_as_many_payments_of_streams(monkeypatch, batch):
+async def test_a_batch_has_so_many_calls_or_six_times_as_many_payments_of_streams(monkeypatch, batch):
     monkeypatch.setattr(Pace, "_go_on", lambda _: None)  # the rest after it never ends
     way = Node(batch).way
     calls = [asyncio.create_task(way.give_way(SHOP)) for _ in range(60)]
     await asyncio.sleep(0)
-    assert sum(call.done() for call in calls) == batch == way.payments_at_once / 12
+    assert sum(call.done() for call in calls) == batch == way.payments_at_once / 6
     for call in calls:
         call.cancel()
 
