@@ -39,5 +39,6 @@ class Sweeper:
         self._calls += 1
         runs, rest = divmod(self._calls, _CALLS_EACH_RUN)
         if not rest:
-            # The collector no longer starts by itself, so the older generations are due here as well.
-            collect_soon(0 if runs % _YOUNG_RUNS else 1 if runs % (_YOUNG_RUNS * _MIDDLE_RUNS) else 2)
+            # Always the middle generation too: a thousand waiting calls gathered there took 30 ms to look through.
+            # And the collector no longer starts by itself, so the oldest is due here as well.
+            collect_soon(1 if runs % (_YOUNG_RUNS * _MIDDLE_RUNS) else 2)

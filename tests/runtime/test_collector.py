@@ -31,4 +31,4 @@ async def test_older_generations_are_collected_as_well(monkeypatch):
     for _ in range(100_000):
         sweeper.called()
     await asyncio.sleep(0)
-    assert collected == {0: 950, 1: 49, 2: 1}
+    assert collected == {1: 999, 2: 1}
