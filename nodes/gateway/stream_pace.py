@@ -11,6 +11,7 @@ wait, and must not hold up the next ones.
 from collections import Counter
 from collections.abc import Sized
 
+from nodes.runtime.floods.capacity import count_down
 from nodes.runtime.floods.pace import Pace
 from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 
@@ -49,9 +50,7 @@ class StreamPace:
             try:
                 await self._right_of_way.give_way(client, items)
             finally:
-                self._giving_way[client] -= 1
-                if not self._giving_way[client]:
-                    del self._giving_way[client]
+                count_down(self._giving_way, client)
         else:
             await self._whole.begin(max(items, _ITEMS_EACH_STREAM * len(self._streams)), client.user)
         return items

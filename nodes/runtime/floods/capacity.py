@@ -6,11 +6,13 @@ One certificate gets at most half of the places, so a client gone wild leaves th
 
 import math
 from collections import Counter
+from typing import TypeVar
 
 import grpc
 
 from nodes.runtime.refusal import RequestRefused
 
+Key = TypeVar("Key")
 UNARY_CALLS_MAX = 2000
 STREAMS_MAX = 256
 _RETRY_AFTER_S = 0.5
@@ -49,9 +51,14 @@ class Capacity:
     def give_back(self, holder: str) -> None:
         """Give back one of the places that ``holder`` has taken."""
         self._taken -= 1
-        self._taken_by[holder] -= 1
-        if not self._taken_by[holder]:
-            del self._taken_by[holder]
+        count_down(self._taken_by, holder)
+
+
+def count_down(counts: Counter[Key], key: Key) -> None:
+    """Subtract one, and forget a key that reaches zero: callers come and go without end."""
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]
 
 
 def _refuse(said: str) -> RequestRefused:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from nodes.core.names import PeerKind
-from nodes.runtime.floods.capacity import UNARY_CALLS_MAX, Capacity
+from nodes.runtime.floods.capacity import UNARY_CALLS_MAX, Capacity, count_down
 from nodes.runtime.floods.debts import Debts
 from nodes.runtime.floods.pace import Pace
 from nodes.runtime.floods.right_of_way import Requester, RightOfWay
@@ -53,10 +53,11 @@ class Crowding:
         try:
             yield client
         finally:
+            # Again, or a crowd would be forgotten while its calls wait, and begin its next burst unhindered.
+            for each in counted:
+                self._right_of_way.count(each, self._calls[each])
             for key in (connection, *counted):
-                self._calls[key] -= 1
-                if not self._calls[key]:
-                    del self._calls[key]
+                count_down(self._calls, key)
 
     async def wait(self, client: Requester, *, is_watch: bool) -> None:
         """Return when a counted call may begin; raises `RequestRefused` if too many of its certificate wait."""
