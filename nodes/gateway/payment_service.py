@@ -37,6 +37,7 @@ from nodes.runtime.floods.pace import Pace, Places
 from nodes.runtime.floods.right_of_way import Requester
 from nodes.runtime.refusal import RequestRefused, refuse_fields
 from nodes.runtime.rpc import Context
+from nodes.runtime.tasks import this_task
 
 _PAGE_SIZE = 20
 _PAGE_SIZE_MAX = 500
@@ -193,7 +194,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE
         before = self._find_place(request.page_token, user) if request.page_token else _NEWEST
         self._take_page(current_caller().holder, context)
-        reader, page = Requester(current_caller().holder, _login().user), pb.ListPaymentsResponse()
+        reader, page = current_caller().requester, pb.ListPaymentsResponse()
         while len(page.payments) < size:
             rows = await self._take_turn(reader, size - len(page.payments))
             decisions = self._store.history(user, before, rows + 1)
@@ -238,9 +239,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """Ask one bank, or all, for the user's account."""
         user = self._find_subject(request.user)
         links = [self._find_link(user, request.bank)] if request.bank else self._loop.sorted_links()
-        call = asyncio.current_task()
-        assert call is not None, "gRPC calls methods in tasks"
-        answers, away = await ask_all(links, partial(self._ask_balances, call, _login().user, user))
+        answers, away = await ask_all(links, partial(self._ask_balances, this_task(), _login().user, user))
         awaited = () if request.bank else self._loop.awaited_banks()
         balances = [balance for answer in answers.values() for balance in answer.balances]
         response = pb.GetBalanceResponse(balances=balances, unavailable_banks=sorted([*away, *awaited]))

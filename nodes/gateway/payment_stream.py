@@ -20,7 +20,6 @@ from nodes.gateway.stream_pace import StreamPace
 from nodes.gateway.turn import Begin
 from nodes.runtime.access import Caller, current_caller, current_user
 from nodes.runtime.crash_points import reach
-from nodes.runtime.floods.right_of_way import Requester
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import PAYMENT_ID_ECHOED_MAX
 from nodes.runtime.turns import Inbox
@@ -133,7 +132,7 @@ class _PaymentStream:
     ) -> None:
         assert caller.login is not None, "the access rule of PayMany asks for a login"
         self._caller = caller
-        self._client = Requester(caller.holder, caller.login.user)
+        self._client = caller.requester
         self._audit = audit
         self._loop = loop
         self._pace = pace

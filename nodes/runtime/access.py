@@ -29,6 +29,7 @@ from interbank.v1 import access_pb2
 
 from nodes.core.names import Identity, PeerKind
 from nodes.runtime.complaints import Unusable
+from nodes.runtime.floods.right_of_way import Requester
 from nodes.runtime.refusal import CERTIFICATE, RequestRefused
 from nodes.runtime.revocations import NOBODY
 from nodes.runtime.rpc import Metadata
@@ -57,6 +58,11 @@ class Caller(NamedTuple):
     def holder(self) -> str:
         """Whom limits apply to, as in `Peer`."""
         return self.identity.uri
+
+    @property
+    def requester(self) -> Requester:
+        """Who has the right of way, or gives way."""
+        return Requester(self.holder, self.login.user if self.login else "")
 
 
 class Denial(NamedTuple):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import Context
+from nodes.runtime.tasks import this_task
 
 
 @dataclass(eq=False, slots=True)
@@ -25,8 +26,7 @@ class LiveStreams:
     @contextmanager
     def hold(self, context: Context) -> Iterator[None]:
         """Track the stream of this task. Raises `RequestRefused` in it when `end_refused` ends it."""
-        task = asyncio.current_task()
-        assert task is not None, "gRPC calls methods in tasks"
+        task = this_task()
         live = _Live(context, task)
         self._live.add(live)
         try:

@@ -13,6 +13,7 @@ from grpc_status import rpc_status
 
 from nodes.core.violations import Violation
 from nodes.runtime.rpc import Context
+from nodes.runtime.tasks import this_task
 
 CERTIFICATE = "certificate"
 """The field named as wrong when the caller's certificate is at fault."""
@@ -93,6 +94,4 @@ def _let_go_of_frames(error: grpc.aio.AbortError) -> None:
             each.__traceback__ = None
             each = each.__context__
 
-    task = asyncio.current_task()
-    assert task is not None
-    task.add_done_callback(let_go)
+    this_task().add_done_callback(let_go)

@@ -21,7 +21,6 @@ from nodes.runtime.descriptors import count_connection_places
 from nodes.runtime.event_log import EventLog
 from nodes.runtime.file_watch import FileWatch
 from nodes.runtime.floods.guard import FloodGuard
-from nodes.runtime.floods.lanes import current_lane
 from nodes.runtime.floods.right_of_way import RightOfWay
 from nodes.runtime.health_service import HealthService
 from nodes.runtime.methods import METADATA_BYTES_MAX, Methods
@@ -129,7 +128,7 @@ class NodeServer:
         servers += [self._bind(address, handlers, options) for _ in range(1, floods.lanes.count)]
         floods.listen_on(self.port)
         self._servers, self._gatekeeper, self._calls, self._floods = servers, gatekeeper, calls, floods
-        await asyncio.gather(*(_start_lane(lane, server) for lane, server in enumerate(servers)))
+        await floods.lanes.start(servers)
         self._log.info("listening", address=self._listen, port=self.port, serial=self.certificate.serial)
 
     def _bind(self, address: str, handlers: list[Methods], options: list[tuple[str, Any]]) -> grpc.aio.Server:
@@ -184,9 +183,3 @@ class NodeServer:
             self._floods.lanes.close()
             await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
             self._floods.close()
-
-
-async def _start_lane(lane: int, server: grpc.aio.Server) -> None:
-    """Start a server. Run it as a task, so that only this server's calls inherit the lane."""
-    current_lane.set(lane)
-    await server.start()

@@ -1,4 +1,4 @@
-"""Ending asyncio tasks that belong together."""
+"""Finding the current asyncio task, and ending tasks that belong together."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -27,3 +27,10 @@ def is_cancelled() -> bool:
     """Return whether the current task itself was cancelled, and not only the call that it awaits."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
+
+
+def this_task() -> "asyncio.Task[object]":
+    """Return the task that runs now, such as that of a call."""
+    task = asyncio.current_task()
+    assert task is not None, "gRPC calls methods in tasks"
+    return task

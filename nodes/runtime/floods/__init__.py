@@ -11,6 +11,7 @@ harshest:
     is refused again and again                  its refusals late                         `refusals`
     asks for work that takes milliseconds       its turn among all others                 `pace`
     sends many calls or payments at once        them delayed, out of others' way          `right_of_way`
+    sends calls faster than they are served     them accepted between those of others     `intake`
     fills the memory with endless requests,     its connections reset                     `hoards`
     unread responses or calls without request
     cancels call after call                     its certificate cut off for a while       `wasted_calls`

@@ -23,6 +23,7 @@ from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 from nodes.runtime.floods.wasted_calls import CUT_OFF_S, WastedCalls
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import Context, Metadata
+from nodes.runtime.tasks import this_task
 from nodes.runtime.tls import Peer, read_peer
 
 _TAKEN_BACK = (
@@ -45,12 +46,11 @@ class FloodGuard:
     """One for each server and event loop. ``denied`` is called for each certificate that it cuts off."""
 
     def __init__(self, log: EventLog, denied: Callable[[Denial], None], right_of_way: RightOfWay) -> None:
-        self.lanes = Lanes()
+        self.lanes = Lanes(right_of_way)
         self._log = log
         self._denied = denied
         self._wasted = WastedCalls(time.monotonic)
         self._hoards = Hoards()
-        self._right_of_way = right_of_way
         self._crowding = Crowding(right_of_way, time.monotonic)
         self._cutter = Cutter(lambda count: log.warning("connections_cut", count=count))
         self._door = Door(
@@ -80,6 +80,7 @@ class FloodGuard:
 
     def opened(self, metadata_bytes: int) -> bool:
         """Record a new call from an unknown caller; return whether to identify it before its request arrives."""
+        self.lanes.opened(this_task())
         return self._hoards.opened(metadata_bytes) or bool(self._wasted)
 
     def known(self, context: Context) -> None:
@@ -116,13 +117,12 @@ class FloodGuard:
 
     def admitted(self, caller: Caller) -> None:
         """Record that the call is served."""
-        has_few = not self._right_of_way.is_crowd(_name_requester(caller))
-        self.lanes.called(caller.holder, is_client=caller.identity.kind is PeerKind.CLIENT, has_few=has_few)
+        self.lanes.called(caller.requester, is_client=caller.identity.kind is PeerKind.CLIENT)
 
     def begun(self, context: Context, caller: Caller) -> None:
         """Record that a unary call is served. Only a user who is logged in gets the right of way by it."""
         if caller.login is not None:
-            self._crowding.begun(_name_requester(caller), context.peer(), caller.token)
+            self._crowding.begun(caller.requester, context.peer(), caller.token)
 
     def answered(self, context: Context) -> None:
         """Record that the response, or the refusal, is ready to be sent."""
@@ -155,7 +155,3 @@ class FloodGuard:
         # For bytes only the largest counts: one program may have many connections, and be honest but in a hurry.
         for address in hoarders if unit == "answers" else hoarders[:1]:
             self._door.came(address)
-
-
-def _name_requester(caller: Caller) -> Requester:
-    return Requester(caller.holder, caller.login.user if caller.login else "")

@@ -26,6 +26,7 @@ from google.protobuf.message import Message
 
 from nodes.runtime.floods.connections import Address, find_caller, hang_up_on, look_at_sockets, parse_peer
 from nodes.runtime.floods.debts import Debts
+from nodes.runtime.tasks import this_task
 
 _LOOK_EVERY_S = 0.25
 _GROWN_BY = 128 * 1024 * 1024
@@ -90,7 +91,7 @@ class Hoards:
 
     def opened(self, metadata_bytes: int) -> bool:
         """Record a new call from an unknown caller; return whether to identify callers before their requests."""
-        task = _this_task()
+        task = this_task()
         self._unasked[task] = metadata_bytes
         task.add_done_callback(self._end)
         now_s = time.monotonic()
@@ -101,7 +102,7 @@ class Hoards:
 
     def known(self, peer: str) -> None:
         """Record that the caller is identified."""
-        self._metadata[peer] += self._unasked.pop(_this_task(), 0) + _FRAME_BYTES
+        self._metadata[peer] += self._unasked.pop(this_task(), 0) + _FRAME_BYTES
 
     def asked(self, peer: str, request: Message) -> None:
         """Record a request that has arrived completely."""
@@ -110,7 +111,7 @@ class Hoards:
 
     def answered(self, peer: str) -> None:
         """Record that the response, or the refusal, is ready to be sent."""
-        self._untaken[_this_task()] = peer, time.monotonic()
+        self._untaken[this_task()] = peer, time.monotonic()
 
     def _end(self, task: "asyncio.Task[object]") -> None:
         if self._unasked.pop(task, None) is not None:
@@ -223,9 +224,3 @@ def _give_back_memory() -> None:
     """Have the C library return free memory to the system, even between blocks that are in use."""
     with suppress(OSError, AttributeError):  # not every C library has it
         asyncio.get_running_loop().run_in_executor(None, ctypes.CDLL(None).malloc_trim, 0)
-
-
-def _this_task() -> "asyncio.Task[object]":
-    task = asyncio.current_task()
-    assert task is not None, "gRPC calls methods in tasks"
-    return task

@@ -2,7 +2,8 @@
 
 A gRPC server hands over its calls in arrival order, one in each iteration of the event loop. So a node runs
 several servers on one port (SO_REUSEPORT, socket(7)), its lanes: each iteration takes a call from every one of
-them, and a thousand calls in one lane delay those in another by one call at each step, not by a thousand.
+them, and a thousand calls in one lane delay those in another by one call at each step, not by a thousand. And
+`intake` holds back even that one.
 
 A connection cannot change its lane, and is given one before anybody knows whose it is. So a filter has the kernel
 send all new connections into one lane, that in which the fewest certificates are at home. A certificate has one
@@ -14,12 +15,18 @@ import asyncio
 import math
 import socket
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
+
+import grpc
 
 from nodes.runtime.descriptors import has_room_for_a_lane
 from nodes.runtime.floods.connections import attach_choice, find_listeners
+from nodes.runtime.floods.intake import Intake, start_paced
+from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 
 _LANES = 8
 _MOVED_AFTER_S = 1.0
@@ -71,8 +78,12 @@ class Homes:
     def _is_visited(self, lane: int, now_s: float) -> bool:
         return now_s - self._visited_s.get(lane, -math.inf) < _AT_WORK_FOR_S
 
-    def find_emptiest(self, lanes: int, now_s: float) -> int:
-        """Return the lane with the fewest clients at work; ties go by visits, then by clients, then by others."""
+    def find_emptiest(self, flooded: Sequence[bool], now_s: float) -> int:
+        """Return the lane with the fewest clients at work. ``flooded`` tells of each lane whether it is.
+
+        Ties go by visits, then by floods, then by clients, then by others.
+        """
+        lanes = len(flooded)
         self._homes = {each: home for each, home in self._homes.items() if now_s - home.called_s < _GONE_AFTER_S}
         at_work, clients, everybody = [0] * lanes, [0] * lanes, [0] * lanes
         for home in self._homes.values():
@@ -80,14 +91,17 @@ class Homes:
             clients[home.lane] += home.is_client
             everybody[home.lane] += 1
         visited = [self._is_visited(lane, now_s) for lane in range(lanes)]
-        return min(zip(at_work, visited, clients, everybody, range(lanes), strict=True))[-1]
+        ranks = list(zip(at_work, visited, flooded, clients, everybody, strict=True))
+        return ranks.index(min(ranks))
 
 
 class Lanes:
     """The lanes of one port, numbered in the order in which their servers bind it. For one event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, right_of_way: RightOfWay) -> None:
         self.count = 1
+        self._intake = Intake(_LANES, right_of_way, time.monotonic)
+        self._right_of_way = right_of_way
         self._homes = Homes()
         self._listeners: list[socket.socket] = []
         """Those of the first lane: one for each address."""
@@ -113,20 +127,40 @@ class Lanes:
         while self._listeners:
             self._listeners.pop().close()
 
-    def called(self, holder: str, *, is_client: bool, has_few: bool) -> None:
-        """Record a call of a certificate in the current lane, as `Homes.called` does."""
-        if self._homes.called(holder, current_lane.get(), time.monotonic(), is_client=is_client, has_few=has_few):
+    async def start(self, servers: list[grpc.aio.Server]) -> None:
+        """Start the server of each lane."""
+        for lane, server in enumerate(servers):
+            # In a task, so that only this server's calls inherit the lane.
+            await asyncio.create_task(self._start(lane, server))
+
+    async def _start(self, lane: int, server: grpc.aio.Server) -> None:
+        current_lane.set(lane)
+        await start_paced(server, partial(self._intake.take_turn, lane))
+
+    def opened(self, call: "asyncio.Task[object]") -> None:
+        """Record a new call in the current lane, until its task ends."""
+        lane = current_lane.get()
+        self._intake.opened(lane)
+        call.add_done_callback(lambda _: self._intake.ended(lane))
+
+    def called(self, caller: Requester, *, is_client: bool) -> None:
+        """Record whose the current call is."""
+        lane, has_few = current_lane.get(), not self._right_of_way.is_crowd(caller)
+        if has_few:
+            self._intake.served(lane, caller)
+        if self._homes.called(caller.holder, lane, time.monotonic(), is_client=is_client, has_few=has_few):
             self.steer()
 
     async def watch(self) -> None:
-        """Follow the certificates that leave, until cancelled."""
+        """Follow floods, and the certificates that leave, until cancelled."""
         while True:
             await asyncio.sleep(_STEER_EVERY_S)
             self.steer()
 
     def steer(self) -> None:
         """Send new connections into the lane that is now the emptiest. Call this once all servers are bound."""
-        lane = self._homes.find_emptiest(self.count, time.monotonic())
+        flooded = [self._intake.is_flooded(lane) for lane in range(self.count)]
+        lane = self._homes.find_emptiest(flooded, time.monotonic())
         if self._open is None or (lane != self._open and has_room_for_a_lane()):
             for line in self._listeners:
                 with suppress(OSError):  # the other servers could not bind this address, so there is no choice

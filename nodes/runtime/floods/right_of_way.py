@@ -23,14 +23,14 @@ CROWD_BATCH = 2
 _PAYMENTS_AS_ONE_CALL = 6
 """So many payments on a stream cost as much as one in a call of its own."""
 _RESTS = 2
-_FEW = 8
+FEW = 8
 """Requests in flight."""
-_MUCH_LARGER = 8
+MUCH_LARGER = 8
 """A crowd gives way to one so many times smaller, too. Behind a flood, the requests of a steady client pile up
 until it is a crowd itself, and it would never get out of there."""
 _STANDS_OUT = 64
 """Among the users of one certificate, a crowd gives way only with so many requests, or half of them all. In a busy
-shop, somebody or other always has a few more than `_FEW`."""
+shop, somebody or other always has a few more than `FEW`."""
 _HALVED_AFTER_S = 0.5
 """How a crowd is forgotten. It stays one between its bursts."""
 _CROWDS_MAX = 1000
@@ -93,7 +93,7 @@ class RightOfWay:
 
     def count(self, client: Requester, requests: int) -> None:
         """Record that ``client`` has so many requests in flight or waiting."""
-        if requests <= _FEW:
+        if requests <= FEW:
             return
         now_s = self._clock()
         if requests > self._measure(client, now_s):
@@ -108,8 +108,7 @@ class RightOfWay:
         Unless it ``is_alone`` on its connection, it is part of a program that would only give way to itself.
         """
         now_s = self._clock()
-        own = self._measure(client, now_s)
-        size = max(own, self._measure(Requester(client.holder), now_s))
+        own, size = self._measure_both(client, now_s)
         own = own if is_alone else size
         last = self._claims.get(client)
         since_s = last.since_s if last and not own and now_s < last.until_s + _CLAIM_MAX_S else now_s
@@ -126,13 +125,12 @@ class RightOfWay:
     def must_give_way(self, client: Requester) -> bool:
         """Return whether ``client`` or its certificate is a crowd, and somebody much smaller is at work."""
         now_s = self._clock()
-        own = self._measure(client, now_s)
-        size = max(own, self._measure(Requester(client.holder), now_s))
+        own, size = self._measure_both(client, now_s)
         stands_out = own >= min(size / 2, _STANDS_OUT)
         return size > 0 and any(
-            claim.size * _MUCH_LARGER <= size
+            claim.size * MUCH_LARGER <= size
             if other.holder != client.holder
-            else stands_out and claim.own_size * _MUCH_LARGER <= own
+            else stands_out and claim.own_size * MUCH_LARGER <= own
             for other, claim in self._claims.items()
             if now_s < claim.until_s and not client.covers(other)
         )
@@ -155,8 +153,13 @@ class RightOfWay:
         """Return whether requests begin in batches at the moment."""
         return self._clock() - self._gave_way_s < _IN_FORCE_FOR_S
 
+    def _measure_both(self, client: Requester, now_s: float) -> tuple[float, float]:
+        """Return the size of ``client`` by itself, and as other certificates see it."""
+        own = self._measure(client, now_s)
+        return own, max(own, self._measure(Requester(client.holder), now_s))
+
     def _measure(self, client: Requester, now_s: float) -> float:
         """Return how many requests a crowd counts as having; 0 for a client with few."""
         peak, at_s = self._crowds.get(client, (0, now_s))
         size: float = peak * 0.5 ** ((now_s - at_s) / _HALVED_AFTER_S)
-        return size if size > _FEW else 0
+        return size if size > FEW else 0

@@ -10,6 +10,7 @@ import pytest
 from nodes.core.names import Identity, PeerKind
 from nodes.runtime.floods import guard, right_of_way, wasted_calls
 from nodes.runtime.floods.crowding import Crowding
+from nodes.runtime.floods.lanes import Homes
 from nodes.runtime.floods.right_of_way import Requester, RightOfWay
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.tls import Peer
@@ -62,6 +63,17 @@ def node():
 async def test_a_client_with_many_calls_in_flight_begins_two_at_a_time_while_one_with_few_is_at_work(node):
     node.way.claim(ALICE)
     assert await node.count_delayed("shop", 50, served=8) == 50 - 2
+
+
+def test_a_crowd_whose_calls_took_long_to_end_is_still_one_at_its_next_burst():
+    now_s = 0
+    way = RightOfWay(clock=lambda: now_s)
+    crowding, peer = Crowding(way, lambda: now_s), Peer("shop", Identity("test", PeerKind.CLIENT, "shop"), "", 0)
+    with ExitStack() as calls:
+        for _ in range(50):
+            calls.enter_context(crowding.count(peer, "", ""))
+        now_s = 60
+    assert way.is_crowd(Requester("shop"))
 
 
 async def test_a_client_with_few_calls_in_flight_does_not_wait_behind_those_that_do(node):
@@ -154,7 +166,7 @@ async def test_a_server_makes_a_busy_client_give_way_to_a_user_who_is_logged_in(
 async def test_a_user_with_few_calls_keeps_its_lane_although_its_certificate_is_a_crowd(served, monkeypatch):
     monkeypatch.setattr(right_of_way, "_HALVED_AFTER_S", 600)
     few = []
-    monkeypatch.setattr(served.server._floods.lanes, "called", lambda *_, has_few, **__: few.append(has_few))
+    monkeypatch.setattr(Homes, "called", lambda *_, has_few, **__: few.append(has_few))
     served.payments.is_slow = True
     async with served.client() as channel:
         slow = [login(channel) for _ in range(9)]

@@ -10,15 +10,16 @@ import pytest
 from nodes.core.names import PeerKind
 from nodes.runtime import descriptors
 from nodes.runtime.complaints import UnusableNow
-from nodes.runtime.floods import lanes
+from nodes.runtime.floods import intake, lanes, right_of_way
 from nodes.runtime.floods.lanes import Homes, current_lane
 from nodes.runtime.server import NodeServer
 from tests.runtime.served import LOGGED_IN, Payments, Served, login, pay, target_of
+from tests.security.raw_http2 import END_HEADERS, HEADERS, call_headers, frame
 
 
 def settle(homes, name, now_s, count=4, *, has_few=True):
     """Let a certificate call on a new connection; return the lane that it got."""
-    lane = homes.find_emptiest(count, now_s)
+    lane = homes.find_emptiest([False] * count, now_s)
     homes.called(name, lane, now_s, is_client=True, has_few=has_few)
     return lane
 
@@ -60,16 +61,22 @@ def test_new_connections_join_nodes_before_idle_clients_and_these_before_clients
     homes.called("at work", 0, 60, is_client=True)
     for name in ("idle", "asleep"):
         homes.called(name, 1, 0, is_client=True)
-    assert homes.find_emptiest(2, 60) == 1
+    assert homes.find_emptiest([False] * 2, 60) == 1
     for bank in ("HDFC", "ICICI", "SBI"):
         homes.called(bank, 2, 60, is_client=False)
-    assert [homes.find_emptiest(count, 60) for count in (3, 4)] == [2, 3]
+    assert [homes.find_emptiest([False] * count, 60) for count in (3, 4)] == [2, 3]
+
+
+def test_new_connections_avoid_a_flooded_lane_but_never_for_that_of_a_client_at_work():
+    homes = Homes()
+    settle(homes, "alice", 0)
+    assert [homes.find_emptiest([False, True, last], 0) for last in (False, True)] == [2, 1]
 
 
 def test_the_lane_of_a_certificate_that_has_left_is_free_again():
     homes = Homes()
     settle(homes, "alice", 0)
-    assert [homes.find_emptiest(2, now_s) for now_s in (299, 300)] == [1, 0]
+    assert [homes.find_emptiest([False] * 2, now_s) for now_s in (299, 300)] == [1, 0]
 
 
 def test_a_flooder_with_the_certificate_of_a_client_that_pauses_does_not_get_its_lane():
@@ -84,7 +91,7 @@ def test_a_certificate_moves_with_its_new_connection_once_the_old_one_is_silent(
     settle(homes, "alice", 0)
     moved = [homes.called("alice", 1, now_s, is_client=True, has_few=False) for now_s in (0.9, 1.0, 1.1)]
     assert moved == [False, True, False]
-    assert homes.find_emptiest(2, 1.1) == 0
+    assert homes.find_emptiest([False] * 2, 1.1) == 0
 
 
 @pytest.fixture
@@ -126,6 +133,39 @@ async def test_a_call_is_served_before_hundreds_that_came_earlier_on_younger_con
         await pay(alice, LOGGED_IN)
         await asyncio.gather(*flood)
     assert taken.index(own) - before < (len(flood) - before) / 2
+
+
+async def test_grpc_hands_over_no_call_of_a_flooded_lane_until_that_of_another_client_has_ended(
+    served, monkeypatch
+):
+    for name in ("_SERVED_WITHIN_S", "_HELD_AT_ONCE_S", "_REMEMBERED_FOR_S"):
+        monkeypatch.setattr(intake, name, 600)
+    monkeypatch.setattr(right_of_way, "_HALVED_AFTER_S", 600)
+    served.payments.is_slow = True
+    async with AsyncExitStack() as held:
+        alice = await connect(held, served, "alice")
+        mallory = await held.enter_async_context(dial_as(served, "mallory"))
+        slow = login(alice)
+        await served.wait_for("request", 2)
+        flood = [login(mallory) for _ in range(60)]
+        await served.wait_for("request", 2 + 9)
+        for _ in range(30):  # time enough to accept them all
+            await connect(held, served, "alice")
+        assert sum("mallory" in line["peer"] for line in served.lines("request")) < 20
+        slow.cancel()
+        await served.wait_for("request", 2 + 30 + len(flood))
+
+
+async def test_new_connections_leave_a_lane_that_somebody_unknown_has_flooded(taken, served):
+    with target_of(served, "mallory").http2() as line:
+        headers = call_headers("PaymentService/Pay")
+        line.send(b"".join(frame(HEADERS, headers, flags=END_HEADERS, stream=n) for n in range(1, 40, 2)))
+        async with asyncio.timeout(10):
+            while served.server._floods.lanes._open == 0:  # noqa: ASYNC110 - nothing announces it
+                await asyncio.sleep(0.01)
+        async with AsyncExitStack() as held:
+            await connect(held, served, "alice")
+    assert taken == [1]
 
 
 async def test_every_lane_presents_a_new_certificate(taken, served):

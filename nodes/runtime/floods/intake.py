@@ -1,0 +1,129 @@
+"""Keeps a flooded lane from handing over its calls while a client in another lane is being served.
+
+Accepting a call costs some 0.3 ms before anybody knows whose it is, in each of the twenty iterations of the event
+loop that a payment takes. Calls that gRPC still holds cost nothing. It has no setting for that, but it accepts
+calls in a task, and a task can be made to wait.
+
+Somebody innocent may be behind the flood. So a lane never waits if a client with few requests is known to use it,
+be that a bank or the supervisor, and no lane waits all the time.
+"""
+
+import asyncio
+import math
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import grpc
+
+from nodes.runtime.floods.debts import Debts
+from nodes.runtime.floods.right_of_way import FEW, MUCH_LARGER, Requester, RightOfWay
+
+_LOOK_EVERY_S = 0.001
+_SERVED_WITHIN_S = 0.05
+"""A call that takes longer waits for something other than the processor."""
+_HELD_AT_ONCE_S = 0.02
+_HELD_TO_BATCH = 6
+"""In the long run, a lane's times of waiting and of running are as this number to the size of a batch."""
+_REMEMBERED_FOR_S = 10.0
+_CLIENTS_MAX = 8
+
+
+@dataclass(slots=True)
+class _Lane:
+    calls: int = 0
+    """Handed over, and not finished."""
+    opened_s: float = -math.inf
+    clients: dict[Requester, float] = field(default_factory=dict)
+    """Who was served here while it had few requests, and when. The newest comes last."""
+
+
+class Intake:
+    """When each of ``lanes`` lanes may hand over a call. ``clock`` gives monotonic seconds. For one event loop."""
+
+    def __init__(self, lanes: int, right_of_way: RightOfWay, clock: Callable[[], float]) -> None:
+        self._lanes = [_Lane() for _ in range(lanes)]
+        self._right_of_way = right_of_way
+        self._clock = clock
+        share = _HELD_TO_BATCH / (_HELD_TO_BATCH + right_of_way.batch)
+        self._held = Debts(clock, melts_each_s=share, debtors_max=lanes)
+
+    def opened(self, lane: int) -> None:
+        """Record that a lane has handed over a call."""
+        self._lanes[lane].calls += 1
+        self._lanes[lane].opened_s = self._clock()
+
+    def served(self, lane: int, client: Requester) -> None:
+        """Record that a call is that of a ``client`` with few requests."""
+        clients = self._lanes[lane].clients
+        clients.pop(client, None)
+        clients[client] = self._clock()
+        if len(clients) > _CLIENTS_MAX:
+            del clients[next(iter(clients))]
+
+    def ended(self, lane: int) -> None:
+        """Record that one of a lane's calls has ended."""
+        self._lanes[lane].calls -= 1
+
+    def is_flooded(self, lane: int) -> bool:
+        """Return whether many of the calls that a lane has handed over are not finished."""
+        return self._lanes[lane].calls > FEW
+
+    async def take_turn(self, lane: int) -> None:
+        """Return when a lane may hand over its next call."""
+        while self.must_wait(lane):
+            began_s = self._clock()
+            await asyncio.sleep(_LOOK_EVERY_S)
+            self._held.owe(lane, min(self._clock() - began_s, _HELD_AT_ONCE_S))  # the process may have been frozen
+
+    def must_wait(self, lane: int) -> bool:
+        """Return whether a flooded lane is in the way of a client in another, and has not waited too much."""
+        if not self.is_flooded(lane):
+            return False
+        own, now_s = self._lanes[lane], self._clock()
+        is_in_the_way = any(
+            0 < other.calls * MUCH_LARGER <= own.calls
+            and now_s - other.opened_s < _SERVED_WITHIN_S
+            and self._has_small_client(other, now_s)
+            for other in self._lanes
+        )
+        has_waited = self._held.owe(lane, 0.0) > _HELD_AT_ONCE_S
+        return is_in_the_way and not has_waited and not self._has_small_client(own, now_s)
+
+    def _has_small_client(self, lane: _Lane, now_s: float) -> bool:
+        return any(
+            now_s - served_s < _REMEMBERED_FOR_S and not self._right_of_way.is_crowd(client)
+            for client, served_s in lane.clients.items()
+        )
+
+
+async def start_paced(server: grpc.aio.Server, take_turn: Callable[[], Awaitable[None]]) -> None:
+    """Start ``server`` so that it awaits ``take_turn`` before it hands over each call."""
+    loop = asyncio.get_running_loop()
+    usual = loop.get_task_factory()
+
+    def create_task(_: object, accepting: Any, /, **options: Any) -> "asyncio.Task[Any]":
+        loop.set_task_factory(usual)
+        return loop.create_task(_accept(accepting, take_turn), **options)
+
+    # gRPC creates that task before it awaits anything, so no other can be mistaken for it.
+    loop.set_task_factory(create_task)
+    try:
+        await server.start()
+    finally:
+        loop.set_task_factory(usual)
+
+
+async def _accept(accepting: Coroutine[Any, Any, None], take_turn: Callable[[], Awaitable[None]]) -> None:
+    for arrival in accepting.__await__():
+        with suppress(Exception):  # ``accepting`` gets it from the future when it goes on
+            await _wait_for(arrival)
+        await take_turn()
+
+
+@types.coroutine
+def _wait_for(arrival: object) -> Generator[object, None, None]:
+    """Pass on to the task what another coroutine has begun to await."""
+    yield arrival
