@@ -19,10 +19,8 @@ _GAP_WITHIN_S = 0.012
 """A node with many clients, or with a bank that is far away, has no gaps."""
 _NEXT_GAP_WITHIN_S = 0.04
 """Where there was a gap, another will come: after the last work, and a payment or two of others."""
-_BURST = 4
-_LATER_EACH_S, _LATER_MAX_S = 0.004, 0.25
-"""The rest is so much longer for each by which the queue grows beyond `_BURST`. Accepting a burst of calls is work
-enough for the node."""
+_LATER_EACH_S, _LATER_MAX_S = 0.002, 0.25
+"""So much longer for each by which the queue grows. Accepting a burst of calls is work enough for the node."""
 
 
 class _Queue(Generic[Waiting]):
@@ -133,17 +131,16 @@ class Pace:
             self._begun = self._pieces_max  # work that comes from now on would not begin in this gap
         loop = asyncio.get_running_loop()
         rest_s = min(self._rests * (loop.time() - began_s), _REST_MAX_S)
-        loop.call_later(rest_s, self._seek_gap, loop.time() + rest_s)
+        loop.call_later(rest_s, self._seek_gap, loop.time() + self._gap_within_s)
 
-    def _seek_gap(self, since_s: float) -> None:
+    def _seek_gap(self, until_s: float) -> None:
         if self._is_busy is not None:
             loop = asyncio.get_running_loop()
-            later_s = min(max(self._grown - _BURST, 0) * _LATER_EACH_S, _LATER_MAX_S)
-            sought_s = loop.time() - since_s - later_s
+            later_s = min(max(self._grown, 0) * _LATER_EACH_S, _LATER_MAX_S)
             was_busy, self._was_busy = self._was_busy, self._is_busy()
             is_gap = not (was_busy or self._was_busy)
-            if sought_s < (0 if is_gap else self._gap_within_s):
-                loop.call_later(_LOOK_EVERY_S, self._seek_gap, since_s)
+            if not is_gap and loop.time() < until_s + later_s:
+                loop.call_later(_LOOK_EVERY_S, self._seek_gap, until_s)
                 return
             self._gap_within_s = _NEXT_GAP_WITHIN_S if is_gap else _GAP_WITHIN_S
         self._go_on()

@@ -91,19 +91,17 @@ async def test_there_is_no_gap_just_after_more_work_has_come(monkeypatch):
     assert looks == []
 
 
-@pytest.mark.parametrize(("waiting", "more", "is_held"), [(1, 5, False), (1, 6, True), (50, 0, False)])
-@pytest.mark.parametrize("is_busy", [False, True])
-async def test_work_begins_later_only_while_the_queue_grows_fast(monkeypatch, waiting, more, is_held, is_busy):
+@pytest.mark.parametrize(("waiting", "more", "is_held"), [(1, 1, False), (1, 2, True), (50, 0, False)])
+async def test_a_busy_node_begins_work_later_only_while_its_queue_grows(monkeypatch, waiting, more, is_held):
     for name, value in {"_GAP_WITHIN_S": 0, "_LATER_EACH_S": 600, "_LATER_MAX_S": 600}.items():
         monkeypatch.setattr(pace, name, value)
     monkeypatch.setattr(Pace, "_rest", lambda *_: None)  # the test ends each rest
-    paced = Pace(1, is_busy=lambda: is_busy)
+    paced = Pace(1, is_busy=lambda: True)
     work = [asyncio.create_task(paced.begin(1, "alice")) for _ in range(1 + waiting)]
     await asyncio.sleep(0)
     paced._go_on()
     work += [asyncio.create_task(paced.begin(1, "alice")) for _ in range(more)]
     await asyncio.sleep(0)
-    paced._was_busy = is_busy
     paced._seek_gap(asyncio.get_running_loop().time())
     await asyncio.sleep(0)
     assert work[2].done() is not is_held
@@ -113,8 +111,9 @@ async def test_work_begins_later_only_while_the_queue_grows_fast(monkeypatch, wa
 
 async def test_a_gap_is_awaited_longer_only_after_there_was_one(monkeypatch):
     monkeypatch.setattr(pace, "_GAP_WITHIN_S", 0)
+    monkeypatch.setattr(pace, "_LATER_EACH_S", 0)
     monkeypatch.setattr(pace, "_NEXT_GAP_WITHIN_S", 600)
-    looks = [False, False, True, True, False, False]
+    looks = [True, True, False, False, True, True, False, False]
     paced = Pace(1, is_busy=lambda: looks.pop(0))
     left = []
 
@@ -122,8 +121,8 @@ async def test_a_gap_is_awaited_longer_only_after_there_was_one(monkeypatch):
         await paced.begin(1, "alice")
         left.append(len(looks))
 
-    await asyncio.gather(*(work() for _ in range(4)))
-    assert left == [6, 5, 4, 0]
+    await asyncio.gather(*(work() for _ in range(6)))
+    assert left == [8, 7, 6, 5, 4, 0]
 
 
 async def test_work_that_comes_after_a_batch_has_begun_waits_for_the_next_gap(monkeypatch):
