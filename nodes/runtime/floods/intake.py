@@ -4,15 +4,15 @@ Accepting a call costs some 0.3 ms before anybody knows whose it is, in each of 
 loop that a payment takes. Calls that gRPC still holds cost nothing. It has no setting for that, but it accepts
 calls in a task, and a task can be made to wait.
 
-Somebody innocent may be behind the flood. So a lane never waits if a client with few requests is known to use it,
-be that a bank or the supervisor, and no lane waits all the time.
+Somebody innocent may be behind the flood. So a lane never waits if a client with few requests has used it lately,
+be that a bank or the supervisor, and no lane waits all the time. As with `right_of_way`, it takes a login to make
+others wait.
 """
 
 import asyncio
-import math
 import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,7 +25,7 @@ _LOOK_EVERY_S = 0.001
 _SERVED_WITHIN_S = 0.05
 """A call that takes longer waits for something other than the processor."""
 _HELD_AT_ONCE_S = 0.02
-_HELD_TO_BATCH = 6
+_HELD_TO_BATCH = 4
 """In the long run, a lane's times of waiting and of running are as this number to the size of a batch."""
 _REMEMBERED_FOR_S = 10.0
 _CLIENTS_MAX = 8
@@ -33,9 +33,8 @@ _CLIENTS_MAX = 8
 
 @dataclass(slots=True)
 class _Lane:
-    calls: int = 0
-    """Handed over, and not finished."""
-    opened_s: float = -math.inf
+    calls: dict[Hashable, float] = field(default_factory=dict)
+    """Those that are not finished, and when they were handed over. The newest comes last."""
     clients: dict[Requester, float] = field(default_factory=dict)
     """Who was served here while it had few requests, and when. The newest comes last."""
 
@@ -50,10 +49,9 @@ class Intake:
         share = _HELD_TO_BATCH / (_HELD_TO_BATCH + right_of_way.batch)
         self._held = Debts(clock, melts_each_s=share, debtors_max=lanes)
 
-    def opened(self, lane: int) -> None:
+    def opened(self, lane: int, call: Hashable) -> None:
         """Record that a lane has handed over a call."""
-        self._lanes[lane].calls += 1
-        self._lanes[lane].opened_s = self._clock()
+        self._lanes[lane].calls[call] = self._clock()
 
     def served(self, lane: int, client: Requester) -> None:
         """Record that a call is that of a ``client`` with few requests."""
@@ -63,13 +61,13 @@ class Intake:
         if len(clients) > _CLIENTS_MAX:
             del clients[next(iter(clients))]
 
-    def ended(self, lane: int) -> None:
+    def ended(self, lane: int, call: Hashable) -> None:
         """Record that one of a lane's calls has ended."""
-        self._lanes[lane].calls -= 1
+        del self._lanes[lane].calls[call]
 
     def is_flooded(self, lane: int) -> bool:
         """Return whether many of the calls that a lane has handed over are not finished."""
-        return self._lanes[lane].calls > FEW
+        return len(self._lanes[lane].calls) > FEW
 
     async def take_turn(self, lane: int) -> None:
         """Return when a lane may hand over its next call."""
@@ -84,19 +82,20 @@ class Intake:
             return False
         own, now_s = self._lanes[lane], self._clock()
         is_in_the_way = any(
-            0 < other.calls * MUCH_LARGER <= own.calls
-            and now_s - other.opened_s < _SERVED_WITHIN_S
-            and self._has_small_client(other, now_s)
+            0 < len(other.calls) * MUCH_LARGER <= len(own.calls)
+            and now_s - next(reversed(other.calls.values())) < _SERVED_WITHIN_S
+            and any(client.user for client in self._find_small_clients(other, now_s))
             for other in self._lanes
         )
         has_waited = self._held.owe(lane, 0.0) > _HELD_AT_ONCE_S
-        return is_in_the_way and not has_waited and not self._has_small_client(own, now_s)
+        return is_in_the_way and not has_waited and not self._find_small_clients(own, now_s)
 
-    def _has_small_client(self, lane: _Lane, now_s: float) -> bool:
-        return any(
-            now_s - served_s < _REMEMBERED_FOR_S and not self._right_of_way.is_crowd(client)
+    def _find_small_clients(self, lane: _Lane, now_s: float) -> list[Requester]:
+        return [
+            client
             for client, served_s in lane.clients.items()
-        )
+            if now_s - served_s < _REMEMBERED_FOR_S and not self._right_of_way.is_crowd(client)
+        ]
 
 
 async def start_paced(server: grpc.aio.Server, take_turn: Callable[[], Awaitable[None]]) -> None:
@@ -117,10 +116,11 @@ async def start_paced(server: grpc.aio.Server, take_turn: Callable[[], Awaitable
 
 
 async def _accept(accepting: Coroutine[Any, Any, None], take_turn: Callable[[], Awaitable[None]]) -> None:
-    for arrival in accepting.__await__():
-        with suppress(Exception):  # ``accepting`` gets it from the future when it goes on
-            await _wait_for(arrival)
-        await take_turn()
+    with closing(accepting):
+        for arrival in accepting.__await__():
+            with suppress(Exception):  # ``accepting`` gets it from the future when it goes on
+                await _wait_for(arrival)
+            await take_turn()
 
 
 @types.coroutine

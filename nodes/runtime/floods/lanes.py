@@ -140,8 +140,8 @@ class Lanes:
     def opened(self, call: "asyncio.Task[object]") -> None:
         """Record a new call in the current lane, until its task ends."""
         lane = current_lane.get()
-        self._intake.opened(lane)
-        call.add_done_callback(lambda _: self._intake.ended(lane))
+        self._intake.opened(lane, call)
+        call.add_done_callback(partial(self._intake.ended, lane))
 
     def called(self, caller: Requester, *, is_client: bool) -> None:
         """Record whose the current call is."""

@@ -21,11 +21,11 @@ class Node:
         self.way = RightOfWay(batch, clock=lambda: self.now_s)
         self.intake = Intake(2, self.way, lambda: self.now_s)
         self.call(CALM, ALICE)
-        for _ in range(calls):
-            self.intake.opened(FLOODED)
+        for call in range(calls):
+            self.intake.opened(FLOODED, call)
 
-    def call(self, lane, client):
-        self.intake.opened(lane)
+    def call(self, lane, client, call="first"):
+        self.intake.opened(lane, call)
         self.intake.served(lane, client)
 
     def is_held(self):
@@ -38,17 +38,33 @@ class Node:
 )
 def test_a_lane_waits_only_with_many_calls_and_eight_times_as_many_as_the_other(calls, hers, is_held):
     node = Node(calls)
-    for _ in range(hers - 1):
-        node.call(CALM, ALICE)
+    for call in range(hers - 1):
+        node.call(CALM, ALICE, call)
     assert node.is_held() is is_held
 
 
 def test_a_lane_waits_from_the_arrival_of_the_others_call_to_its_end():
     node = Node()
-    node.intake.ended(CALM)
+    node.intake.ended(CALM, "first")
     assert not node.is_held()
-    node.intake.opened(CALM)
+    node.intake.opened(CALM, "second")
     assert node.is_held()
+
+
+def test_an_open_stream_does_not_prolong_the_wait_for_a_call():
+    node = Node()
+    node.now_s = 1
+    node.call(CALM, ALICE, "second")
+    assert node.is_held()
+    node.intake.ended(CALM, "second")
+    assert not node.is_held()
+
+
+def test_no_lane_waits_for_somebody_who_is_not_logged_in():
+    node = Node()
+    node.now_s = 10
+    node.call(CALM, Requester("stranger"), "second")
+    assert not node.is_held()
 
 
 def test_no_lane_waits_for_a_call_that_is_itself_waiting():
@@ -63,9 +79,10 @@ def test_no_lane_waits_for_a_crowd():
     assert not node.is_held()
 
 
-def test_a_lane_that_a_small_client_uses_does_not_wait_until_that_client_has_left():
+@pytest.mark.parametrize("client", [BOB, Requester("supervisor")])
+def test_a_lane_that_a_small_client_uses_does_not_wait_until_that_client_has_left(client):
     node = Node()
-    node.call(FLOODED, BOB)
+    node.call(FLOODED, client)
     assert not node.is_held()
     node.now_s = 10
     node.call(CALM, ALICE)
@@ -79,7 +96,7 @@ def test_a_flooder_is_not_taken_for_a_small_client_because_of_its_first_calls():
     assert node.is_held()
 
 
-@pytest.mark.parametrize(("batch", "share"), [(2, 0.75), (18, 0.25)])
+@pytest.mark.parametrize(("batch", "share"), [(2, 2 / 3), (12, 1 / 4)])
 async def test_beside_a_client_that_never_pauses_a_lane_runs_the_more_the_larger_the_batches(
     monkeypatch, batch, share
 ):
@@ -92,11 +109,37 @@ async def test_beside_a_client_that_never_pauses_a_lane_runs_the_more_the_larger
 
     monkeypatch.setattr(intake.asyncio, "sleep", sleep)
     while node.now_s < 5:
-        node.intake.ended(CALM)
         node.call(CALM, ALICE)
         await node.intake.take_turn(FLOODED)
         node.now_s += 0.0003
     assert held_s / node.now_s == pytest.approx(share, abs=0.1)
+
+
+def test_a_lane_remembers_only_its_newest_clients():
+    node = Node()
+    for number in range(1000):
+        node.intake.served(CALM, Requester(f"shop-{number}"))
+    assert len(node.intake._lanes[CALM].clients) == 8
+
+
+async def test_a_server_that_stops_while_it_holds_back_a_call_ends_that_call():
+    is_held, may_go = asyncio.Event(), asyncio.Event()
+
+    async def take_turn():
+        is_held.set()
+        await may_go.wait()
+
+    server = grpc.aio.server()
+    port = server.add_insecure_port("localhost:0")
+    await start_paced(server, take_turn)
+    async with grpc.aio.insecure_channel(f"localhost:{port}") as channel, asyncio.timeout(20):
+        call = channel.unary_unary("/no/method")(b"")
+        await is_held.wait()
+        stopping = asyncio.create_task(server.stop(60))
+        await asyncio.sleep(0)
+        may_go.set()
+        await stopping
+        assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
 async def test_a_paced_server_leaves_no_trace_in_its_event_loop():
