@@ -5,6 +5,7 @@ call. When many calls lack a request, other handlers are used: they are called a
 """
 
 import asyncio
+import random
 from collections.abc import Mapping
 from typing import Any
 
@@ -81,11 +82,13 @@ class Methods(grpc.GenericRpcHandler):
         if refusal := self._floods.turn_away(context, peer):
             raise refusal
         self._unasked.take(peer.holder)
+        # With jitter: refusing 500 calls in the same moment would hold up all others for a tenth of a second.
+        within_s = _REQUEST_WITHIN_S * random.uniform(0.7, 1.0)  # noqa: S311 - jitter, not a secret
         try:
-            async with asyncio.timeout(_REQUEST_WITHIN_S):
+            async with asyncio.timeout(within_s):
                 asked: Any = await context.read()
         except TimeoutError as error:
-            said = f"the call's request did not arrive within {_REQUEST_WITHIN_S:g} s"
+            said = f"the call's request did not arrive within {within_s:.1f} s"
             raise RequestRefused(grpc.StatusCode.DEADLINE_EXCEEDED, said) from error
         except asyncio.CancelledError:
             self._floods.charge(method, context)
