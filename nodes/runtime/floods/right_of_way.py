@@ -22,7 +22,9 @@ CROWD_BATCH = 2
 """Calls that begin together, unless the operator has chosen otherwise: 1 to 2 ms of the gateway's work."""
 _PAYMENTS_AS_ONE_CALL = 6
 """So many payments on a stream cost as much as one in a call of its own."""
-_RESTS = 2
+_RESTS_MIN, _RESTS_AFTER_ONE = 2, 16
+"""How much longer a rest is than the work before it. Small batches are chosen for the sake of others' latency, and
+long rests slow them further on a machine that is short of processors."""
 FEW = 8
 """Requests in flight."""
 MUCH_LARGER = 8
@@ -142,7 +144,8 @@ class RightOfWay:
         """
         pace = self._paces.get(client.holder)
         if pace is None:
-            pace = self._paces[client.holder] = Pace(self.payments_at_once, rests=_RESTS, is_busy=self._is_busy)
+            rests = max(_RESTS_MIN, _RESTS_AFTER_ONE / self.batch)
+            pace = self._paces[client.holder] = Pace(self.payments_at_once, rests=rests, is_busy=self._is_busy)
         await pace.begin(max(payments, _PAYMENTS_AS_ONE_CALL), client.user)
         now_s = self._gave_way_s = self._clock()
         if now_s - self._told_s >= _TOLD_EVERY_S:
