@@ -60,6 +60,7 @@ async def test_a_call_that_waits_for_its_refusal_delays_nobody_else_and_can_be_c
             done, calls = await asyncio.wait(calls, timeout=30, return_when=asyncio.FIRST_COMPLETED)
             assert {call.result().code() for call in done} == {code}
             told += len(done)
+        await served.wait_for("response", AT_ONCE + 5)  # the last five are refused too, although not told
         assert (await fails(login(other))).code() is code
         served.payments.error = None
         await login(greedy, user="alice")
