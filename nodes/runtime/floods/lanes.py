@@ -129,9 +129,8 @@ class Lanes:
 
     async def start(self, servers: list[grpc.aio.Server]) -> None:
         """Start the server of each lane."""
-        for lane, server in enumerate(servers):
-            # In a task, so that only this server's calls inherit the lane.
-            await asyncio.create_task(self._start(lane, server))
+        # Each in a task, so that only its own calls inherit its lane.
+        await asyncio.gather(*(self._start(lane, server) for lane, server in enumerate(servers)))
 
     async def _start(self, lane: int, server: grpc.aio.Server) -> None:
         current_lane.set(lane)
