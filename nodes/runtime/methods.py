@@ -8,6 +8,7 @@ import asyncio
 import random
 from collections.abc import Mapping
 from typing import Any
+from weakref import WeakValueDictionary
 
 import grpc
 
@@ -15,6 +16,7 @@ from nodes.runtime.collector import Sweeper, collect_soon
 from nodes.runtime.event_log import EventLog, shorten
 from nodes.runtime.floods.capacity import Capacity
 from nodes.runtime.floods.guard import FloodGuard
+from nodes.runtime.floods.pace import Places
 from nodes.runtime.refusal import RequestRefused, tell_refusal
 from nodes.runtime.rpc import Context
 from nodes.runtime.tls import read_peer
@@ -24,6 +26,8 @@ METADATA_BYTES_MAX = 16 * 1024
 _REQUEST_WITHIN_S = 10.0
 _UNASKED_EACH_MAX = 500
 """Used while many calls lack a request: how soon it must come, and how many such calls a certificate may have."""
+_READ_AT_ONCE = 4
+"""Requests of one connection, meanwhile. gRPC lets 4 MiB arrive of one that is read, and 256 KiB of others."""
 
 
 class Methods(grpc.GenericRpcHandler):
@@ -37,6 +41,7 @@ class Methods(grpc.GenericRpcHandler):
         # One limit for each certificate, none in total: a full total would make innocent callers count as
         # wasteful.
         self._unasked = Capacity("calls without a request", None, _UNASKED_EACH_MAX)
+        self._reading = WeakValueDictionary[str, Places]()
         self._early = {method: self._call_early(method, handler) for method, handler in handlers.items()}
         not_found = RequestRefused(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         self._unknown = self._refuse_early("unknown", not_found)
@@ -85,7 +90,8 @@ class Methods(grpc.GenericRpcHandler):
         # With jitter: refusing 500 calls in the same moment would hold up all others for a tenth of a second.
         within_s = _REQUEST_WITHIN_S * random.uniform(0.7, 1.0)  # noqa: S311 - jitter, not a secret
         try:
-            async with asyncio.timeout(within_s):
+            reading = self._reading.setdefault(context.peer(), Places(_READ_AT_ONCE))
+            async with asyncio.timeout(within_s), reading.hold(peer.holder):
                 asked: Any = await context.read()
         except TimeoutError as error:
             said = f"the call's request did not arrive within {within_s:.1f} s"

@@ -53,6 +53,8 @@ identified early."""
 _FORGOTTEN_EACH_S = 40.0
 """How many of those cancelled calls are forgotten each second: a busy node always has some."""
 _PAYS_FOR_S = 5.0
+_PAYS_AFTER_A_HOARD_S = 60.0
+"""Early calls are read a few at a time, so whoever comes back cannot send as much again."""
 
 _RECEIVED = struct.Struct("128x Q")
 """tcpi_bytes_received in the kernel's tcp_info."""
@@ -97,7 +99,7 @@ class Hoards:
         now_s = time.monotonic()
         taken_back = self._taken_back.owe(None, 0.0) if self._taken_back else 0.0
         if len(self._unasked) + taken_back >= _UNASKED_MAX:
-            self._pays_until_s = now_s + _PAYS_FOR_S
+            self._pays_until_s = max(self._pays_until_s, now_s + _PAYS_FOR_S)
         return now_s < self._pays_until_s
 
     def known(self, peer: str) -> None:
@@ -152,6 +154,7 @@ class Hoards:
                 hoards = find_hoards(before, {address: held._replace(metadata=0) for address, held in now.items()})
             _end_hoards(hoards, port, report)
             if hoards:
+                self._pays_until_s = time.monotonic() + _PAYS_AFTER_A_HOARD_S
                 for after_s in _FREED_AFTER_S:
                     asyncio.get_running_loop().call_later(after_s, _give_back_memory)
             else:

@@ -165,6 +165,20 @@ async def test_connections_are_measured_only_once_the_process_has_grown_much(mon
     assert looked_at == [50051] * 4
 
 
+async def test_after_a_hoard_callers_are_identified_before_their_requests_are_read(server, monkeypatch):
+    for name, value in AT_ONCE.items():
+        monkeypatch.setattr(hoards, name, value)
+    port, connect = server
+    carry(*connect(), 70 * MB)
+    held, has_ended = Hoards(), asyncio.Event()
+    assert not held.opened(0)
+    watching = asyncio.create_task(held.watch_requests(port, lambda *_: has_ended.set()))
+    async with asyncio.timeout(10):
+        await has_ended.wait()
+    watching.cancel()
+    assert held.opened(0)
+
+
 # -- unread responses ----------------------------------------------------------
 
 

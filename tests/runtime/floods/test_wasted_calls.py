@@ -137,6 +137,24 @@ async def test_during_an_alarm_a_call_whose_request_never_arrives_is_ended(serve
 
 
 @pytest.mark.usefixtures("alarmed")
+async def test_during_an_alarm_only_four_requests_of_a_connection_are_read_at_once(served, monkeypatch):
+    monkeypatch.setattr(methods, "_REQUEST_WITHIN_S", 600.0)
+    headers = call_headers("PaymentService/Login")
+    async with served.client() as channel:
+        with target_of(served, "shell").http2() as line:
+            for stream in (1, 3, 5, 7, 9):
+                line.send(frame(HEADERS, headers, flags=END_HEADERS, stream=stream))
+            for _ in range(20):  # time enough to accept them
+                await pay(channel, LOGGED_IN)
+            line.send(frame(DATA, bytes(5), flags=END_STREAM, stream=9))
+            for _ in range(20):  # time enough to serve the fifth, and the certificate's other connections go on
+                await pay(channel, LOGGED_IN)
+            assert len(served.lines("request")) == 40
+            line.send(frame(DATA, bytes(5), flags=END_STREAM, stream=1))
+            await served.wait_for("request", 40 + 2)
+
+
+@pytest.mark.usefixtures("alarmed")
 async def test_during_an_alarm_a_certificate_may_have_only_a_few_calls_without_a_request(tmp_path, monkeypatch):
     monkeypatch.setattr(methods, "_UNASKED_EACH_MAX", 2)
 
