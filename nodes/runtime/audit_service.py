@@ -20,6 +20,7 @@ from nodes.core.soundness import EPOCH_MAX
 from nodes.runtime.chain_messages import write_contradiction, write_head, write_hold_record, write_key
 from nodes.runtime.chain_table import ChainTable
 from nodes.runtime.floods.pace import Pace
+from nodes.runtime.newest import keep_newest
 from nodes.runtime.refusal import RequestRefused
 from nodes.runtime.rpc import Context
 
@@ -62,11 +63,8 @@ class Standings:
 
     def keep(self, cut: int, standing: Standing) -> None:
         """Keep the books of one more cut, and drop the oldest."""
-        # A restarted gateway numbers its cuts from the beginning again.
-        self._by_cut.pop(cut, None)
-        self._by_cut[cut] = standing
-        if len(self._by_cut) > _CUTS_KEPT:
-            del self._by_cut[next(iter(self._by_cut))]
+        # Not the lowest number: a restarted gateway numbers its cuts from the beginning again.
+        keep_newest(self._by_cut, cut, standing, _CUTS_KEPT)
 
     def find(self, cut: int) -> Standing:
         """Return the books as of a cut; raises `NotKept`."""

@@ -12,6 +12,7 @@ from nodes.runtime.floods.capacity import UNARY_CALLS_MAX, Capacity, count_down
 from nodes.runtime.floods.debts import Debts
 from nodes.runtime.floods.pace import Pace
 from nodes.runtime.floods.right_of_way import Requester, RightOfWay
+from nodes.runtime.newest import keep_newest
 from nodes.runtime.tls import Peer
 
 _FEW_AT_ONCE, _FEW_EACH_S = 100, 1500.0
@@ -72,6 +73,4 @@ class Crowding:
     def begun(self, client: Requester, connection: str, token: str) -> None:
         """Record that a counted call is served, and that its ``token`` is that of ``client``."""
         self._right_of_way.claim(client, is_alone=self._calls[connection] <= self._calls[client])
-        self._users[client.holder, token] = client.user
-        if len(self._users) > _CALLERS_MAX:
-            del self._users[next(iter(self._users))]
+        keep_newest(self._users, (client.holder, token), client.user, _CALLERS_MAX)

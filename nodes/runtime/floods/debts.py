@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Hashable
 
+from nodes.runtime.newest import keep_newest
+
 
 class Debts:
     """Keeps at most ``debtors_max`` debtors, and drops the one updated longest ago. ``clock`` gives seconds."""
@@ -26,8 +28,7 @@ class Debts:
 
     def keep(self, debtor: Hashable, owed: float) -> None:
         """Set a debt."""
-        self._owed.pop(debtor, None)
         if owed > 0:
-            self._owed[debtor] = owed, self._clock()
-        if len(self._owed) > self._debtors_max:
-            del self._owed[next(iter(self._owed))]
+            keep_newest(self._owed, debtor, (owed, self._clock()), self._debtors_max)
+        else:
+            self._owed.pop(debtor, None)

@@ -18,6 +18,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from nodes.runtime.floods.connections import INSTRUCTION, RETURN, Address, attach, find_listeners
 from nodes.runtime.floods.debts import Debts
+from nodes.runtime.newest import keep_newest
 
 _SHUT_S = 3.0
 """How long the port is closed the first time."""
@@ -54,9 +55,7 @@ class Newcomers:
         """Count the connection if it is new; return whether it was one too many from its host."""
         if address in self._lines:
             return False
-        self._lines[address] = None
-        if len(self._lines) > _LINES_MAX:
-            del self._lines[next(iter(self._lines))]
+        keep_newest(self._lines, address, None, _LINES_MAX)
         return self._comes.owe(find_place(address[0])) > _COMES_MAX
 
     def shut_out(self, host: str) -> float:
