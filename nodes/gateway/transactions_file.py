@@ -22,6 +22,7 @@ from nodes.gateway.store import GatewayStore
 from nodes.runtime.complaints import Unusable, complain
 from nodes.runtime.event_log import format_time
 from nodes.runtime.rotating_file import is_in_place
+from nodes.runtime.writeback import Writeback
 
 _OUTCOMES = {outcome: json.dumps(outcome.name.lower()) for outcome in Outcome}
 _REASONS = {reason: json.dumps(reason.name.lower() if reason else None) for reason in Reason}
@@ -37,6 +38,7 @@ class TransactionsFile:
         self._path = path
         self._store = store
         self._file: FileIO | None = None
+        self._writeback = Writeback()
         self.fault = ""
         """Why no lines can be written at present."""
         self._look_at_s = 0.0
@@ -87,7 +89,9 @@ class TransactionsFile:
         assert self._file is not None
         lines = "".join(map(_line, decisions)).encode()
         while lines:
-            lines = lines[self._file.write(lines) :]
+            written = self._file.write(lines)
+            self._writeback.appended(self._file.fileno(), written)
+            lines = lines[written:]
 
     def _write_missing(self) -> None:
         """Add decisions that the file lacks; if there are many, only some of them, since payments are waiting."""

@@ -9,6 +9,7 @@ from nodes.core.messages import Decision, Outcome, Payment, Reason
 from nodes.gateway import transactions_file
 from nodes.gateway.store import GatewayStore
 from nodes.gateway.transactions_file import TransactionsFile
+from nodes.runtime import writeback
 from nodes.runtime.complaints import Unusable
 from tests.file_size import file_size_limit
 
@@ -64,6 +65,12 @@ def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path,
         "created_at": "2023-11-14T22:13:20.000005Z",
         "decided_at": "2023-11-14T22:13:20.000006Z",
     }
+
+
+def test_the_file_is_handed_to_the_disk_as_it_grows(path, store, monkeypatch, written_back):
+    monkeypatch.setattr(writeback, "_BYTES_AT_ONCE", 500)
+    opened(path, store, 1, 2)
+    assert written_back == [(path, 0, path.stat().st_size)]
 
 
 def test_a_lost_file_is_written_again(path, store):
