@@ -5,8 +5,9 @@ loop that a payment takes. Calls that gRPC still holds cost nothing. It has no s
 calls in a task, and a task can be made to wait.
 
 Somebody innocent may be behind the flood. So a lane never waits if a client with few requests has used it lately,
-be that a bank or the supervisor, and no lane waits all the time. As with `right_of_way`, it takes a login to make
-others wait.
+be that a bank or the supervisor, and no lane waits all the time. And it waits only for a lane whose client has
+claimed the `right_of_way`, which takes a login. Whose call is served there is not known at first. But a stranger in
+that lane can hold up others only for as long as they give way in any case.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ import grpc
 
 from nodes.runtime.floods.debts import Debts
 from nodes.runtime.floods.right_of_way import FEW, MUCH_LARGER, Requester, RightOfWay
+from nodes.runtime.newest import keep_newest
 
 _LOOK_EVERY_S = 0.001
 _SERVED_WITHIN_S = 0.05
@@ -55,11 +57,7 @@ class Intake:
 
     def served(self, lane: int, client: Requester) -> None:
         """Record that a call is that of a ``client`` with few requests."""
-        clients = self._lanes[lane].clients
-        clients.pop(client, None)
-        clients[client] = self._clock()
-        if len(clients) > _CLIENTS_MAX:
-            del clients[next(iter(clients))]
+        keep_newest(self._lanes[lane].clients, client, self._clock(), _CLIENTS_MAX)
 
     def ended(self, lane: int, call: Hashable) -> None:
         """Record that one of a lane's calls has ended."""
@@ -84,7 +82,7 @@ class Intake:
         is_in_the_way = any(
             0 < len(other.calls) * MUCH_LARGER <= len(own.calls)
             and now_s - next(reversed(other.calls.values())) < _SERVED_WITHIN_S
-            and any(client.user for client in self._find_small_clients(other, now_s))
+            and any(map(self._right_of_way.has_claim, self._find_small_clients(other, now_s)))
             for other in self._lanes
         )
         has_waited = self._held.owe(lane, 0.0) > _HELD_AT_ONCE_S

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from nodes.runtime.floods.pace import Pace
+from nodes.runtime.newest import keep_newest
 
 CROWD_BATCH = 2
 """Calls that begin together, unless the operator has chosen otherwise: 1 to 2 ms of the gateway's work."""
@@ -99,10 +100,7 @@ class RightOfWay:
             return
         now_s = self._clock()
         if requests > self._measure(client, now_s):
-            self._crowds.pop(client, None)
-            self._crowds[client] = requests, now_s
-            if len(self._crowds) > _CROWDS_MAX:
-                del self._crowds[next(iter(self._crowds))]
+            keep_newest(self._crowds, client, (requests, now_s), _CROWDS_MAX)
 
     def claim(self, client: Requester, *, is_alone: bool = True) -> None:
         """Record that ``client`` is at work, so that much larger crowds give way to it.
@@ -119,6 +117,11 @@ class RightOfWay:
         if len(self._claims) > _CLAIMS_MAX:
             ranks = ((claim.until_s <= now_s, claim, each) for each, claim in self._claims.items())
             del self._claims[max(ranks)[-1]]
+
+    def has_claim(self, client: Requester) -> bool:
+        """Return whether ``client`` counts as being at work."""
+        claim = self._claims.get(client)
+        return claim is not None and self._clock() < claim.until_s
 
     def is_crowd(self, client: Requester) -> bool:
         """Return whether ``client`` had many requests a moment ago."""

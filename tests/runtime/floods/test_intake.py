@@ -27,6 +27,8 @@ class Node:
     def call(self, lane, client, call="first"):
         self.intake.opened(lane, call)
         self.intake.served(lane, client)
+        if client.user:
+            self.way.claim(client)
 
     def is_held(self):
         assert not self.intake.must_wait(CALM)
@@ -60,9 +62,9 @@ def test_an_open_stream_does_not_prolong_the_wait_for_a_call():
     assert not node.is_held()
 
 
-def test_no_lane_waits_for_somebody_who_is_not_logged_in():
+def test_no_lane_waits_for_somebody_who_is_not_logged_in_and_uses_the_lane_of_a_client_that_has_paused():
     node = Node()
-    node.now_s = 10
+    node.now_s = 1
     node.call(CALM, Requester("stranger"), "second")
     assert not node.is_held()
 

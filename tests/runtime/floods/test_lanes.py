@@ -140,7 +140,8 @@ async def test_grpc_hands_over_no_call_of_a_flooded_lane_until_that_of_another_c
 ):
     for name in ("_SERVED_WITHIN_S", "_HELD_AT_ONCE_S", "_REMEMBERED_FOR_S"):
         monkeypatch.setattr(intake, name, 600)
-    monkeypatch.setattr(right_of_way, "_HALVED_AFTER_S", 600)
+    for name in ("_HALVED_AFTER_S", "_CLAIM_MIN_S", "_CLAIM_MAX_S"):
+        monkeypatch.setattr(right_of_way, name, 600)
     served.payments.is_slow = True
     async with AsyncExitStack() as held:
         alice = await connect(held, served, "alice")
