@@ -35,9 +35,11 @@ from tests.security.floods import FLOODS, Target, burning, command
 from tests.security.site import Site
 
 _PAYMENTS_EACH_S = 50
+_ROUND_S = 10.0
+"""How long each phase lasts in a long run. The speed of a virtual machine changes from minute to minute."""
 _FORGET_PEAK = "5"
 """Resets the recorded peak memory of a process (proc(5), clear_refs)."""
-_PAYING_FLOODS = ("800 payments", "bulk payments", "small messages")
+_PAYING_FLOODS = ("800 payments", "800 payments, raw", "bulk payments", "small messages")
 """The default with a shared certificate. Many others would get it cut off, and the client with it."""
 _SENT_AGAIN = (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED)
 """Status codes that do not tell how a payment ended."""
@@ -125,15 +127,16 @@ async def measure(nodes: RunningNodes, name: str, for_s: float, *, is_newcomer: 
     gateway = Path("/proc", str(nodes.processes["gateway"].pid))
     peaks_kb = []
     psutil.cpu_times_percent()  # the next call reports on the time since this one
-    for _ in range(2):
+    rounds = max(2, round(for_s / _ROUND_S))
+    for _ in range(rounds):
         async with _dial(nodes) as connected, _dial(nodes) as new:
-            calm += await pay_steadily(connected, token, for_s / 2)
+            calm += await pay_steadily(connected, token, for_s / rounds)
             (gateway / "clear_refs").write_text(_FORGET_PEAK)
             with Rival(command(name, count, target)) as flooder:
-                flooded += await pay_steadily(new if is_newcomer else connected, token, for_s / 2)
+                flooded += await pay_steadily(new if is_newcomer else connected, token, for_s / rounds)
             peaks_kb += re.findall(r"VmHWM:\s+(\d+)", (gateway / "status").read_text())
             with Rival(burning(flooder.share)):
-                beside += await pay_steadily(connected, token, for_s / 2)
+                beside += await pay_steadily(connected, token, for_s / rounds)
     site.close()
     (calm_50, calm_99), (flooded_50, flooded_99) = _percentiles(calm), _percentiles(flooded)
     print(

@@ -197,7 +197,7 @@ def endless_requests(target: Target, count: int) -> bool:
         for stream in left:
             line.send(frame(raw.HEADERS, headers, flags=raw.END_HEADERS, stream=stream))
         while any(left.values()):
-            if not line.attend() or line.has_ended_a_call:
+            if not line.attend() or line.calls_ended:
                 return True
             sent = {stream: line.send_data(stream, rest) for stream, rest in left.items()}
             left = {stream: rest[sent[stream] :] for stream, rest in left.items()}
@@ -258,6 +258,24 @@ def single_payments(target: Target, count: int) -> bool:
         for _ in range(3):
             calls = [stubs[number % 10].Pay.future(_make_payment(), 60, login) for number in range(count)]
             assert {call.code() for call in calls} == {grpc.StatusCode.OK}
+    return False
+
+
+def raw_payments(target: Target, count: int) -> bool:
+    """Do the same with one write for each connection, which leaves the processors to the node and its clients."""
+    with target.channel() as channel:
+        headers = call_headers("PaymentService/Pay", _log_in(payment_pb2_grpc.PaymentServiceStub(channel)))
+    each = count // 10
+    with ExitStack() as held:
+        lines = [held.enter_context(target.http2()) for _ in range(10)]
+        for burst in range(3):
+            for line in lines:
+                requests = [_make_payment().SerializeToString() for _ in range(each)]
+                line.send(raw.make_calls(headers, requests, first=1 + 2 * each * burst))
+            while any(line.calls_ended < each * (burst + 1) for line in lines):
+                if not all(line.attend() for line in lines):
+                    return True
+                time.sleep(0.05)
     return False
 
 
@@ -371,6 +389,7 @@ FLOODS: dict[str, tuple[Flood, int, bool]] = {
     "untaken answers": (untaken_answers, 40, False),
     "800 sound calls": (sound_calls, 800, False),
     "800 payments": (single_payments, 800, False),
+    "800 payments, raw": (raw_payments, 800, False),
     "a thousand logins": (logins, 1000, True),
     "empty messages": (empty_messages, 200, False),
     "malformed payments": (malformed_payments, 2, False),

@@ -4,11 +4,12 @@ Just enough to misbehave: frames are written as bytes, and headers as literals w
 received, only types and errors are examined.
 """
 
+import itertools
 import select
 import ssl
 import struct
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -66,11 +67,15 @@ TAKE_NOTHING = frame(SETTINGS, struct.pack(">HI", _INITIAL_WINDOW, 0))
 
 def ask_health(count: int) -> bytes:
     """Request the node's health this many times, on the first streams of a connection."""
-    headers = call_headers("/grpc.health.v1.Health/Check")
+    return make_calls(call_headers("/grpc.health.v1.Health/Check"), [b""] * count)
+
+
+def make_calls(headers: bytes, requests: Iterable[bytes], *, first: int = 1) -> bytes:
+    """Make one call with each serialized request, on the streams from ``first`` on."""
     return b"".join(
         frame(HEADERS, headers, flags=END_HEADERS, stream=stream)
-        + frame(DATA, bytes(5), flags=END_STREAM, stream=stream)
-        for stream in range(1, 2 * count, 2)
+        + frame(DATA, struct.pack(">BI", 0, len(request)) + request, flags=END_STREAM, stream=stream)
+        for stream, request in zip(itertools.count(first, 2), requests)
     )
 
 
@@ -81,8 +86,8 @@ class RawConnection:
         self._line = line
         self._unread = b""
         self._has_ended = False
-        self.has_ended_a_call = False
-        """Whether `attend` has seen the peer end one."""
+        self.calls_ended = 0
+        """How often `attend` has seen the peer end or reset one."""
         self._window = 65_535
         self._windows = Counter({0: 65_535})
         """How much may be sent on each stream beyond the initial window; stream 0 is the whole connection."""
@@ -123,7 +128,7 @@ class RawConnection:
             return False
         while len(self._unread) >= 9 and len(self._unread) >= (end := 9 + int.from_bytes(self._unread[:3])):
             kind, flags, payload = self._unread[3], self._unread[4], self._unread[9:end]
-            self.has_ended_a_call |= kind == RST_STREAM or (kind == HEADERS and bool(flags & END_STREAM))
+            self.calls_ended += kind == RST_STREAM or (kind == HEADERS and bool(flags & END_STREAM))
             if kind == WINDOW_UPDATE:
                 self._windows[int.from_bytes(self._unread[5:9])] += int.from_bytes(payload)
             self._unread = self._unread[end:]

@@ -2,7 +2,6 @@
 
 import json
 import socket
-import struct
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -17,7 +16,7 @@ from nodes.core.names import PeerKind
 from nodes.runtime.tls import TlsFiles
 from tests.running_nodes import Caller, read_lines
 from tests.security.floods import FLOODS, Target, single_payments
-from tests.security.raw_http2 import DATA, END_HEADERS, HEADERS, TAKE_NOTHING, RawConnection, call_headers, frame
+from tests.security.raw_http2 import TAKE_NOTHING, RawConnection, call_headers, make_calls
 from tests.security.site import CODE, Site, run_site
 from tests.watching import wait_until
 
@@ -83,10 +82,7 @@ def ask_unread(site: Site, files: TlsFiles, user: str, count: int) -> RawConnect
     plain = socket.create_connection((host, port), timeout=10)
     line = site.tls_context(files).wrap_socket(plain, server_hostname=site.peer("gateway").tls_name)
     connection = RawConnection(line)
-    connection.send(TAKE_NOTHING)
-    for stream in range(1, 2 * count, 2):
-        connection.send(frame(HEADERS, headers, flags=END_HEADERS, stream=stream))
-        connection.send(frame(DATA, bytes(1) + struct.pack(">I", len(request)) + request, flags=1, stream=stream))
+    connection.send(TAKE_NOTHING + make_calls(headers, [request] * count))
     return connection
 
 
