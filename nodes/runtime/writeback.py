@@ -1,7 +1,7 @@
 """Has the kernel write a file that is never synced to the disk bit by bit, as it grows.
 
 Left alone, the kernel gathers what was appended and then writes it all at once. Every sync on that disk waits
-behind it: after 110 MB of logs, payments stood still for 0.3 s. RocksDB's ``bytes_per_sync`` is the same remedy.
+behind it: after 60 MB of logs, a sync took 0.13 s. RocksDB's ``bytes_per_sync`` is the same remedy.
 """
 
 import os

@@ -8,7 +8,7 @@ from nodes.runtime.writeback import Writeback
 KIB = 1024
 
 
-def test_every_byte_of_a_log_is_handed_to_the_disk_within_half_a_megabyte(tmp_path, written_back):
+def test_a_log_is_handed_to_the_disk_half_a_megabyte_at_a_time(tmp_path, written_back):
     path = tmp_path / "x.log"
     path.write_bytes(b"older\n")
     log = RotatingFile(path)

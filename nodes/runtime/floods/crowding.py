@@ -33,7 +33,7 @@ class Crowding:
         self._called = Debts(clock, melts_each_s=_FEW_EACH_S, debtors_max=_CALLERS_MAX)
         self._users: dict[tuple[str, str], str] = {}
         """By certificate and token, the newest last. A call waits before its token is checked, which is work."""
-        self._watches = Pace(_WATCHES_AT_ONCE, rests=_RESTS_AFTER_WATCHES)
+        self._watches = Pace(_WATCHES_AT_ONCE, rests=lambda _: _RESTS_AFTER_WATCHES)
         self._waiting = Capacity("calls", None, UNARY_CALLS_MAX // 2)
 
     @contextmanager

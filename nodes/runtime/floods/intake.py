@@ -6,8 +6,8 @@ calls in a task, and a task can be made to wait.
 
 Somebody innocent may be behind the flood. So a lane never waits if a client with few requests has used it lately,
 be that a bank or the supervisor, and no lane waits all the time. And it waits only for a lane whose client has
-claimed the `right_of_way`, which takes a login. Whose call is served there is not known at first. But a stranger in
-that lane can hold up others only for as long as they give way in any case.
+claimed the `right_of_way`, which takes a login. Whose call is served there is not known at first. But a stranger
+in that lane can hold up others only for as long as they give way in any case.
 """
 
 import asyncio

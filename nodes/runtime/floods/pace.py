@@ -32,19 +32,22 @@ class _Queue(Generic[Waiting]):
     def __init__(self) -> None:
         self._names: dict[str, deque[Waiting]] = {}
         """The name whose turn is next comes first."""
+        self._length = 0
 
-    def __bool__(self) -> bool:
-        return bool(self._names)
+    def __len__(self) -> int:
+        return self._length
 
     def put(self, name: str, waiting: Waiting) -> None:
         """Append work for ``name``."""
         self._names.setdefault(name, deque()).append(waiting)
+        self._length += 1
 
     def take(self) -> Waiting:
         """Remove and return the work whose turn it is."""
         name = next(iter(self._names))
         waiting = self._names.pop(name)
         taken = waiting.popleft()
+        self._length -= 1
         if waiting:
             self._names[name] = waiting
         return taken
@@ -89,11 +92,18 @@ class Places:
 class Pace:
     """Lets ``pieces_max`` pieces of work begin at once, and more after a rest as long as the work took.
 
-    With ``rests``, so many times as long. With ``is_busy``, the rest goes on until there is a gap: for a moment
-    that has returned False, and no more work has come. Those that wait take turns by name. For one event loop.
+    ``rests`` tells how many times as long, given how many wait. With ``is_busy``, the rest goes on until there is
+    a gap: for a moment that has returned False, and no more work has come. Those that wait take turns by name. For
+    one event loop.
     """
 
-    def __init__(self, pieces_max: int, *, rests: float = 1, is_busy: Callable[[], bool] | None = None) -> None:
+    def __init__(
+        self,
+        pieces_max: int,
+        *,
+        rests: Callable[[int], float] = lambda _: 1,
+        is_busy: Callable[[], bool] | None = None,
+    ) -> None:
         self._pieces_max = pieces_max
         self._rests = rests
         self._is_busy = is_busy
@@ -130,7 +140,7 @@ class Pace:
         if self._is_busy is not None:
             self._begun = self._pieces_max  # work that comes from now on would not begin in this gap
         loop = asyncio.get_running_loop()
-        rest_s = min(self._rests * (loop.time() - began_s), _REST_MAX_S)
+        rest_s = min(self._rests(len(self._waiting)) * (loop.time() - began_s), _REST_MAX_S)
         loop.call_later(rest_s, self._seek_gap, loop.time() + self._gap_within_s)
 
     def _seek_gap(self, until_s: float) -> None:

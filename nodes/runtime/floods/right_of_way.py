@@ -26,6 +26,9 @@ _PAYMENTS_AS_ONE_CALL = 6
 _RESTS_MIN, _RESTS_AFTER_ONE = 2, 16
 """How much longer a rest is than the work before it. Small batches are chosen for the sake of others' latency, and
 long rests slow them further on a machine that is short of processors."""
+_BACKLOG_BATCHES, _RESTS_WITH_BACKLOG = 100, 4
+"""While more than so many batches of a certificate wait, its rests are longer by this factor, since others have
+also paid for accepting them. With the usual batch, one or two connections cannot carry that many calls."""
 FEW = 8
 """Requests in flight."""
 MUCH_LARGER = 8
@@ -147,8 +150,8 @@ class RightOfWay:
         """
         pace = self._paces.get(client.holder)
         if pace is None:
-            rests = max(_RESTS_MIN, _RESTS_AFTER_ONE / self.batch)
-            pace = self._paces[client.holder] = Pace(self.payments_at_once, rests=rests, is_busy=self._is_busy)
+            pace = Pace(self.payments_at_once, rests=self._count_rests, is_busy=self._is_busy)
+            self._paces[client.holder] = pace
         await pace.begin(max(payments, _PAYMENTS_AS_ONE_CALL), client.user)
         now_s = self._gave_way_s = self._clock()
         if now_s - self._told_s >= _TOLD_EVERY_S:
@@ -158,6 +161,10 @@ class RightOfWay:
     def is_in_force(self) -> bool:
         """Return whether requests begin in batches at the moment."""
         return self._clock() - self._gave_way_s < _IN_FORCE_FOR_S
+
+    def _count_rests(self, waiting: int) -> float:
+        rests = max(_RESTS_MIN, _RESTS_AFTER_ONE / self.batch)
+        return rests * _RESTS_WITH_BACKLOG if waiting > _BACKLOG_BATCHES * self.batch else rests
 
     def _measure_both(self, client: Requester, now_s: float) -> tuple[float, float]:
         """Return the size of ``client`` by itself, and as other certificates see it."""

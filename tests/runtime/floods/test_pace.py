@@ -63,6 +63,12 @@ async def test_each_rest_is_as_long_as_the_work_before_it(workers):
     assert time.perf_counter() - begins_s >= (4 + 3) * 0.001
 
 
+async def test_the_length_of_a_rest_depends_on_how_many_still_wait():
+    waiting = []
+    await Workers(Pace(2, rests=lambda count: waiting.append(count) or 0)).run(*[1] * 7)
+    assert waiting[:3] == [5, 3, 1]
+
+
 async def test_a_process_that_was_frozen_during_its_work_does_not_rest_as_long_again(monkeypatch):
     monkeypatch.setattr(pace, "_REST_MAX_S", 0.01)
     paced = Pace(1)

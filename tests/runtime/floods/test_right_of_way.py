@@ -1,6 +1,7 @@
 """Crowds give way to clients that are much smaller and at work, and to nobody else."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -149,6 +150,21 @@ async def test_a_batch_has_so_many_calls_or_six_times_as_many_payments_of_stream
     calls = [asyncio.create_task(way.give_way(SHOP)) for _ in range(60)]
     await asyncio.sleep(0)
     assert sum(call.done() for call in calls) == batch == way.payments_at_once / 6
+    for call in calls:
+        call.cancel()
+
+
+@pytest.mark.parametrize(
+    ("batch", "waiting", "rests"), [(2, 200, 8), (2, 201, 32), (8, 800, 2), (8, 801, 8), (10, 1000, 2)]
+)
+async def test_a_crowd_rests_four_times_as_long_while_more_than_a_hundred_batches_wait(batch, waiting, rests):
+    way = Node(batch).way
+    calls = [asyncio.create_task(way.give_way(SHOP)) for _ in range(batch + waiting)]
+    await asyncio.sleep(0)
+    loop = asyncio.get_running_loop()
+    with patch.object(loop, "time", return_value=0.01), patch.object(loop, "call_later") as call_later:
+        way._paces["shop"]._rest(began_s=0)
+    assert call_later.call_args.args[0] == pytest.approx(rests * 0.01)
     for call in calls:
         call.cancel()
 
