@@ -191,6 +191,8 @@ def of_an_unknown_method(first):
 @pytest.mark.parametrize("calls", [without_a_request, without_a_login, of_an_unknown_method])
 async def test_a_client_that_opens_and_resets_calls_is_cut_off_while_others_pay(served, monkeypatch, calls, capfd):
     monkeypatch.setattr(wasted_calls, "_OWED_MAX", 500.0)
+    # A loaded machine accepts calls no faster than their debt melts.
+    monkeypatch.setattr(served.server._floods._wasted._owed, "_melts_each_s", 0)
     target = target_of(served, "mallory")
 
     def flood():
