@@ -16,20 +16,20 @@ help: ## list the targets
 
 setup: .venv/.stamp-dev ## create .venv with everything for development
 
-.venv/.stamp-dev: cluster requirements.txt requirements-dev.txt
+.venv/.stamp-dev: cluster requirements/runtime.txt requirements/dev.txt
 	./cluster --version > /dev/null
-	$(PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements-dev.txt
+	$(PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/dev.txt
 	touch $@
 
-.venv-proto/.stamp: requirements-proto.txt
+.venv-proto/.stamp: requirements/proto.txt
 	$$(./cluster --which-python) -m venv --clear .venv-proto
-	$(PROTO_PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements-proto.txt
+	$(PROTO_PY) -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/proto.txt
 	touch $@
 
-.venv-bench/.stamp: requirements.txt benchmarks/requirements.txt
+.venv-bench/.stamp: requirements/runtime.txt requirements/bench.txt
 	$$(./cluster --which-python) -m venv --clear .venv-bench
 	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes \
-		-r requirements.txt -r benchmarks/requirements.txt
+		-r requirements/runtime.txt -r requirements/bench.txt
 	touch $@
 
 check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire contract, up-to-date stubs
@@ -90,9 +90,9 @@ fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at
 	PYTHONPATH=.:proto $(PY) -m tests.fuzz --for $(or $(FOR),60s) --seed $(or $(SEED),0) \
 		--requests $(or $(REQUESTS),1000000000) $(TARGETS)
 
-.venv-fuzz/.stamp: requirements-fuzz.txt
+.venv-fuzz/.stamp: requirements/fuzz.txt
 	$$(./cluster --which-python) -m venv --clear .venv-fuzz
-	.venv-fuzz/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements-fuzz.txt
+	.venv-fuzz/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/fuzz.txt
 	touch $@
 
 fuzz-guided: .venv-fuzz/.stamp ## the same, guided by code coverage; SECONDS=n, TARGETS="Pay users"
@@ -112,11 +112,11 @@ keep-wire: .venv-proto/.stamp ## for a release: record the wire contract, which 
 	cd proto && ../.venv-proto/bin/buf build --exclude-source-info -o ../$(KEPT_WIRE)
 
 lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
-	$(COMPILE) pyproject.toml -o requirements.txt
-	$(COMPILE) requirements-dev.in -c requirements.txt -o requirements-dev.txt
-	$(COMPILE) requirements-proto.in -o requirements-proto.txt
-	$(COMPILE) pyproject.toml requirements-fuzz.in -c requirements.txt -o requirements-fuzz.txt
-	$(COMPILE) benchmarks/requirements.in -c requirements.txt -o benchmarks/requirements.txt
+	$(COMPILE) pyproject.toml -o requirements/runtime.txt
+	$(COMPILE) requirements/dev.in -c requirements/runtime.txt -o requirements/dev.txt
+	$(COMPILE) requirements/proto.in -o requirements/proto.txt
+	$(COMPILE) pyproject.toml requirements/fuzz.in -c requirements/runtime.txt -o requirements/fuzz.txt
+	$(COMPILE) requirements/bench.in -c requirements/runtime.txt -o requirements/bench.txt
 
 wheel: setup ## build the package into dist/
 	$(PY) -m pip wheel --quiet --no-deps -w dist .

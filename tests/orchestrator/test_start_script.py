@@ -24,11 +24,11 @@ def made(tmp_path_factory):
         (checkout / package).mkdir(parents=True)
         (checkout / package / "__init__.py").touch()
     (checkout / "orchestrator" / "__main__.py").write_text(SAYS_WHERE)
-    (checkout / "requirements.txt").write_text("# nothing\n")
+    (checkout / "requirements/runtime.txt").write_text("# nothing\n")
     shutil.copy(ROOT / "cluster", checkout)
     (checkout / ".venv" / "bin").mkdir(parents=True)
     (checkout / ".venv" / "bin" / "python").symlink_to(PYTHON)
-    shutil.copy(checkout / "requirements.txt", checkout / ".venv" / ".stamp")
+    shutil.copy(checkout / "requirements/runtime.txt", checkout / ".venv" / ".stamp")
     done = call(checkout, "up", PIP_USER="1")
     assert done.returncode == 0, done.stderr
     assert "setting up" in done.stderr
@@ -68,12 +68,12 @@ def test_the_lock_of_older_scripts_is_neither_obeyed_nor_made(made, checkout):
     """Older scripts waited for ever if a file of that name existed, and left a folder there when killed."""
     assert not (made / ".venv.lock").exists()
     (checkout / ".venv.lock").mkdir()
-    (checkout / "requirements.txt").write_text("# still nothing\n")
+    (checkout / "requirements/runtime.txt").write_text("# still nothing\n")
     assert call(checkout, "up").stdout == lines_of(checkout, "up")
 
 
 def test_another_user_cannot_block_the_setup(checkout):
-    (checkout / "requirements.txt").write_text("# still nothing\n")
+    (checkout / "requirements/runtime.txt").write_text("# still nothing\n")
     folder = os.open(checkout, os.O_RDONLY)  # as anybody with read access can
     fcntl.flock(folder, fcntl.LOCK_SH)
     try:
@@ -104,7 +104,7 @@ def test_no_code_from_the_current_folder_is_run_during_the_setup(tmp_path):
     home, called = tmp_path / "home", tmp_path / "called"
     (tmp_path / "bin").mkdir()
     home.mkdir()
-    for copy in ("cluster", "requirements.txt"):
+    for copy in ("cluster", "requirements/runtime.txt"):
         (home / copy).write_bytes((ROOT / copy).read_bytes())
     python = tmp_path / "bin" / "python3"
     python.write_text(f"""#!/bin/sh
@@ -130,11 +130,11 @@ esac
 def test_a_working_environment_is_updated_in_place(checkout):
     """Nodes may be running from it."""
     (checkout / ".venv" / "kept").touch()
-    (checkout / "requirements.txt").write_text("is-not-there==1 --hash=sha256:" + 64 * "0")
+    (checkout / "requirements/runtime.txt").write_text("is-not-there==1 --hash=sha256:" + 64 * "0")
     failed = call(checkout, "up", PIP_NO_INDEX="1")
     assert (failed.returncode, failed.stdout) == (1, "")
     assert "is-not-there" in failed.stderr
-    (checkout / "requirements.txt").write_text("# nothing else\n")
+    (checkout / "requirements/runtime.txt").write_text("# nothing else\n")
     assert call(checkout, "up").stdout == lines_of(checkout, "up")
     assert (checkout / ".venv" / "kept").exists()
 
