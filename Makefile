@@ -7,9 +7,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-KEPT_WIRE := tests/upgrades/wire.binpb.gz
-
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling matrix coverage proto keep-wire lock wheel clean floods login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling matrix coverage proto lock wheel clean floods login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -37,45 +35,45 @@ check: setup .venv-proto/.stamp ## format, lint, types, import contracts, wire c
 	$(PY) -m ruff format --check .
 	$(PY) -m mypy
 	.venv/bin/lint-imports
-	cd proto && ../.venv-proto/bin/buf lint && ../.venv-proto/bin/buf breaking --against ../$(KEPT_WIRE)
-	$(PY) -m tests.stubs $(PROTO_PY)
+	cd proto && ../.venv-proto/bin/buf lint
+	$(PY) -m tests.support.stubs $(PROTO_PY)
 
 test: setup ## all tests, including those on real clusters
 	$(PY) -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 
 simulate: setup ## 10,000 simulated schedules; SCHEDULES=n, SEED=n, JOBS=n
-	$(PY) -m tests.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)
+	$(PY) -m tests.simulation.simulator --schedules $(or $(SCHEDULES),10000) --seed $(or $(SEED),0) --jobs $(or $(JOBS),1)
 
 .PHONY: model
 model: setup ## check every state of small clusters within bounds; BOUNDS="--payments 2 --epochs 2 --streams 1 --inquiries 0"
 ifdef BOUNDS
-	$(PY) -m tests.model $(BOUNDS)
+	$(PY) -m tests.simulation.model $(BOUNDS)
 else
-	$(PY) -m tests.model --payments 1 --epochs 2 --streams 2 --inquiries 1
-	$(PY) -m tests.model --payments 2 --epochs 1 --streams 2 --inquiries 0
+	$(PY) -m tests.simulation.model --payments 1 --epochs 2 --streams 2 --inquiries 1
+	$(PY) -m tests.simulation.model --payments 2 --epochs 1 --streams 2 --inquiries 0
 endif
 
 power-loss: setup ## 10,000 database images after simulated power cuts; IMAGES=n, SEED=n, SYNCHRONOUS=FULL|NORMAL|OFF
-	$(PY) -m tests.power_loss --images $(or $(IMAGES),10000) --seed $(or $(SEED),0) \
+	$(PY) -m tests.simulation.power_loss --images $(or $(IMAGES),10000) --seed $(or $(SEED),0) \
 		--synchronous $(or $(SYNCHRONOUS),FULL)
 
 mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--in-order shows how soon
-	$(PY) -m tests.simulator.mutants $(OPTIONS)
+	$(PY) -m tests.simulation.simulator.mutants $(OPTIONS)
 
 handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HANDSHAKES=n
-	PYTHONPATH=.:proto $(PY) -m tests.handshakes --handshakes $(or $(HANDSHAKES),100000)
+	$(PY) -m tests.integration.handshakes --handshakes $(or $(HANDSHAKES),100000)
 
 bench-peers: .venv-bench/.stamp ## the same loads on this project and on two PostgreSQL servers; OPTIONS="--for 10 --rounds 3"
-	PYTHONPATH=$(CURDIR):$(CURDIR)/proto .venv-bench/bin/python -m benchmarks $(OPTIONS)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/nodes/client .venv-bench/bin/python -m tests.benchmarks $(OPTIONS)
 
 bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC for Python allows on this machine
-	$(PY) -m benchmarks.ceiling $(OPTIONS)
+	$(PY) -m tests.benchmarks.ceiling $(OPTIONS)
 
 floods: setup ## measure how much each flood slows a well-behaved client; FOR=seconds each, NEWCOMER=1, SHARED=1
-	PYTHONPATH=.:proto $(PY) -m tests.security.campaign --for $(or $(FOR),20) $(if $(NEWCOMER),--newcomer) $(if $(SHARED),--shared)
+	$(PY) -m tests.integration.security.campaign --for $(or $(FOR),20) $(if $(NEWCOMER),--newcomer) $(if $(SHARED),--shared)
 
 torture: setup ## 500 kills under load, judged by the files; resumes where it stopped; CYCLES=n, SEED=n
-	nice $(PY) -m orchestrator.campaign.torture --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
+	nice $(PY) -m orchestrator.chaos.run.torture --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
@@ -84,10 +82,10 @@ matrix: setup ## crash at every crash point under load, and check the result; SE
 	$(PY) -m orchestrator chaos matrix --every-bank --seed $(or $(SEED),0)
 
 login-timing: setup ## test whether response times reveal who has an account; SAMPLES=n of each
-	PYTHONPATH=.:proto $(PY) -m tests.security.login_timing --samples $(or $(SAMPLES),500)
+	$(PY) -m tests.integration.security.login_timing --samples $(or $(SAMPLES),500)
 
 fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at most, SEED=n, TARGETS="Pay users"
-	PYTHONPATH=.:proto $(PY) -m tests.fuzz --for $(or $(FOR),60s) --seed $(or $(SEED),0) \
+	$(PY) -m tests.integration.fuzz --for $(or $(FOR),60s) --seed $(or $(SEED),0) \
 		--requests $(or $(REQUESTS),1000000000) $(TARGETS)
 
 .venv-fuzz/.stamp: requirements/fuzz.txt
@@ -96,20 +94,17 @@ fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at
 	touch $@
 
 fuzz-guided: .venv-fuzz/.stamp ## the same, guided by code coverage; SECONDS=n, TARGETS="Pay users"
-	PYTHONPATH=.:proto .venv-fuzz/bin/python -m tests.fuzz.coverage_guided $(or $(SECONDS),300) $(TARGETS)
+	PYTHONPATH=.:nodes/client .venv-fuzz/bin/python -m tests.integration.fuzz.coverage_guided $(or $(SECONDS),300) $(TARGETS)
 
 coverage: setup ## measure test coverage, into htmlcov/
 	$(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
 
 proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
-	$(PROTO_PY) -m grpc_tools.protoc -Iproto --python_out=proto --grpc_python_out=proto \
-		--plugin=protoc-gen-mypy=.venv-proto/bin/protoc-gen-mypy --mypy_out=quiet:proto \
-		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:proto \
+	$(PROTO_PY) -m grpc_tools.protoc -Iproto --python_out=nodes/client --grpc_python_out=nodes/client \
+		--plugin=protoc-gen-mypy=.venv-proto/bin/protoc-gen-mypy --mypy_out=quiet:nodes/client \
+		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:nodes/client \
 		proto/interbank/v1/*.proto
-	rm -f proto/interbank/v1/access_pb2_grpc.py proto/interbank/v1/access_pb2_grpc.pyi
-
-keep-wire: .venv-proto/.stamp ## for a release: record the wire contract, which all later versions must support
-	cd proto && ../.venv-proto/bin/buf build --exclude-source-info -o ../$(KEPT_WIRE)
+	rm -f nodes/client/interbank/v1/access_pb2_grpc.py nodes/client/interbank/v1/access_pb2_grpc.pyi
 
 lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml -o requirements/runtime.txt

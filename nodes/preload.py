@@ -16,16 +16,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes.bank.accounts import OpeningAccounts, load_accounts
-from nodes.bank.store import BankStore
+from nodes.common.errors import ConfigError
+from nodes.common.parent_watch import end_with_parent, parse_descriptor
 from nodes.core.ledger import Ledger
-from nodes.core.messages import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.participant import Participant
-from nodes.core.replaying import replay
-from nodes.gateway.store import GatewayStore
-from nodes.gateway.transactions_file import TransactionsFile
-from nodes.runtime.complaints import Unusable
-from nodes.runtime.database import DatabaseUnusable
-from nodes.runtime.lifeline import end_with_parent, parse_descriptor
+from nodes.gateway.transaction_log import TransactionsFile
+from nodes.recovery.replaying import replay
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.gateway import GatewayStore
 
 _BATCH = 10_000
 _APART_US = 100
@@ -109,7 +109,7 @@ def main() -> int:
             gateway = GatewayStore.open(flags.gateway)
             write_past(gateway, flags.transactions, banks, past)
             gateway.close()
-    except (Unusable, DatabaseUnusable) as error:
+    except (ConfigError, DatabaseUnusable) as error:
         sys.stderr.write(f"error: {error}\n")
         return 1
     for store in banks.values():

@@ -8,7 +8,7 @@ def _run() -> None:
     is_heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if is_heeded:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    from orchestrator.cli import main
+    from orchestrator.cli.main import main
 
     if is_heeded:
         signal.signal(signal.SIGINT, signal.default_int_handler)

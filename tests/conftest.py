@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell that runs tests in the background makes them ignore SIGINT. The processes that tests start would

@@ -9,29 +9,28 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
+from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
-
+from nodes.audit.service import AuditService
 from nodes.bank.accounts import AccountsDiffer, parse_part, split_accounts
-from nodes.bank.bank_service import BankService
-from nodes.bank.gateway_link import GatewayLink
-from nodes.bank.grants import Grants
-from nodes.bank.loop import BankLoop
-from nodes.bank.opening import Opener
-from nodes.bank.store import BankStore
-from nodes.core.names import BANK_NAME_RULE, PeerKind, is_bank_name
-from nodes.runtime.audit_log import AuditLog
-from nodes.runtime.audit_service import AuditService
-from nodes.runtime.crash_files import obey_at_files
-from nodes.runtime.crash_points import reach
-from nodes.runtime.event_log import EventLog, log_contradiction, open_event_log
-from nodes.runtime.failed_handshakes import FailedHandshakes
-from nodes.runtime.flags import add_node_flags, parse_address, run_node, run_or_die, tls_files
-from nodes.runtime.lifeline import end_with_parent
-from nodes.runtime.node_service import NodeService
-from nodes.runtime.replacing import keep_in_place
-from nodes.runtime.server import NodeServer
-from nodes.runtime.tasks import cancel_all
-from nodes.runtime.tls import load_tls
+from nodes.bank.authorization import Grants
+from nodes.bank.engine import BankEngine
+from nodes.bank.gateway_client import GatewayLink
+from nodes.bank.provisioning import Opener
+from nodes.bank.service import BankService
+from nodes.common.failpoints import failpoint
+from nodes.common.parent_watch import end_with_parent
+from nodes.common.process import add_node_flags, parse_address, run_node, run_or_die, tls_files
+from nodes.common.tasks import cancel_all
+from nodes.rpc.failed_handshakes import FailedHandshakes
+from nodes.rpc.node_service import NodeService
+from nodes.rpc.server import NodeServer
+from nodes.security.tls import load_tls
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.failpoint_vfs import obey_at_files
+from nodes.storage.sqlite.swap import keep_in_place
+from nodes.telemetry.audit_log import AuditLog
+from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
 
 _GRACE_S = 2.0
 
@@ -40,7 +39,7 @@ def main() -> int:
     """Run a bank until it is told to stop; return the exit code."""
     flags = _parse_flags()
     obey_at_files(flags.crash_points)
-    reach("bank.start.untied")
+    failpoint("bank.start.untied")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
 
@@ -93,12 +92,12 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     currency = parse_part(flags.accounts, parts[0]).currency
     log = open_event_log(flags.log, flags.name)
     store = BankStore.open(flags.database, flags.name)
-    reach("bank.start.accounts-unopened")
+    failpoint("bank.start.accounts-unopened")
     opener, opened = Opener(flags.accounts, store), 0
     # Such differences are reported while the bank runs: it can serve without the new accounts.
     with suppress(AccountsDiffer):
         opened = sum(opener.open_new(parts))
-    loop = BankLoop(flags.name, store, Grants(tls.identity.cluster), lambda found: log_contradiction(log, found))
+    loop = BankEngine(flags.name, store, Grants(tls.identity.cluster), lambda found: log_contradiction(log, found))
     log.info("started", in_doubt=len(loop.ledger.holds), accounts_opened=opened)
     audit = AuditLog(flags.audit)
     server = NodeServer(flags.listen, tls, log, denied=audit.deny)
@@ -126,7 +125,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     )
     server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, node)
     await server.start()
-    reach("bank.start.listening")
+    failpoint("bank.start.listening")
     tasks = [
         asyncio.create_task(run_or_die(loop.run())),
         asyncio.create_task(run_or_die(link.run(service, flags.advertise or flags.listen))),
@@ -139,7 +138,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     await _stop(server, tasks, log)
     audit.close()
     store.close()
-    reach("bank.stop.books-closed")
+    failpoint("bank.stop.books-closed")
 
 
 async def _tell_health(server: NodeServer, service: BankService) -> None:
@@ -149,10 +148,10 @@ async def _tell_health(server: NodeServer, service: BankService) -> None:
 
 
 async def _stop(server: NodeServer, tasks: list["asyncio.Task[None]"], log: EventLog) -> None:
-    reach("bank.stop.told")
+    failpoint("bank.stop.told")
     log.info("stopping")
     await server.stop(_GRACE_S)
-    reach("bank.stop.calls-ended")
+    failpoint("bank.stop.calls-ended")
     await cancel_all(*tasks)
     log.info("stopped")
 
@@ -161,7 +160,7 @@ class BankStatus:
     """Reports a bank's health. ``customers``: the number of customer accounts, to be kept up to date."""
 
     def __init__(
-        self, loop: BankLoop, service: BankService, link: GatewayLink, store: BankStore, currency: str
+        self, loop: BankEngine, service: BankService, link: GatewayLink, store: BankStore, currency: str
     ) -> None:
         self._loop = loop
         self._service = service

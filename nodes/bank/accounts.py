@@ -6,13 +6,13 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from interbank.money import EXPONENTS, format_amount
+from interbank.names import USER_NAME_RULE, is_user_name
+from nodes.common.errors import ConfigError
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.money import EXPONENTS, format_amount
-from nodes.core.names import USER_NAME_RULE, is_user_name
-from nodes.runtime.complaints import Unusable
 
 
-class AccountsDiffer(Unusable):
+class AccountsDiffer(ConfigError):
     """The accounts file is valid, but contradicts the bank's books."""
 
 
@@ -30,12 +30,12 @@ _TOO_MUCH = "accounts: the opening balances add up to more than a ledger can hol
 
 
 def load_accounts(path: Path) -> OpeningAccounts:
-    """Read ``{"currency": "INR", "accounts": {"alice": 500000}}``; raises `Unusable`."""
+    """Read ``{"currency": "INR", "accounts": {"alice": 500000}}``; raises `ConfigError`."""
     return _parse(path, _read(path))
 
 
 def split_accounts(path: Path) -> list[str]:
-    """Return the file in parts of some 2,000 accounts, each a valid file of its own; raises `Unusable`.
+    """Return the file in parts of some 2,000 accounts, each a valid file of its own; raises `ConfigError`.
 
     A file that is not formatted as `cluster` writes it may be returned whole.
     """
@@ -54,10 +54,10 @@ def split_accounts(path: Path) -> list[str]:
 
 
 def parse_part(path: Path, part: str) -> OpeningAccounts:
-    """Read a part of the file at ``path``; raises `Unusable`."""
+    """Read a part of the file at ``path``; raises `ConfigError`."""
     try:
         return _parse(path, part)
-    except Unusable:
+    except ConfigError:
         load_accounts(path)  # raises an error that names the line in the whole file
         raise
 
@@ -66,31 +66,31 @@ def _read(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except FileNotFoundError as error:
-        raise Unusable(f"there is no accounts file {path}: `cluster up` writes it") from error
+        raise ConfigError(f"there is no accounts file {path}: `cluster up` writes it") from error
     except OSError as error:
-        raise Unusable(f"cannot read the accounts file {path}: {error.strerror}") from error
+        raise ConfigError(f"cannot read the accounts file {path}: {error.strerror}") from error
     except ValueError as error:
-        raise Unusable(f"{path} is not UTF-8 text") from error
+        raise ConfigError(f"{path} is not UTF-8 text") from error
 
 
 def _parse(path: Path, text: str) -> OpeningAccounts:
     try:
         content = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise Unusable(f"{path} is not JSON: {error}") from error
+        raise ConfigError(f"{path} is not JSON: {error}") from error
     fault = _find_fault(content)
     if fault:
-        raise Unusable(f"{path}: {fault}")
+        raise ConfigError(f"{path}: {fault}")
     return OpeningAccounts(content["currency"], content["accounts"])
 
 
-def demand_payable(path: Path, paid_in_minor: int) -> None:
-    """Raise `Unusable` if the opening balances of all parts add up to too much."""
+def require_payable(path: Path, paid_in_minor: int) -> None:
+    """Raise `ConfigError` if the opening balances of all parts add up to too much."""
     if paid_in_minor > BALANCE_MAX:
-        raise Unusable(f"{path}: {_TOO_MUCH}")
+        raise ConfigError(f"{path}: {_TOO_MUCH}")
 
 
-def demand_kept(currency: str, kept: Collection[str]) -> None:
+def require_kept(currency: str, kept: Collection[str]) -> None:
     """Raise `AccountsDiffer` if a bank has accounts, in the currencies ``kept``, but none in ``currency``."""
     if kept and currency not in kept:
         raise AccountsDiffer(
@@ -99,7 +99,7 @@ def demand_kept(currency: str, kept: Collection[str]) -> None:
         )
 
 
-def demand_unchanged(accounts: OpeningAccounts, opened_minor: Mapping[str, int]) -> None:
+def require_unchanged(accounts: OpeningAccounts, opened_minor: Mapping[str, int]) -> None:
     """Raise `AccountsDiffer` if an account was opened with another balance than the file states.
 
     ``opened_minor`` has the accounts that were opened with money. Changing the file pays nothing in. But a bank
@@ -116,7 +116,7 @@ def demand_unchanged(accounts: OpeningAccounts, opened_minor: Mapping[str, int])
             )
 
 
-def demand_named(named: Collection[str], currency: str, opened_minor: Mapping[str, int]) -> None:
+def require_named(named: Collection[str], currency: str, opened_minor: Mapping[str, int]) -> None:
     """Raise `AccountsDiffer` if an account that was opened with money is no longer in the file.
 
     Its money is still there, but a bank whose books are lost would start again without it.

@@ -45,8 +45,9 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple
 
-from nodes.core.authority import Authority
-from nodes.core.messages import (
+from nodes.core.authorization import Authority
+from nodes.core.heuristic import HOW, Judgment, Resolution, State, find_objection, judge
+from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
     Contradiction,
@@ -62,7 +63,6 @@ from nodes.core.messages import (
     VoteKind,
     make,
 )
-from nodes.core.resolution import HOW, Judgment, Resolution, State, find_objection, judge
 
 Caller = Any
 """Identifies a waiting caller; returned with the answer and never inspected."""

@@ -24,7 +24,7 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import NamedTuple
 
-from nodes.core.messages import Outcome, PaymentKey, Reason
+from nodes.core.models import Outcome, PaymentKey, Reason
 
 BALANCE_MAX = 2**63 - 1
 """The largest balance, in minor units, that a database can store."""

@@ -24,13 +24,13 @@ Once its YES is durable, a bank never ends the transaction on its own, however l
 asks the gateway (`in_doubt`). Everything that could refuse a payment is checked before YES, so a
 commit cannot fail. A contradiction changes nothing and is reported.
 
-The table is tested row by row in tests/core/test_participant.py.
+The table is tested row by row in tests/unit/core/test_participant.py.
 """
 
 from collections.abc import Mapping
 
 from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, Ledger, clearing_account
-from nodes.core.messages import (
+from nodes.core.models import (
     Contradiction,
     Decide,
     Outcome,
@@ -170,7 +170,8 @@ class Participant:
 def _refuse(debit: Account | None, credit: Account | None, amount_minor: int, currency: str) -> Reason:
     """Return why this bank cannot promise its part; NONE if it can.
 
-    A payment that once committed must pass again: `nodes.core.replaying` repeats it after a bank lost its books.
+    A payment that once committed must pass again: `nodes.recovery.replaying` repeats it after a bank lost its
+    books.
     """
     if debit is None:
         return Reason.PAYER_ACCOUNT_NOT_FOUND

@@ -2,8 +2,8 @@
 
 It has a link of its own in the gateway's chain, and gives up what others had heard of that node's old chain.
 
-After a recovery of the gateway (`nodes.core.rebuilding`), that link's number is above all that banks have
-heard of; from there on they hear of the new chain. After a recovery of a bank (`nodes.core.replaying`), the
+After a recovery of the gateway (`nodes.recovery.rebuilding`), that link's number is above all that banks have
+heard of; from there on they hear of the new chain. After a recovery of a bank (`nodes.recovery.replaying`), the
 same link records the head of the bank's new chain: the gateway trusts the bank again on an operator's word,
 never on the bank's own.
 """
@@ -12,13 +12,13 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from nodes.core.chain import Heard
+from nodes.core.hash_chain import Heard
 
 GATEWAY = "gateway"
 """The name of the gateway's own chain; no bank has this name."""
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
-"""What the gateway has on record of a transaction that only an operator can settle (`nodes.core.resolution`)."""
+"""What the gateway has on record of a transaction that only an operator can settle (`nodes.core.heuristic`)."""
 
 
 class Recovery(NamedTuple):

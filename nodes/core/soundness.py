@@ -8,9 +8,9 @@ carried out. Checks run per column, not per item, since every payment passes her
 from collections.abc import Iterable, Sequence
 from operator import eq
 
-from nodes.core.messages import Decide, Prepare, TransactionKey
-from nodes.core.money import AMOUNT_MAX, EXPONENTS
-from nodes.core.names import BANK_NAME_RULE, USER_NAME_RULE, is_bank_name, is_user_name
+from interbank.money import AMOUNT_MAX, EXPONENTS
+from interbank.names import BANK_NAME_RULE, USER_NAME_RULE, is_bank_name, is_user_name
+from nodes.core.models import Decide, Prepare, TransactionKey
 
 EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
@@ -32,16 +32,16 @@ class Unsound(ValueError):
 _sound_users: set[str] = set()
 
 
-def demand_sound_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
+def require_sound_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
     """Raise `Unsound` unless each prepare is well-formed and involves ``bank``."""
     if not prepares:
         return
     ids, payers, epochs, payer_banks, payees, payee_banks, amounts_minor, currencies, *_ = zip(
         *prepares, strict=True
     )
-    _demand_keys(ids, payers, epochs)
-    _demand_users("payee", payees)
-    _demand_banks(bank, set(zip(payer_banks, payee_banks, strict=True)))
+    _require_keys(ids, payers, epochs)
+    _require_users("payee", payees)
+    _require_banks(bank, set(zip(payer_banks, payee_banks, strict=True)))
     if min(amounts_minor) <= 0 or max(amounts_minor) > AMOUNT_MAX:
         raise Unsound(f"amount_minor: must be more than 0 and at most {AMOUNT_MAX}")
     if not EXPONENTS.keys() >= set(currencies):
@@ -50,23 +50,23 @@ def demand_sound_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
         raise Unsound("payee: must not be the payer's account")
 
 
-def demand_sound_keys(keys: Sequence[TransactionKey] | Sequence[Decide]) -> None:
+def require_sound_keys(keys: Sequence[TransactionKey] | Sequence[Decide]) -> None:
     """Raise `Unsound` unless each item is, or starts with, a valid transaction key."""
     if keys:
         ids, payers, epochs, *_ = zip(*keys, strict=True)
-        _demand_keys(ids, payers, epochs)
+        _require_keys(ids, payers, epochs)
 
 
-def _demand_keys(ids: Iterable[bytes], payers: Iterable[str], epochs: Iterable[int]) -> None:
+def _require_keys(ids: Iterable[bytes], payers: Iterable[str], epochs: Iterable[int]) -> None:
     if set(map(len, ids)) != {_ID_BYTES}:
         raise Unsound(f"payment_id: must have {_ID_BYTES} bytes")
-    _demand_users("payer", payers)
+    _require_users("payer", payers)
     different = set(epochs)
     if min(different) < 1 or max(different) > EPOCH_MAX:
         raise Unsound(f"epoch: must be 1 to {EPOCH_MAX}")
 
 
-def _demand_users(field: str, names: Iterable[str]) -> None:
+def _require_users(field: str, names: Iterable[str]) -> None:
     new = set(names) - _sound_users
     for name in new:
         if not is_user_name(name):
@@ -76,7 +76,7 @@ def _demand_users(field: str, names: Iterable[str]) -> None:
     _sound_users.update(new)
 
 
-def _demand_banks(bank: str, pairs: Iterable[tuple[str, str]]) -> None:
+def _require_banks(bank: str, pairs: Iterable[tuple[str, str]]) -> None:
     for pair in pairs:
         if bank not in pair:
             raise Unsound(f"payer_bank, payee_bank: neither is {bank}")

@@ -11,40 +11,40 @@ from contextvars import Context
 from pathlib import Path
 
 import grpc
-from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
 
+from interbank.names import Identity, PeerKind
+from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
+from nodes.audit.service import AuditService
+from nodes.common.failpoints import failpoint
+from nodes.common.file_watch import FileWatch, Stamps, stamp_files
+from nodes.common.parent_watch import end_with_parent
+from nodes.common.process import add_node_flags, parse_duration, run_node, run_or_die, tls_files
+from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Coordinator
-from nodes.core.names import Identity, PeerKind
+from nodes.gateway.api.operator import OperatorService
+from nodes.gateway.api.payments import PaymentService
+from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.audit_log import PaymentAudit
-from nodes.gateway.bank_link import BankLink
-from nodes.gateway.bank_list import load_bank_list
-from nodes.gateway.logins import Logins
-from nodes.gateway.loop import GatewayLoop
-from nodes.gateway.money_check import MoneyCheck
-from nodes.gateway.operator_service import OperatorService
-from nodes.gateway.payment_service import PaymentService
-from nodes.gateway.registry_service import RegistryService
-from nodes.gateway.store import GatewayStore
-from nodes.gateway.tokens import TokenIssuer
-from nodes.gateway.transactions_file import TransactionsFile
-from nodes.gateway.users import AccountHolders, Users, load_in_steps, load_users
-from nodes.runtime.audit_service import AuditService
-from nodes.runtime.client_calls import log_calls
-from nodes.runtime.crash_files import obey_at_files
-from nodes.runtime.crash_points import reach
-from nodes.runtime.event_log import EventLog, log_contradiction, open_event_log
-from nodes.runtime.failed_handshakes import FailedHandshakes
-from nodes.runtime.file_watch import FileWatch, Stamps, stamp_files
-from nodes.runtime.flags import add_node_flags, parse_duration, run_node, run_or_die, tls_files
-from nodes.runtime.floods.right_of_way import CROWD_BATCH
-from nodes.runtime.lifeline import end_with_parent
-from nodes.runtime.node_service import NodeService
-from nodes.runtime.replacing import keep_in_place
-from nodes.runtime.revocations import demanded_name
-from nodes.runtime.server import NodeServer
-from nodes.runtime.tasks import cancel_all
-from nodes.runtime.tls import Tls, dial, load_tls
-from nodes.runtime.token_keys import find_retired, load_token_keys
+from nodes.gateway.auth.sessions import Logins
+from nodes.gateway.auth.tokens import TokenIssuer
+from nodes.gateway.auth.users import AccountHolders, Users, load_in_steps, load_users
+from nodes.gateway.balance_monitor import MoneyCheck
+from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.banks.registry import load_bank_list
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.transaction_log import TransactionsFile
+from nodes.rpc.client_calls import log_calls
+from nodes.rpc.failed_handshakes import FailedHandshakes
+from nodes.rpc.floods.right_of_way import CROWD_BATCH
+from nodes.rpc.node_service import NodeService
+from nodes.rpc.server import NodeServer
+from nodes.security.revocation import demanded_name
+from nodes.security.signing_keys import find_retired, load_token_keys
+from nodes.security.tls import Tls, dial, load_tls
+from nodes.storage.sqlite.failpoint_vfs import obey_at_files
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.swap import keep_in_place
+from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
 
 _GRACE_S = 2.5
 _LAST_DECISIONS_WITHIN_S = 0.5
@@ -58,7 +58,7 @@ def main() -> int:
     """Run the gateway until it is told to stop; return the exit code."""
     flags = _parse_flags()
     obey_at_files(flags.crash_points)
-    reach("gateway.start.untied")
+    failpoint("gateway.start.untied")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
 
@@ -103,16 +103,16 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     issuer = TokenIssuer(load_token_keys(flags.token_key), tls.identity.cluster)
     log = open_event_log(flags.log, "gateway")
     store = GatewayStore.open(flags.database)
-    reach("gateway.start.epoch-unraised")
+    failpoint("gateway.start.epoch-unraised")
     epoch = store.begin_epoch()
-    reach("gateway.start.epoch-durable")
+    failpoint("gateway.start.epoch-durable")
     transactions = TransactionsFile(flags.transactions, store)
     audit = PaymentAudit(flags.audit)
-    reach("gateway.start.file-caught-up")
+    failpoint("gateway.start.file-caught-up")
     coordinator = Coordinator(
         epoch=epoch, last_sequence=store.last_sequence(), timeout_ms=int(flags.payment_timeout * 1000)
     )
-    loop = GatewayLoop(
+    loop = PaymentEngine(
         coordinator,
         store,
         record=transactions.append,
@@ -148,22 +148,22 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     for name, address in _expect_banks(flags.banks, loop, store, server.watch, log).items():
         banks.dial(name, address)
     await server.start()
-    reach("gateway.start.listening")
+    failpoint("gateway.start.listening")
     await banks.settle()
-    reach("gateway.start.banks-met")
+    failpoint("gateway.start.banks-met")
     status.is_ready = True
     server.set_ready(True)
     await told.wait()
-    reach("gateway.stop.told")
+    failpoint("gateway.stop.told")
     log.info("stopping", under_way=len(coordinator.open))
     await _stop(server, payments, banks, tasks)
     for used in (logins, transactions, audit, store):
         used.close()
-    reach("gateway.stop.books-closed")
+    failpoint("gateway.stop.books-closed")
     log.info("stopped")
 
 
-def _offer_to_operators(server: NodeServer, loop: GatewayLoop, store: GatewayStore, audit: PaymentAudit) -> None:
+def _offer_to_operators(server: NodeServer, loop: PaymentEngine, store: GatewayStore, audit: PaymentAudit) -> None:
     operator = OperatorService(loop, store, audit)
     server.add(operator_pb2_grpc.add_OperatorServiceServicer_to_server, operator)
     auditing = AuditService(store.chain, operator.standing, operator.read_records, store.thaw)
@@ -171,7 +171,7 @@ def _offer_to_operators(server: NodeServer, loop: GatewayLoop, store: GatewaySto
 
 
 def _expect_banks(
-    path: Path | None, loop: GatewayLoop, store: GatewayStore, watch: FileWatch, log: EventLog
+    path: Path | None, loop: PaymentEngine, store: GatewayStore, watch: FileWatch, log: EventLog
 ) -> dict[str, str]:
     """Admit only the banks on the list, if there is one, including later additions; forget those that have left.
 
@@ -219,9 +219,9 @@ async def _stop(
 ) -> None:
     """Stop in this order: calls from outside, links to banks, the gateway's own tasks."""
     await asyncio.gather(server.stop(_GRACE_S), payments.streams.end())
-    reach("gateway.stop.calls-ended")
+    failpoint("gateway.stop.calls-ended")
     await banks.leave()
-    reach("gateway.stop.lines-closed")
+    failpoint("gateway.stop.lines-closed")
     for task in tasks:
         task.cancel()
 
@@ -229,7 +229,7 @@ async def _stop(
 class Banks:
     """The links to all banks, each kept open by a task of its own."""
 
-    def __init__(self, loop: GatewayLoop, server: NodeServer, log: EventLog, issuer: TokenIssuer) -> None:
+    def __init__(self, loop: PaymentEngine, server: NodeServer, log: EventLog, issuer: TokenIssuer) -> None:
         self._issuer = issuer
         self._loop = loop
         self._server = server
@@ -279,7 +279,7 @@ class Status:
 
     def __init__(
         self,
-        loop: GatewayLoop,
+        loop: PaymentEngine,
         store: GatewayStore,
         money: MoneyCheck,
         issuer: TokenIssuer,

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from nodes.gateway.bank_link import BankLink
+from nodes.gateway.banks.connection import BankLink
 
 Answer = TypeVar("Answer")
 

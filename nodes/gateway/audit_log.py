@@ -7,13 +7,13 @@ ended is in the database, under the same payment id.
 
 from collections.abc import Iterable
 
-from nodes.core.messages import Payment
-from nodes.core.violations import format_payment_id
-from nodes.runtime.access import Caller, Denial
-from nodes.runtime.audit_log import AuditLog, describe_caller
-from nodes.runtime.call_log import name_peer
-from nodes.runtime.crash_points import reach
-from nodes.runtime.event_log import shorten
+from nodes.common.failpoints import failpoint
+from nodes.core.models import Payment
+from nodes.core.validation import format_payment_id
+from nodes.rpc.access import Caller, Denial
+from nodes.telemetry.audit_log import AuditLog, describe_caller
+from nodes.telemetry.call_log import name_peer
+from nodes.telemetry.logs import shorten
 
 
 class PaymentAudit(AuditLog):
@@ -39,5 +39,5 @@ class PaymentAudit(AuditLog):
     def flush(self) -> None:
         """Hand the buffered lines to the operating system."""
         if self.has_lines:
-            reach("gateway.audit-log.unwritten")
+            failpoint("gateway.audit-log.unwritten")
         super().flush()

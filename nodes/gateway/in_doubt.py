@@ -4,21 +4,21 @@ import time
 from collections.abc import Iterable, Mapping
 
 import grpc
+
+from interbank.names import is_user_name
 from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
-
 from nodes.core.coordinator import Coordinator
+from nodes.core.heuristic import WHY_MAX, Resolution, State, is_reason
 from nodes.core.ledger import find_other_bank
-from nodes.core.messages import TransactionKey
-from nodes.core.names import is_user_name
-from nodes.core.rebuilding import decide_by_hand
-from nodes.core.resolution import WHY_MAX, Resolution, State, is_reason
+from nodes.core.models import TransactionKey
 from nodes.core.soundness import Unsound
-from nodes.gateway.bank_link import BankLink
-from nodes.gateway.loop import GatewayLoop
-from nodes.gateway.store import GatewayStore
-from nodes.runtime.chain_messages import read_hold, read_key, read_keys
-from nodes.runtime.refusal import RequestRefused
+from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.engine import PaymentEngine
+from nodes.recovery.rebuilding import decide_by_hand
+from nodes.rpc.codec import read_hold, read_key, read_keys
+from nodes.rpc.errors import RpcError
+from nodes.storage.sqlite.gateway import GatewayStore
 
 _Record = bank_pb2.BankTransaction | None
 """A bank's record of a transaction, if it has one."""
@@ -33,41 +33,41 @@ def judge_in_doubt(
     return [coordinator.judge(key, recorded.get(key[:2])).said for key in keys]
 
 
-async def resolve_in_doubt(loop: GatewayLoop, request: pb.ResolveInDoubtRequest) -> None:
-    """Settle a transaction by hand, durably; raises `RequestRefused` with the objection, if there is one.
+async def resolve_in_doubt(loop: PaymentEngine, request: pb.ResolveInDoubtRequest) -> None:
+    """Settle a transaction by hand, durably; raises `RpcError` with the objection, if there is one.
 
     Objections come from the records of the gateway and of every bank involved.
     """
     [key] = _read_sound_keys([request.transaction])
     if not is_user_name(request.who):
-        raise RequestRefused(grpc.StatusCode.INVALID_ARGUMENT, "who: must be a name")
+        raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, "who: must be a name")
     if not is_reason(request.why):
         said = f"why: must be one line of 1 to {WHY_MAX} characters"
-        raise RequestRefused(grpc.StatusCode.INVALID_ARGUMENT, said)
+        raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, said)
     try:
         found = await _gather_records(loop.links, request.bank, key)
     except ConnectionError as error:
         said = f"a bank of this payment cannot be asked for its record, which is needed: {error}"
-        raise RequestRefused(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=1.0) from error
+        raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=1.0) from error
     resolution = Resolution(*key, request.commit, request.who, request.why, time.time_ns() // 1000)
     banks = {bank: State(known.state) if known else None for bank, known in found.items()}
     held = {bank: read_hold(known) for bank, known in found.items() if known and banks[bank] is not State.ABORTED}
     if request.commit and len({(hold.amount_minor, hold.currency) for hold in held.values()}) > 1:
         # The decision has one amount, and a compromised bank could have its own recorded as what another owes it.
         said = f"{' and '.join(held)} name different amounts: it can only be aborted"
-        raise RequestRefused(grpc.StatusCode.FAILED_PRECONDITION, said)
+        raise RpcError(grpc.StatusCode.FAILED_PRECONDITION, said)
     objection = await loop.resolve(resolution, decide_by_hand(resolution, held), banks)
     if objection:
-        raise RequestRefused(grpc.StatusCode.FAILED_PRECONDITION, objection)
+        raise RpcError(grpc.StatusCode.FAILED_PRECONDITION, objection)
 
 
 async def _gather_records(links: Mapping[str, BankLink], bank: str, key: TransactionKey) -> dict[str, _Record]:
     """Return what each bank involved in a held transaction has on record of exactly this attempt."""
     if bank not in links:
-        raise RequestRefused(grpc.StatusCode.NOT_FOUND, f"there is no bank {bank[:40]!r}")
+        raise RpcError(grpc.StatusCode.NOT_FOUND, f"there is no bank {bank[:40]!r}")
     held = await _find_record(links, bank, key)
     if held is None or State(held.state) is not State.PREPARED:
-        raise RequestRefused(grpc.StatusCode.NOT_FOUND, f"{bank} does not hold this transaction in doubt")
+        raise RpcError(grpc.StatusCode.NOT_FOUND, f"{bank} does not hold this transaction in doubt")
     found: dict[str, _Record] = {bank: held}
     for account in (held.debit_account, held.credit_account):
         if other := find_other_bank(account):
@@ -86,4 +86,4 @@ def _read_sound_keys(asked: Iterable[bank_pb2.TransactionKey]) -> list[Transacti
     try:
         return read_keys(asked)
     except Unsound as error:
-        raise RequestRefused(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
+        raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error

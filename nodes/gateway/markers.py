@@ -1,19 +1,18 @@
 """The state of a cut, without a clock: which banks were sent a marker, which have answered, what waits until then.
 
 The gateway's loop calls `Markers.mark` after each turn, and passes on banks' inquiries and answers.
-`nodes.gateway.cuts` starts cuts, and gives up those that take too long. The simulator does the same
-(`tests/simulator`).
+`nodes.gateway.snapshots` starts cuts, and gives up those that take too long. The simulator does the same
+(`tests/simulation/simulator`).
 """
 
 from collections.abc import Callable, Mapping
 
 from interbank.v1 import bank_pb2 as pb
-
 from nodes.core.coordinator import Coordinator
-from nodes.gateway.bank_link import BankLink
-from nodes.gateway.bank_stream import Batch, Marker
-from nodes.runtime.bank_words import demand_own_cut
-from nodes.runtime.chain_table import ChainTable
+from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.banks.stream import Batch, Marker
+from nodes.rpc.bank_responses import require_own_cut
+from nodes.storage.sqlite.chain_table import ChainTable
 
 Ended = Callable[[list[pb.BankCut], str], None]
 """Is called with the banks' answers, ordered by name; or with none, and the reason why there is no cut."""
@@ -83,7 +82,7 @@ class Markers:
 
     def take_answer(self, bank: str, cut: pb.BankCut) -> None:
         """Accept the state of a bank's books at the marker; raises `nodes.core.soundness.Unsound`."""
-        demand_own_cut(bank, cut)
+        require_own_cut(bank, cut)
         if cut.number != self.number or bank not in self._answers:
             return
         self._answers[bank] = cut

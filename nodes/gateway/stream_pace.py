@@ -1,7 +1,7 @@
 """How fast the payments of PayMany streams begin, so that somebody who pays one at a time does not wait for them.
 
 A turn over thousands of payments takes a tenth of a second, and so does every payment that is in it or behind it.
-While somebody has the right of way (`nodes.runtime.floods.right_of_way`), those of a user with many therefore
+While somebody has the right of way (`nodes.rpc.floods.right_of_way`), those of a user with many therefore
 begin in slices. Otherwise they begin at once.
 
 The limit is on time, not on payments in flight: those with a bank that is slow or far away cost nothing while they
@@ -11,9 +11,9 @@ wait, and must not hold up the next ones.
 from collections import Counter
 from collections.abc import Sized
 
-from nodes.runtime.floods.capacity import count_down
-from nodes.runtime.floods.pace import Pace
-from nodes.runtime.floods.right_of_way import Requester, RightOfWay
+from nodes.rpc.floods.capacity import count_down
+from nodes.rpc.floods.pace import Pace
+from nodes.rpc.floods.right_of_way import Requester, RightOfWay
 
 _ITEMS_AT_ONCE = 4096
 """Payments of all streams that begin at once, which is one full message: some 80 ms."""
@@ -37,7 +37,7 @@ class StreamPace:
         way = self._right_of_way
         return min(items, way.payments_at_once) if way.must_give_way(client) else items
 
-    async def take_turn(self, client: Requester, items: int, in_flight: int) -> int:
+    async def process_batch(self, client: Requester, items: int, in_flight: int) -> int:
         """Wait until ``client`` may begin some of ``items`` payments, or be sent refusals; return how many.
 
         It has ``in_flight`` payments besides these.

@@ -3,7 +3,7 @@
 A crash point lies between two steps that have an effect on disk or on another process. A crash there must
 lose no money and leave nobody with a false answer. The name says which process crashes, in which operation,
 and how far that has come. ``provoked_by`` says what brings a process to the point;
-`orchestrator.matrix.provocations` carries that out.
+`orchestrator.chaos.matrix.provocations` carries that out.
 
 A test compares this list with the source: every ``reach("...")`` is listed here, and nothing else.
 """

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
 
-from nodes.runtime.crash_points import Order, give_order, struck_at_s, take_back
+from nodes.common.failpoints import Order, give_order, struck_at_s, take_back
 from orchestrator.chaos.crash_registry import POINTS, Point
-from orchestrator.console.errors import CannotDo
-from orchestrator.layout.config import ClusterConfig, demand_test_profile
-from orchestrator.lifecycle.starting import wait_for
-from orchestrator.supervision.control import Node, Nodes, SupervisorAway, ask_nodes, ask_supervisor
+from orchestrator.config.config import ClusterConfig, require_test_profile
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, ask_nodes, ask_supervisor
+from orchestrator.supervisor.starting import wait_for
 
 _PROGRAMS = {"client": "shell", "supervisor": "supervisor", "up": "up", "down": "down"}
 """The program to crash for points of these processes; all other points belong to nodes."""
@@ -56,13 +56,13 @@ class Aftermath:
 
 
 def find_point(name: str) -> Point:
-    """Return the point with that name; raises `CannotDo`, suggesting similar names."""
+    """Return the point with that name; raises `CommandError`, suggesting similar names."""
     for point in POINTS:
         if point.name == name:
             return point
     near = difflib.get_close_matches(name, [point.name for point in POINTS], cutoff=0.5)
     said = f"; did you mean {' or '.join(near)}" if near else ""
-    raise CannotDo(f"there is no crash point {name[:60]!r}{said}; `cluster chaos points` lists all")
+    raise CommandError(f"there is no crash point {name[:60]!r}{said}; `cluster chaos points` lists all")
 
 
 def processes_of(point: Point, config: ClusterConfig) -> tuple[str, ...]:
@@ -81,19 +81,21 @@ class Crashing:
     """Crashes processes of a cluster, which must have the profile test."""
 
     def __init__(self, config: ClusterConfig) -> None:
-        demand_test_profile(config, "crash points")
+        require_test_profile(config, "crash points")
         self._config = config
 
     def demand(self, crash: Crash) -> None:
-        """Raise `CannotDo` unless the process can reach that point and the action is possible there."""
+        """Raise `CommandError` unless the process can reach that point and the action is possible there."""
         processes = processes_of(crash.point, self._config)
         if crash.process not in processes:
-            raise CannotDo(f"{crash.process} never reaches {crash.point.name}; these do: {', '.join(processes)}")
+            raise CommandError(
+                f"{crash.process} never reaches {crash.point.name}; these do: {', '.join(processes)}"
+            )
         if crash.action not in crash.point.actions:
             possible = ", ".join(crash.point.actions)
-            raise CannotDo(f"{crash.action} is not possible at {crash.point.name}; possible: {possible}")
+            raise CommandError(f"{crash.action} is not possible at {crash.point.name}; possible: {possible}")
         if self._is_running_as_another_profile():
-            raise CannotDo(
+            raise CommandError(
                 "the cluster was started without `profile: test` and has no crash points; "
                 "run `cluster down`, then `cluster up`"
             )
@@ -157,7 +159,7 @@ class Crashing:
         nodes = ask_nodes(self._config.folder.control_socket)
         found = next((node for node in nodes if node["name"] == name), None)
         if found is None:
-            raise CannotDo(
+            raise CommandError(
                 f"{name} is in cluster.yaml, but not in the running cluster; run `cluster down`, then `up`"
             )
         return found
@@ -165,5 +167,5 @@ class Crashing:
     def _is_running_as_another_profile(self) -> bool:
         try:
             return not ask_supervisor(self._config.folder.control_socket)["is_test"]
-        except SupervisorAway:
+        except SupervisorNotRunning:
             return False

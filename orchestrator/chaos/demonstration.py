@@ -14,17 +14,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 
-from nodes.client import Client, ClientError, NotLoggedIn, PaymentRequest, PaymentResult, new_payment_id
+from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauthenticated, new_payment_id
 from nodes.core.settlement import Positions, find_imbalances, sum_paid_in
-from nodes.core.users import Role
-from nodes.runtime.chain_messages import read_clearing
-from orchestrator.console.amounts import show_amount
-from orchestrator.console.errors import CannotDo
-from orchestrator.inspection.operator_line import call_bank, call_gateway
-from orchestrator.layout.accounts import read_users
-from orchestrator.layout.config import ClusterConfig
+from nodes.rpc.codec import read_clearing
+from nodes.security.users import Role
+from orchestrator.config.accounts import read_users
+from orchestrator.config.config import ClusterConfig
+from orchestrator.ops.operator_line import call_bank, call_gateway
+from orchestrator.output.amounts import show_amount
+from orchestrator.output.errors import CommandError
 from orchestrator.shell.connection import connect
-from orchestrator.supervision.control import ask, follow
+from orchestrator.supervisor.control import ask, follow
 
 _AMOUNT_MINOR = 10_000
 _DEADLINE_S = 15.0
@@ -55,19 +55,22 @@ class Cast:
 
 
 def find_cast(config: ClusterConfig) -> Cast:
-    """Choose payer, payee and banks. Raises `CannotDo`, and `AccountsMistaken` if users.json cannot be used."""
+    """Choose payer, payee and banks.
+
+    Raises `CommandError`, and `AccountsMistaken` if users.json cannot be used.
+    """
     banks = [name for name in config.banks if name not in config.elsewhere]
     if len(banks) < 2:
-        raise CannotDo(f"the demo needs two banks on this host, and cluster.yaml has only {', '.join(banks)}")
+        raise CommandError(f"the demo needs two banks on this host, and cluster.yaml has only {', '.join(banks)}")
     payer_bank, payee_bank, *_ = banks
     customers = [user for user in read_users(config) if user.role is Role.CUSTOMER and not user.is_disabled]
     payers = [user.name for user in customers if user.accounts.get(payer_bank, 0) >= _AMOUNT_MINOR]
     if not payers:
         amount = show_amount(_AMOUNT_MINOR, config.currency)
-        raise CannotDo(f"no customer in {config.users.name} has {amount} at {payer_bank}")
+        raise CommandError(f"no customer in {config.users.name} has {amount} at {payer_bank}")
     payees = [user.name for user in customers if payee_bank in user.accounts]
     if not payees:
-        raise CannotDo(f"no customer in {config.users.name} has an account at {payee_bank}")
+        raise CommandError(f"no customer in {config.users.name} has an account at {payee_bank}")
     payer = payers[0]
     return Cast(payer, payer_bank, next((name for name in payees if name != payer), payer), payee_bank)
 
@@ -102,7 +105,7 @@ class Demonstration:
         payer = self._cast.payer
         try:
             client.log_in(payer, f"{payer}123")
-        except NotLoggedIn:
+        except Unauthenticated:
             if self._password is None:
                 raise
             client.log_in(payer, self._password)

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from nodes.client import ActiveLogin, Balance, Balances, Item, PaymentRequest, PaymentView, State
-from orchestrator.console.amounts import show_amount
-from orchestrator.console.text_table import format_columns
-from orchestrator.shell.language import name_as_typed
+from interbank import ActiveLogin, Balance, Balances, Item, PaymentRequest, PaymentView, State
+from orchestrator.output.amounts import show_amount
+from orchestrator.output.text_table import format_columns
+from orchestrator.shell.parser import name_as_typed
 from orchestrator.shell.results import (
     Listed,
     LoggedIn,

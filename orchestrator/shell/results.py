@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from nodes.client import ActiveLogin, Balances, Item, PaymentView, Session
+from interbank import ActiveLogin, Balances, Item, PaymentView, Session
 from orchestrator.shell.statement import Period, Statement
 
 

@@ -14,24 +14,24 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
-from nodes.client import (
+from interbank import (
     Client,
-    GatewayAway,
     Item,
-    NotLoggedIn,
     Outbox,
     OutcomeUnknown,
     Page,
     PaymentRequest,
     PaymentView,
     State,
+    Unauthenticated,
+    Unavailable,
     new_payment_id,
 )
-from nodes.core.money import parse_amount
-from nodes.core.violations import Malformed, parse_payment
-from nodes.runtime.crash_points import reach
-from nodes.runtime.database import DatabaseUnusable
-from orchestrator.console.errors import CannotDo
+from interbank.money import parse_amount
+from nodes.common.failpoints import failpoint
+from nodes.core.validation import Malformed, parse_payment
+from nodes.storage.sqlite.database import DatabaseUnusable
+from orchestrator.output.errors import CommandError
 from orchestrator.shell.commands import (
     CancelItem,
     Command,
@@ -44,8 +44,9 @@ from orchestrator.shell.commands import (
     ShowPayment,
     ShowStatement,
 )
-from orchestrator.shell.courier import Courier
+from orchestrator.shell.outbox_worker import Courier
 from orchestrator.shell.passwords import Passwords
+from orchestrator.shell.pending import WaitingPayments
 from orchestrator.shell.results import (
     Listed,
     LoggedIn,
@@ -59,7 +60,6 @@ from orchestrator.shell.results import (
     Stated,
 )
 from orchestrator.shell.statement import Period, make_statements
-from orchestrator.shell.waiting import WaitingPayments
 
 WATCH_EVERY_S = 1.0
 _PAGE_PAYMENTS = 100
@@ -127,7 +127,7 @@ class ShellSession:
                 self.waiting.look()
 
     def perform(self, command: Command) -> Result:  # noqa: PLR0911, PLR0912 - one return a command
-        """Carry out a command; raises `CannotDo`, or a `ClientError` from the gateway."""
+        """Carry out a command; raises `CommandError`, or a `ClientError` from the gateway."""
         match command:
             case LogIn(user):
                 return self._log_in(user)
@@ -149,11 +149,11 @@ class ShellSession:
             case ShowStatement(period, user):
                 return self._make_statements(period, user)
             case Plain.LIST_OUTBOX:
-                return Outboxed(tuple(self._outbox.items(self._demand_courier().user)))
+                return Outboxed(tuple(self._outbox.items(self._require_courier().user)))
             case Plain.SEND_OUTBOX:
                 return self._send_all()
             case CancelItem(payment_id):
-                self._demand_courier()
+                self._require_courier()
                 return Sent(self.waiting.cancel(payment_id))
             case _:
                 raise AssertionError(f"{command} is the terminal's business")
@@ -187,11 +187,11 @@ class ShellSession:
             newest = self._ask(lambda: self._client.payments(1, user=user)).payments
             seen = self._ask(lambda: self._client.balances(user=user))
             if seen.unavailable_banks:
-                raise CannotDo(f"{', '.join(seen.unavailable_banks)} is away, so its balance is unknown")
+                raise CommandError(f"{', '.join(seen.unavailable_banks)} is away, so its balance is unknown")
             page = self._ask(lambda: self._client.payments(_STATEMENT_PAGE_PAYMENTS, user=user))
             if page.payments[:1] == newest:
                 return Stated(period, tuple(make_statements(seen.balances, self._read_on(page, user), period)))
-        raise CannotDo("payments arrive too fast to read a consistent balance; try again when there are fewer")
+        raise CommandError("payments arrive too fast to read a consistent balance; try again when there are fewer")
 
     def _read_on(self, page: Page, user: str) -> Iterator[PaymentView]:
         """Yield the payments of a page and of all following pages."""
@@ -204,18 +204,18 @@ class ShellSession:
 
     def _log_in(self, user: str) -> Result:
         if self.is_logged_in:
-            raise CannotDo(f"{self.user} is logged in; run `logout` first")
+            raise CommandError(f"{self.user} is logged in; run `logout` first")
         password = self._passwords.find_or_ask(user)
         if password is None:
-            raise CannotDo(
+            raise CommandError(
                 "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"
             )
         try:
             session = self._client.log_in(user, password)
-        except NotLoggedIn:
+        except Unauthenticated:
             self._forget_password()
             raise
-        except (GatewayAway, OutcomeUnknown):
+        except (Unavailable, OutcomeUnknown):
             self._kept_password = password
             self._serve(user).wake()
             return NamedOnly(user)
@@ -241,21 +241,23 @@ class ShellSession:
         return self._courier
 
     def _change_password(self) -> PasswordChanged:
-        user, passwords = self._demand_courier().user, self._passwords
+        user, passwords = self._require_courier().user, self._passwords
         if passwords.ask is None or passwords.ask_new is None:
-            raise CannotDo("a password can be changed only in an interactive shell, or with the client library")
+            raise CommandError(
+                "a password can be changed only in an interactive shell, or with the client library"
+            )
         if not self.is_logged_in:
-            raise CannotDo(f"log in first: login {user}")
+            raise CommandError(f"log in first: login {user}")
         given = passwords.ask(user), passwords.ask_new()
         self._forget_password()
         with self._logging_in:
             try:
                 self._client.change_password(*given)
-            except NotLoggedIn as error:
-                raise CannotDo(str(error)) from error
-            except (GatewayAway, OutcomeUnknown) as error:
+            except Unauthenticated as error:
+                raise CommandError(str(error)) from error
+            except (Unavailable, OutcomeUnknown) as error:
                 said = "your password may be the new one or still the old one: try both"
-                raise CannotDo(f"{error}; {said}") from error
+                raise CommandError(f"{error}; {said}") from error
         return PasswordChanged(user)
 
     def _forget_password(self) -> None:
@@ -264,9 +266,9 @@ class ShellSession:
             self._passwords = replace(self._passwords, at_hand=None)
 
     def _log_out(self, *, everywhere: bool) -> LoggedOut:
-        user = self._demand_courier().user
+        user = self._require_courier().user
         if everywhere and not self.is_logged_in:
-            raise CannotDo(f"log in first: login {user}")
+            raise CommandError(f"log in first: login {user}")
         self.close()
         waiting = self.waiting.items
         with self._logging_in:  # a login that the courier is just renewing must end as well
@@ -275,7 +277,7 @@ class ShellSession:
                     self._client.log_out(everywhere=True)
                 elif self.is_logged_in:
                     # An unreachable gateway lets the login expire within the hour; here it is forgotten at once.
-                    with suppress(NotLoggedIn, GatewayAway, OutcomeUnknown):
+                    with suppress(Unauthenticated, Unavailable, OutcomeUnknown):
                         self._client.log_out()
             finally:
                 self.user, self.is_logged_in, self._kept_password = "", False, None
@@ -295,8 +297,8 @@ class ShellSession:
                 try:
                     self._client.log_in(user, password)
                     self.is_logged_in = True
-                    reach("client.login.renewed")
-                except NotLoggedIn:
+                    failpoint("client.login.renewed")
+                except Unauthenticated:
                     self._forget_password()
                 self._kept_password = None
             return self.is_logged_in
@@ -304,26 +306,26 @@ class ShellSession:
     def _ask_for_login(self, user: str) -> bool:
         return self._try_password(user, self._passwords.find_or_ask(user))
 
-    def _demand_courier(self) -> Courier:
+    def _require_courier(self) -> Courier:
         if self._courier is None:
-            raise CannotDo("log in first: login alice")
+            raise CommandError("log in first: login alice")
         return self._courier
 
     def _ask(self, call: Callable[[], T]) -> T:
         """Call the gateway, renewing the login if it has ended."""
-        courier = self._demand_courier()
+        courier = self._require_courier()
         try:
             try:
                 return call()
-            except NotLoggedIn:
+            except Unauthenticated:
                 if not (self._log_in_again(self.user) or self._ask_for_login(self.user)):
                     raise
                 if courier.is_login_needed:
                     courier.wake()
                 return call()
-        except NotLoggedIn as error:
-            raise CannotDo(f"{error}; write: login {self.user}") from error
-        except (GatewayAway, OutcomeUnknown):
+        except Unauthenticated as error:
+            raise CommandError(f"{error}; write: login {self.user}") from error
+        except (Unavailable, OutcomeUnknown):
             # The courier finds out when the gateway is back.
             courier.wake()
             raise
@@ -331,7 +333,7 @@ class ShellSession:
     # -- payments ---------------------------------------------------------------
 
     def _pay(self, command: Pay) -> Sent:
-        courier = self._demand_courier()
+        courier = self._require_courier()
         item = self.waiting.save(self._write_request(courier.user, command))
         try:
             self._carry(courier, item.request.payment_id)
@@ -345,7 +347,7 @@ class ShellSession:
 
         The user may be repeating it in the belief that it was lost, even if it has completed in the meantime.
         """
-        user = self._demand_courier().user
+        user = self._require_courier().user
         request = self._write_request(user, command)
         for item in reversed(self._outbox.items(user)):
             is_new = item.state is State.COMMITTED and time.time() - item.saved_at < _MOMENT_S
@@ -359,7 +361,7 @@ class ShellSession:
 
         A saved payment will still be sent.
         """
-        courier = self._demand_courier()
+        courier = self._require_courier()
         item = self.waiting.find_saved()
         if item is None:
             return None
@@ -373,11 +375,11 @@ class ShellSession:
             request = PaymentRequest(new_payment_id(), *accounts, amount_minor, self._currency, command.memo)
             parse_payment(request.payment_id, accounts, amount_minor, self._currency, command.memo)
         except (ValueError, Malformed) as error:
-            raise CannotDo(str(error)) from error
+            raise CommandError(str(error)) from error
         return request
 
     def _send_all(self) -> Outboxed:
-        courier = self._demand_courier()
+        courier = self._require_courier()
         before = self._find_waiting(courier)
         self._carry_all(courier)
         found = [item for item in self._outbox.all_items() if item.user == courier.user]

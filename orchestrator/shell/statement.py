@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from nodes.client import Balance, PaymentView
+from interbank import Balance, PaymentView
 
 
 class Period(NamedTuple):

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import click
 
-from nodes.client import CannotCancel, ClientError, Item, State
-from nodes.runtime.database import DatabaseUnusable
-from orchestrator.console.errors import CannotDo
-from orchestrator.console.exit_codes import DECLINED, FAILED, OK, QUEUED, USAGE
-from orchestrator.console.text_table import fold
-from orchestrator.shell import language
+from interbank import CannotCancel, ClientError, Item, State
+from nodes.storage.sqlite.database import DatabaseUnusable
+from orchestrator.output.errors import CommandError
+from orchestrator.output.exit_codes import DECLINED, FAILED, OK, QUEUED, USAGE
+from orchestrator.output.text_table import fold
+from orchestrator.shell import parser as language
 from orchestrator.shell.commands import (
     Choose,
     Command,
@@ -30,7 +30,7 @@ from orchestrator.shell.commands import (
     ShowHistory,
     Watch,
 )
-from orchestrator.shell.language import Mistake, parse
+from orchestrator.shell.parser import Mistake, parse
 from orchestrator.shell.rendering import describe_item, describe_waiting, render_json, render_text
 from orchestrator.shell.results import Outboxed, Result, Sent
 from orchestrator.shell.session import ShellSession
@@ -77,7 +77,7 @@ class Terminal:
             return OK if command is None else self._run(command)
         except Mistake as error:
             return self._complain(error, USAGE)
-        except (CannotDo, CannotCancel, ClientError, DatabaseUnusable) as error:
+        except (CommandError, CannotCancel, ClientError, DatabaseUnusable) as error:
             return self._complain(error, FAILED)
 
     def _run(self, command: Command) -> int:

@@ -3,7 +3,7 @@
 import asyncio
 import os
 
-from benchmarks.decision_log import DecisionLog
+from tests.benchmarks.decision_log import DecisionLog
 
 
 async def test_concurrent_decisions_share_a_sync(tmp_path):

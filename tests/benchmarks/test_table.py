@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from benchmarks.figures import Figures
-from benchmarks.table import BEGIN, END, Row, format_markdown, put_between_marks
-from orchestrator.benchmark.latencies import Latencies
-from orchestrator.benchmark.view import make_document
-from tests.orchestrator.benchmark.results import make_result
+from orchestrator.chaos.bench.latencies import Latencies
+from orchestrator.chaos.bench.view import make_document
+from tests.benchmarks.figures import Figures
+from tests.benchmarks.table import BEGIN, END, Row, format_markdown, put_between_marks
+from tests.unit.orchestrator.benchmark.results import make_result
 
 OURS = Figures(4500, 12.34, 30.0, 321.0)
 SLOW, FAST = Figures(900, 30, 60, 500), Figures(3000, 20, 40, 400)

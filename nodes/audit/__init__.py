@@ -1,0 +1,1 @@
+"""Reconciliation of all records, and verification of the hash chains."""

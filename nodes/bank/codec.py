@@ -1,0 +1,82 @@
+"""Converts between protobuf messages and the tuples of the rules; reads each field only once."""
+
+from collections.abc import Callable, Iterable
+
+from interbank.v1 import bank_pb2 as pb
+from nodes.bank.batch import Cut
+from nodes.core.authorization import Fields, Grant, is_rightful
+from nodes.core.ledger import Entry, Hold
+from nodes.core.models import Decide, Outcome, Prepare, Reason, make_all
+from nodes.core.soundness import Unsound, require_sound_keys
+from nodes.rpc.codec import write_head, write_key
+from nodes.rpc.columns import read_columns
+
+
+def read_prepares(request: pb.TransactRequest, find_grant: Callable[[str], Grant | None]) -> list[Prepare]:
+    """Return the prepares of a message, each with whether it is rightful; all have the message's epoch.
+
+    ``find_grant`` returns the content of a login. Raises `nodes.core.soundness.Unsound` if a login is missing, and
+    ValueError if the columns differ in length.
+    """
+    said = request.prepares
+    # Copied to lists, since protobuf creates each value anew on every access.
+    ids, payers, payer_banks = said.payment_ids[:], said.payers[:], said.payer_banks[:]
+    others = said.payees[:], said.payee_banks[:], said.amounts_minor[:], said.currencies[:]
+    judged = [None] * len(ids), _judge(said, zip(ids, payers, payer_banks, *others, strict=True), find_grant)
+    return make_all(Prepare, ids, payers, [request.epoch] * len(ids), payer_banks, *others, *judged)
+
+
+def _judge(said: pb.Prepares, fields: Iterable[Fields], find_grant: Callable[[str], Grant | None]) -> list[bool]:
+    """Tell for each payment, given by its fields, whether its payer ordered it."""
+    grants = list(map(find_grant, said.logins))
+    if said.login_numbers and max(said.login_numbers) >= len(grants):
+        raise Unsound("login_numbers: must each refer to a login in the message")
+    noted = zip(said.fingerprints, said.taken_at_us, said.login_numbers, strict=True)
+    return [
+        is_rightful(each, fingerprint, taken_at_us, grants[number])
+        for each, (fingerprint, taken_at_us, number) in zip(fields, noted, strict=True)
+    ]
+
+
+def read_decides(decides: pb.Decides) -> list[Decide]:
+    """Return the decisions of a message; raises `nodes.core.soundness.Unsound`."""
+    read = make_all(Decide, *read_columns(decides))
+    require_sound_keys(read)
+    return read
+
+
+def write_cut(cut: Cut, bank: str) -> pb.BankCut:
+    """Write the state of the books of ``bank``."""
+    totals = [
+        pb.CutTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)
+        for currency, clearing in sorted(cut.clearing.items())
+    ]
+    return pb.BankCut(
+        number=cut.number, bank=bank, head=write_head(cut.head), totals=totals, in_doubt=cut.in_doubt
+    )
+
+
+def write_hold(hold: Hold) -> pb.BankTransaction:
+    """Write a transaction in doubt."""
+    return _write_transaction(hold, pb.TRANSACTION_STATE_PREPARED)
+
+
+def write_entry(entry: Entry) -> pb.BankTransaction:
+    """Write how a transaction ended here."""
+    is_committed = entry.outcome is Outcome.COMMITTED
+    state = pb.TRANSACTION_STATE_COMMITTED if is_committed else pb.TRANSACTION_STATE_ABORTED
+    shown = _write_transaction(entry, state)
+    shown.reason = Reason(entry.reason).value  # type: ignore[assignment]
+    return shown
+
+
+def _write_transaction(known: Hold | Entry, state: pb.TransactionState.ValueType) -> pb.BankTransaction:
+    return pb.BankTransaction(
+        key=write_key(known[:3]),
+        state=state,
+        at_us=known.at_us,
+        debit_account=known.debit_account,
+        credit_account=known.credit_account,
+        amount_minor=known.amount_minor,
+        currency=known.currency,
+    )

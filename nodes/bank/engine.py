@@ -1,0 +1,94 @@
+"""The bank's main loop: queued messages in, one durable turn, votes out.
+
+Everything that touches the books passes through here, one turn at a time.
+"""
+
+import time
+from collections.abc import Callable
+
+from interbank.v1 import bank_pb2 as pb
+from nodes.audit.service import Standing, Standings
+from nodes.bank.authorization import Grants
+from nodes.bank.batch import Event, Opened, Received, Said, process_batch
+from nodes.bank.codec import read_decides, read_prepares, write_cut
+from nodes.common.batch_queue import Inbox
+from nodes.common.failpoints import failpoint
+from nodes.core.ledger import Ledger
+from nodes.core.models import Contradiction
+from nodes.core.participant import Participant
+from nodes.core.soundness import require_sound_prepares
+from nodes.rpc.codec import read_head, write_contradiction, write_head, write_key
+from nodes.rpc.columns import write_columns
+from nodes.storage.sqlite.bank import BankStore
+
+Reply = Callable[[pb.TransactResponse], None]
+
+
+class BankEngine:
+    """One bank's participant and its store, driven in turns. ``report`` is called with each contradiction."""
+
+    def __init__(
+        self, bank: str, store: BankStore, grants: Grants, report: Callable[[Contradiction], None]
+    ) -> None:
+        self.ledger = Ledger(store.find_account, store.holds())
+        self._bank = bank
+        self._participant = Participant(bank, self.ledger)
+        self._store = store
+        self._grants = grants
+        self._report = report
+        self._inbox: Inbox[Event] = Inbox()
+        self.standings = Standings()
+
+    async def run(self) -> None:
+        """Take turns until cancelled. After an exception the process must end at once."""
+        async for events in self._inbox.batches():
+            self._turn(events)
+
+    def open_stream(self, reply: Reply) -> None:
+        """Queue the answer to a new stream: everything that is in doubt."""
+        self._inbox.put(Opened(reply))
+
+    def receive(self, request: pb.TransactRequest, reply: Reply) -> None:
+        """Queue a message of the gateway; ``reply`` gets the answer once it is durable. Raises ValueError."""
+        if request.token_keys:
+            self._grants.use_keys(request.token_keys)
+        prepares, decides = read_prepares(request, self._grants.find), read_decides(request.decides)
+        require_sound_prepares(self._participant.bank, prepares)
+        if prepares:
+            failpoint("bank.prepare.received")
+        elif decides:
+            failpoint("bank.decision.received")
+        cut = request.cut, request.keep_books, request.freeze_file
+        head = read_head(request.head) if request.HasField("head") else None
+        self._inbox.put(Received(prepares, decides, reply, request.number, *cut, head))
+
+    def receive_decisions(self, decides: pb.Decides) -> None:
+        """Queue the answer to an inquiry. Raises ValueError."""
+        self._inbox.put(Received([], read_decides(decides), None))
+
+    def _turn(self, events: list[Event]) -> None:
+        failpoint("bank.turn.gathered")
+        for said in process_batch(self._participant, self._store, events, time.time_ns() // 1000):
+            for contradiction in said.contradictions:
+                failpoint("bank.contradiction.unreported")
+                self._report(contradiction)
+            if said.stream is not None:
+                if said.votes:
+                    failpoint("bank.vote.durable-unsent")
+                elif said.number and said.cut is None:
+                    failpoint("bank.entry.durable-unconfirmed")
+                said.stream(self._write_response(said))
+
+    def _write_response(self, said: Said) -> pb.TransactResponse:
+        response = pb.TransactResponse(
+            votes=write_columns(pb.Votes, said.votes),
+            done_number=said.number,
+            in_doubt=map(write_key, said.in_doubt),
+            contradictions=map(write_contradiction, said.contradictions),
+            head=write_head(self._store.chain.head),
+        )
+        if said.cut is not None:
+            response.cut.CopyFrom(write_cut(said.cut, self._bank))
+            if said.cut.accounts is not None:
+                self.standings.keep(said.cut.number, Standing(said.cut.accounts.page, said.cut.holds))
+        return response

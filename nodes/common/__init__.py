@@ -1,0 +1,1 @@
+"""What every node shares: process start-up, errors, failpoints and file reloading."""

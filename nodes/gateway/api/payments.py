@@ -1,0 +1,293 @@
+"""What clients call: logins, payments, history, balances.
+
+Authentication and roles are settled before a method here runs (the access rules in
+payment.proto). What remains is ownership: customers act only on their own accounts and
+payments, and anything of another user's looks as if it did not exist.
+"""
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+
+import grpc
+
+from interbank.names import is_bank_name, is_user_name
+from interbank.v1 import access_pb2, bank_pb2, payment_pb2_grpc
+from interbank.v1 import payment_pb2 as pb
+from nodes.common.failpoints import failpoint
+from nodes.common.tasks import this_task
+from nodes.core.coordinator import BankUnknown, Contradicted, Decided
+from nodes.core.models import Decision
+from nodes.core.validation import Malformed, format_payment_id, parse_payment_id
+from nodes.gateway.api.errors import RETRY_AFTER_S, explain, note_authority, read_own_payment
+from nodes.gateway.api.payment_stream import PaymentStreams
+from nodes.gateway.asking import ask_all
+from nodes.gateway.audit_log import PaymentAudit
+from nodes.gateway.auth.sessions import Logins
+from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment, write_time
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.access import Login, current_caller
+from nodes.rpc.errors import RpcError, refuse_fields
+from nodes.rpc.floods.capacity import Capacity
+from nodes.rpc.floods.connections import read_host
+from nodes.rpc.floods.pace import Pace, Places
+from nodes.rpc.floods.right_of_way import Requester
+from nodes.rpc.types import Context
+from nodes.storage.sqlite.gateway import GatewayStore
+
+_PAGE_SIZE = 20
+_PAGE_SIZE_MAX = 500
+_PAGES_MAX = 160
+"""Pages of history and lists of logins requested and not sent yet, each at most some 100 KB; one certificate
+may have half of them."""
+_ROWS_AT_ONCE = 500
+_BALANCE_WITHIN_S = 0.006
+"""Each bank gets one balance request at a time, or the next after this delay, since a bank may be far away.
+Waiting requests cost nothing, while sixty at once would delay all payments by a quarter of a second."""
+_ROWS_AS_ONE_PAYMENT = 4
+"""Reading so many costs as much as a payment on a stream."""
+_ROWS_AS_ONE_REQUEST = 12
+"""So a page of more than about a hundred makes its reader a crowd (`nodes.rpc.floods.right_of_way`)."""
+_NEWEST = 2**63 - 1
+
+
+class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
+    """The gateway's interface for clients."""
+
+    def __init__(self, logins: Logins, loop: PaymentEngine, store: GatewayStore, audit: PaymentAudit) -> None:
+        self._logins = logins
+        self._loop = loop
+        self._store = store
+        self._audit = audit
+        self._pages = Capacity("pages", _PAGES_MAX)
+        self._page_pace = Pace(_ROWS_AT_ONCE)
+        self._balance_places = defaultdict[str, Places](lambda: Places(1))
+        """By bank, so that one that does not answer does not block the others."""
+        self.streams = PaymentStreams(
+            loop, audit, lambda caller: logins.authenticate(caller.token, caller.thumbprint)
+        )
+
+    # -- logins -----------------------------------------------------------------
+
+    async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
+        """Exchange name and password for a token; set a new password if the request has one."""
+        caller = current_caller()
+        logged_in = await self._logins.log_in(request.user, request.password, caller, request.new_password)
+        did, host = "change-password" if request.new_password else "login", read_host(context.peer())
+        self._audit.note(caller, did, user=logged_in.user, login=logged_in.token_id, host=host)
+        failpoint("gateway.login.unanswered")
+        return pb.LoginResponse(
+            token=logged_in.token,
+            expires_at=write_time(int(logged_in.expires_at * 1_000_000)),
+            user=logged_in.user,
+            role=logged_in.role,  # type: ignore[arg-type]
+        )
+
+    async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
+        """End the login of this call, or all logins of its user."""
+        self._logins.log_out(_login(), everywhere=request.everywhere)
+        self._audit.note(current_caller(), "logout-everywhere" if request.everywhere else "logout")
+        failpoint("gateway.logout.durable-unanswered")
+        return pb.LogoutResponse()
+
+    async def ListLogins(self, request: pb.ListLoginsRequest, context: Context) -> pb.ListLoginsResponse:
+        """List the user's valid logins."""
+        own = _login()
+        self._take_page(current_caller().holder, context)
+        held = self._logins.held(own.user)
+        await self._page_pace.begin(len(held), own.user)
+        logins = [
+            pb.ActiveLogin(
+                since=write_time(int(login.since * 1_000_000)),
+                expires_at=write_time(int(login.expires_at * 1_000_000)),
+                certificate=login.certificate,
+                is_own=login.token_id == own.token_id,
+            )
+            for login in held
+        ]
+        return pb.ListLoginsResponse(logins=logins)
+
+    # -- payments ---------------------------------------------------------------
+
+    async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
+        """Carry out one payment, and answer when its outcome is durable."""
+        payment = read_own_payment(request, _login().user)
+        if isinstance(payment, RpcError):
+            raise payment
+        self._audit.pay(current_caller(), [payment])
+        failpoint("gateway.pay.admitted")
+        answer = await self._loop.pay(payment, note_authority(current_caller(), payment, time.time_ns() // 1000))
+        failpoint("gateway.pay.unanswered")
+        if not isinstance(answer, Decided):
+            raise explain(answer)
+        decision = answer.decision
+        return pb.PayResponse(
+            payment_id=request.payment_id,
+            outcome=decision.outcome.value,  # type: ignore[arg-type]
+            reason=decision.reason.value,  # type: ignore[arg-type]
+            replayed=answer.replayed,
+            decided_at=write_time(decision.decided_at_us),
+        )
+
+    def PayMany(
+        self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
+    ) -> AsyncIterator[pb.PayManyResponse]:
+        """Carry out many payments per message; results are batched and sent as they come."""
+        return self.streams.carry(request_iterator)
+
+    async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
+        """Return one payment that concerns the user.
+
+        NOT_FOUND takes all earlier requests into account, and is not said while records may be missing, since a
+        client may conclude that its payment never happened.
+        """
+        user = self._find_subject(request.user)
+        payment_id = read_payment_id(request.payment_id)
+        shown = self._find_payment(payment_id, user, request.payer)
+        if shown is None:
+            await self._loop.catch_up()
+            shown = self._find_payment(payment_id, user, request.payer)
+        if shown is None:
+            if bank := self._loop.coordinator.contradicted.get((payment_id, user)):
+                raise explain(Contradicted(bank))
+            if self._loop.coordinator.may_lack_records:
+                said = "the gateway's records may be incomplete: it has yet to compare them with every bank's"
+                raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=RETRY_AFTER_S)
+            raise RpcError(grpc.StatusCode.NOT_FOUND, f"{user} has no payment {request.payment_id}")
+        return pb.GetPaymentResponse(payment=shown)
+
+    def _find_subject(self, asked: str) -> str:
+        """Return the user whose payments or balances are requested: the caller, or the one that an auditor names.
+
+        Looking at another user is written to the audit log.
+        """
+        login = _login()
+        if login.role == access_pb2.ROLE_AUDITOR:
+            if not is_user_name(asked):
+                raise refuse_fields(("user", "an auditor must name the user whose accounts to show"))
+        elif asked not in ("", login.user):
+            said = f"{login.user} may not look at anyone else's accounts"
+            raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
+        user = asked or login.user
+        if user != login.user:
+            self._audit.note(current_caller(), "look", about_user=user)
+        return user
+
+    def _find_payment(self, payment_id: bytes, user: str, payer: str) -> pb.Payment | None:
+        under_way = self._loop.coordinator.open.get((payment_id, user))
+        if under_way is not None and payer in ("", user):
+            return write_open_payment(under_way.payment, user, under_way.created_at_us)
+        decisions = self._store.decisions_of(payment_id)
+        # The user's own first: a payer may have used the same id.
+        for decision in sorted(decisions, key=lambda decision: decision.payment.payer != user):
+            if _concerns(decision, user) and payer in ("", decision.payment.payer):
+                return write_decision(decision, user)
+        return None
+
+    async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
+        """Return a page of the user's payments, newest first."""
+        user = self._find_subject(request.user)
+        size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE
+        before = self._find_place(request.page_token, user) if request.page_token else _NEWEST
+        self._take_page(current_caller().holder, context)
+        reader, page = current_caller().requester, pb.ListPaymentsResponse()
+        while len(page.payments) < size:
+            rows = await self._take_turn(reader, size - len(page.payments))
+            decisions = self._store.history(user, before, rows + 1)
+            page.payments.extend(write_decision(decision, user) for decision in decisions[:rows])
+            if len(decisions) <= rows:
+                break
+            last = decisions[rows - 1]
+            before = last.sequence
+        else:
+            page.next_page_token = _write_page_token(last)
+        # Only now: whoever asks for a large page of a short history is no crowd.
+        self._loop.right_of_way.count(reader, len(page.payments) // _ROWS_AS_ONE_REQUEST)
+        return page
+
+    async def _take_turn(self, reader: Requester, rows: int) -> int:
+        """Wait until ``reader`` may read some of ``rows`` rows of history; return how many."""
+        way = self._loop.right_of_way
+        if way.must_give_way(reader):
+            rows = min(rows, way.payments_at_once * _ROWS_AS_ONE_PAYMENT)
+            await way.give_way(reader, rows // _ROWS_AS_ONE_PAYMENT)
+        else:
+            await self._page_pace.begin(rows, reader.user)
+        return rows
+
+    def _find_place(self, page_token: str, user: str) -> int:
+        """Return the sequence of the payment that the previous page ended with; it must concern the user."""
+        payer, _, payment_id = page_token.partition("/")
+        with suppress(Malformed):
+            for decision in self._store.decisions_of(parse_payment_id(payment_id)):
+                if decision.payment.payer == payer and _concerns(decision, user):
+                    return decision.sequence
+        raise refuse_fields(("page_token", "must be empty or an unchanged next_page_token"))
+
+    def _take_page(self, holder: str, context: Context) -> None:
+        """Take a place for a page until it is sent: otherwise callers that do not read could fill the memory."""
+        self._pages.take(holder)
+        context.add_done_callback(lambda _: self._pages.give_back(holder))  # type: ignore[arg-type]  # a protocol
+
+    # -- balances ---------------------------------------------------------------
+
+    async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
+        """Ask one bank, or all, for the user's account."""
+        user = self._find_subject(request.user)
+        links = [self._find_link(user, request.bank)] if request.bank else self._loop.sorted_links()
+        answers, away = await ask_all(links, partial(self._ask_balances, this_task(), _login().user, user))
+        awaited = () if request.bank else self._loop.awaited_banks()
+        balances = [balance for answer in answers.values() for balance in answer.balances]
+        response = pb.GetBalanceResponse(balances=balances, unavailable_banks=sorted([*away, *awaited]))
+        if request.bank and not response.balances:
+            raise _explain_no_balance(user, request.bank, is_away=bool(response.unavailable_banks))
+        return response
+
+    async def _ask_balances(
+        self, call: "asyncio.Task[object]", asker: str, user: str, link: BankLink
+    ) -> bank_pb2.GetBalancesResponse:
+        async with self._balance_places[link.name].hold(asker):
+            if call.done():
+                # Its caller has left. Clients that keep leaving would otherwise make this queue grow without end.
+                raise ConnectionError("nobody waits for the answer")
+            asking = asyncio.create_task(link.balances(user))
+            try:
+                await asyncio.wait([asking], timeout=_BALANCE_WITHIN_S)
+            except asyncio.CancelledError:
+                asking.cancel()
+                raise
+        return await asking
+
+    def _find_link(self, user: str, bank: str) -> BankLink:
+        if bank in self._loop.awaited_banks():
+            raise _explain_no_balance(user, bank, is_away=True)
+        if not is_bank_name(bank) or bank not in self._loop.links:
+            raise explain(BankUnknown(bank, "bank"))
+        return self._loop.links[bank]
+
+
+def _explain_no_balance(user: str, bank: str, *, is_away: bool) -> RpcError:
+    if is_away:
+        return RpcError(grpc.StatusCode.UNAVAILABLE, f"{bank} is away; try again", retry_after_s=RETRY_AFTER_S)
+    return RpcError(grpc.StatusCode.NOT_FOUND, f"{user} has no account at {bank}")
+
+
+def _login() -> Login:
+    login = current_caller().login
+    assert login is not None, "the access rule of this RPC asks for a login"
+    return login
+
+
+def _concerns(decision: Decision, user: str) -> bool:
+    """Tell whether a user may see a payment: one of their own, or one that they received."""
+    payment = decision.payment
+    return user == payment.payer or (user == payment.payee and decision.is_committed)
+
+
+def _write_page_token(last: Decision) -> str:
+    """Name the last payment of a page; its sequence would reveal how many payments others make."""
+    return f"{last.payment.payer}/{format_payment_id(last.payment.payment_id)}"

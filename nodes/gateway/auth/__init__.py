@@ -1,0 +1,1 @@
+"""User authentication: passwords, sessions and tokens."""

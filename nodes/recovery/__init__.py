@@ -1,0 +1,1 @@
+"""Rebuilding a lost database from the other nodes."""

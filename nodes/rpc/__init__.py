@@ -1,0 +1,1 @@
+"""The gRPC server, its interceptors, and channels to other nodes."""

@@ -1,0 +1,1 @@
+"""TLS, tokens, passwords, revocation and users."""

@@ -1,0 +1,1 @@
+"""Durable state. All SQL is here."""

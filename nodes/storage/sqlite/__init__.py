@@ -1,0 +1,1 @@
+"""The SQLite stores of the gateway and of a bank."""

@@ -1,0 +1,1 @@
+"""A temporary cluster, a workload, a checker and a report."""

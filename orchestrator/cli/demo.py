@@ -1,0 +1,57 @@
+"""`cluster demo`: shows a payment that survives the death of a bank."""
+
+import json
+import os
+import sys
+
+import click
+
+from orchestrator.cli.options import folder_option, output_option
+from orchestrator.config.folder import ClusterFolder
+from orchestrator.output.exit_codes import FAILED, OK
+
+_UP_WITHIN_S = 30.0
+
+
+@click.command()
+@output_option
+@folder_option
+def demo(*, output: str, folder: ClusterFolder) -> None:
+    """Kill a bank between its vote and the decision, and watch the payment complete anyway.
+
+    Starts the cluster if it is not up. A customer of the first bank in cluster.yaml pays a customer of the
+    second. The first bank votes yes and is killed with -9 before the decision; it restarts, asks the gateway,
+    and posts the payment. At the end the books of all banks are added up. Takes some seconds; exits with 1 if
+    any step fails. If the payer does not have the demo password, theirs is taken from CLUSTER_PASSWORD.
+
+    \b
+    Examples:
+      cluster demo
+    """
+    from orchestrator.chaos.demonstration import Demonstration, DemonstrationFailed, find_cast
+    from orchestrator.cli.up import bring_up
+    from orchestrator.config.config import load
+    from orchestrator.ops.status import exit_code
+    from orchestrator.ops.status_view import show_status
+    from orchestrator.supervisor.books_gone import require_books
+    from orchestrator.supervisor.starting import all_serve
+
+    config = load(folder.config)
+    cast = find_cast(config)
+    require_books(folder)
+    nodes, _ = bring_up(config, _UP_WITHIN_S)
+    if not all_serve(nodes):
+        code = exit_code(nodes)
+        show_status(nodes, output, code)
+        sys.exit(code)
+    password = os.environ.get("CLUSTER_PASSWORD")
+    is_json, failure = output == "json", ""
+    steps: list[str] = []
+    try:
+        Demonstration(config, cast, password, steps.append if is_json else click.echo).run()
+    except DemonstrationFailed as error:
+        failure = str(error)
+        click.echo(f"FAILED: {failure}", err=True)
+    if is_json:
+        click.echo(json.dumps({"steps": steps, "failure": failure}, ensure_ascii=False))
+    sys.exit(FAILED if failure else OK)

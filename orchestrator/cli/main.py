@@ -1,0 +1,180 @@
+"""The `cluster` command: runs the requested subcommand and reports any error in one line.
+
+Each subcommand is imported only when it is called, which keeps help and completion fast. Errors go to stderr
+for people; with `-o json` they also go to stdout as an object.
+"""
+
+import importlib
+import io
+import os
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NoReturn
+
+import click
+
+from orchestrator.output.exit_codes import CANNOT_TELL, FAILED, INTERRUPTED, OK
+
+COMMANDS = {
+    "init": "Write a cluster.yaml and a users.json to start with.",
+    "up": "Start the gateway and the banks, and wait until all serve.",
+    "status": "Show the state of every node, and any problem.",
+    "metrics": "Print or serve metrics for Prometheus.",
+    "shell": "Log in, pay, and see balances and history.",
+    "demo": "Kill a bank during a payment, and watch the payment complete.",
+    "logs": "Show the logs of the nodes, merged by time.",
+    "events": "Show when nodes started, exited, hung and were restarted.",
+    "ps": "Show the processes of the cluster.",
+    "restart": "Restart one node, or all of them one after another.",
+    "audit": "Check that all records agree and that no money was made or lost.",
+    "indoubt": "List and settle payments whose outcome a bank does not know.",
+    "backup": "Save the books, settings and keys, even while payments continue.",
+    "restore": "Replace the books with those of a backup.",
+    "recover": "Rebuild the records of a node whose file was lost.",
+    "settlement": "Show what the banks owe each other.",
+    "payment": "List payments, show the records of one, and explain its outcome.",
+    "chaos": "Break nodes, and the links between them, on purpose.",
+    "export": "Write the files that a bank on another host needs.",
+    "certs": "List, replace and revoke certificates.",
+    "user": "Hash passwords for users.json.",
+    "bench": "Measure payments a second, their latency and their cost.",
+    "doctor": "Check the machine, the configuration and the nodes for problems.",
+    "down": "Stop all nodes.",
+}
+"""Each command with its line in the help; the command is orchestrator.cli.<name>.<name>."""
+
+
+class _Commands(click.Group):
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in COMMANDS:
+            if ctx.resilient_parsing:
+                return None
+            raise click.NoSuchCommand(cmd_name, possibilities=COMMANDS, ctx=ctx)
+        command = getattr(importlib.import_module(f"orchestrator.cli.{cmd_name}"), cmd_name)
+        assert isinstance(command, click.Command)
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl(list(COMMANDS.items()))
+
+
+def _show_version(ctx: click.Context, _: click.Parameter, is_asked: bool) -> None:
+    if is_asked:
+        from importlib.metadata import PackageNotFoundError, version
+
+        try:
+            click.echo(f"cluster {version('secure-distributed-payment-gateway')}")
+        except PackageNotFoundError:
+            click.echo("cluster, from a checkout that is not installed")
+        ctx.exit()
+
+
+@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_version,
+    help="Show the version and exit.",
+)
+def cluster() -> None:
+    """Run a cluster of a payment gateway and banks on this machine.
+
+    \b
+    Start with:
+      cluster up
+      cluster shell
+    """
+
+
+def main() -> None:
+    """Run a command. Report errors that people can fix in one line; show a traceback for bugs."""
+    _be_heard_or_not()
+    # click drops colours when output is piped, but ignores NO_COLOR.
+    color = False if os.environ.get("NO_COLOR") else None
+    # `status` reports the nodes' health as its exit code, so a failure of the command itself needs another code.
+    own_code = CANNOT_TELL if _find_command(sys.argv[1:]) == "status" else None
+    failed = own_code or FAILED
+    try:
+        code = cluster.main(prog_name="cluster", standalone_mode=False, color=color)
+    except click.UsageError as error:
+        error.show()
+        _end(error.format_message(), own_code or error.exit_code)
+    except click.ClickException as error:
+        click.echo(f"error: {error.format_message()}", err=True)
+        _end(error.format_message(), own_code or error.exit_code)
+    except (click.Abort, KeyboardInterrupt):
+        click.echo("interrupted", err=True)
+        _end("interrupted", INTERRUPTED)
+    except BrokenPipeError:
+        # The reader closed the pipe; nothing more can be printed.
+        sys.stderr.close()
+        sys.exit(failed)
+    except Exception as error:
+        said = _explain(error)
+        if said is None:
+            _tell_program(f"{type(error).__name__}: {error}", failed)
+            raise
+        lines = [*said.splitlines(), *getattr(error, "__notes__", ())]
+        for line in lines:
+            click.echo(f"error: {line}", err=True)
+        _end("\n".join(lines), failed)
+    sys.exit(code if isinstance(code, int) else OK)
+
+
+def _be_heard_or_not() -> None:
+    """Keep printing from failing halfway: replace closed streams (``2>&-``) and unencodable characters (₹)."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), mode, errors="replace"))
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="replace")
+
+
+def _find_command(words: Sequence[str]) -> str:
+    """Return the name of the called command, even if its arguments cannot be parsed; `cluster` has only flags."""
+    return next((word for word in words if not word.startswith("-")), "")
+
+
+def _end(said: str, code: int) -> NoReturn:
+    _tell_program(said, code)
+    sys.exit(code)
+
+
+def _explain(error: Exception) -> str | None:
+    """Return the message for people, or None if the error is a bug."""
+    # Our own errors have one, and system errors name their file.
+    if type(error).__module__.partition(".")[0] in ("orchestrator", "nodes") or isinstance(error, OSError):
+        said = str(error)
+        # What a client says of a node that it cannot reach.
+        return f"{said}: `cluster status` shows why" if said.endswith(" is away") else said
+    if isinstance(error, UnicodeEncodeError):
+        # Python keeps such bytes of arguments and the environment as characters that no other text has.
+        return "an argument or CLUSTER_PASSWORD is not valid UTF-8"
+    from nodes.storage.sqlite.database import is_of_the_disk
+
+    return f"the disk is full or failing: {error}" if is_of_the_disk(error) else None
+
+
+def _tell_program(said: str, code: int) -> None:
+    """Print the error as an object on stdout, in place of the result or after a part, if JSON was asked for."""
+    if not _is_json_asked(sys.argv[1:]):
+        return
+    import json
+
+    # The reader may be gone or the disk full. ASCII only, since a file name need not be valid text.
+    with suppress(OSError):
+        click.echo(json.dumps({"error": said, "exit_code": code}))
+
+
+def _is_json_asked(words: Sequence[str]) -> bool:
+    """Return whether the arguments ask for JSON; click may have failed before it parsed that option."""
+    given = " ".join(words).partition(" -- ")[0]
+    return re.search(r"(?:^| )(?:-[a-zA-Z]*o ?|--output[ =])json(?: |$)", given) is not None

@@ -1,1 +1,0 @@
-"""The commands, one file each; `orchestrator.cli` imports only the one that is called."""

@@ -1,1 +1,0 @@
-"""From files to a running cluster and back: preparing, planning, starting and stopping the nodes."""

@@ -1,0 +1,120 @@
+"""Audits a cluster: its running nodes, or the files of stopped ones."""
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+
+from interbank import Item, Outbox, PaymentRequest, State
+from interbank.money import format_amount
+from interbank.sanitize import make_visible
+from nodes.audit.checks import Report, audit
+from nodes.audit.reconcile import Finding
+from nodes.audit.remote import read_books
+from nodes.core.models import Outcome
+from nodes.core.records import Told
+from nodes.core.validation import parse_payment_id
+from nodes.storage.sqlite.reader import make_writable, open_books
+from orchestrator.config.config import ClusterConfig
+from orchestrator.config.folder import ClusterFolder
+from orchestrator.ops.operator_line import call_bank, call_gateway
+from orchestrator.output.errors import CommandError
+
+_LOOKS = 3
+_OUTCOMES = {
+    State.COMMITTED: Outcome.COMMITTED,
+    State.DECLINED: Outcome.DECLINED,
+    State.REFUSED: None,
+    State.EXPIRED: None,
+    State.CANCELLED: None,
+}
+"""The outcome that an item's final state claims; None means that it was never paid."""
+
+
+def find_books(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str, Path]:
+    """Return the path of each bank's books: the ``given`` file, else the local one. Raises `CommandError`."""
+    for name in given:
+        if name not in config.banks:
+            raise CommandError(f"there is no bank {name[:40]!r}; known banks: {', '.join(config.banks)}")
+    for name, address in config.elsewhere.items():
+        if name not in given:
+            raise CommandError(
+                f"the books of {name} are on another host, at {address}: stop it, copy its state/{name}.db (and"
+                f" -wal, if it exists), and give --bank {name} FILE; if it has never run, remove it from"
+                " cluster.yaml for now; without --files, `cluster audit` asks the running banks"
+            )
+    return {name: given.get(name, config.folder.database(name)) for name in config.banks}
+
+
+def audit_files(folder: ClusterFolder, books: Mapping[str, Path], told: Iterable[Told] = ()) -> Report:
+    """Audit the database files of a stopped cluster without changing them; ``books`` has the file of each bank.
+
+    Raises `nodes.storage.sqlite.database.DatabaseUnusable` for a file that is missing, in use or unreadable.
+    """
+    with open_books(folder.database("gateway"), books) as (gateway, opened):
+        return audit(gateway, opened, told)
+
+
+def audit_running(config: ClusterConfig, outbox: Path | None = None) -> Report:
+    """Audit a running cluster; raises `interbank.ClientError` while a node is unavailable.
+
+    Findings are checked again at later cuts; only those that appear in every look are reported.
+    """
+    with ExitStack() as lines:
+        gateway = lines.enter_context(call_gateway(config))
+        banks = {name: lines.enter_context(call_bank(config, name)) for name in config.banks}
+
+        def look() -> Report:
+            # Read the outbox first, so that everything it says is on record by the time of the cut.
+            told = read_told(outbox) if outbox else []
+            with read_books(gateway, banks) as books:
+                return audit(*books, told)
+
+        return look_again(look)
+
+
+def look_again(look: Callable[[], Report]) -> Report:
+    """Return a report with only those findings that several looks agree on; stop at the first clean one."""
+    report = look()
+    for _ in range(_LOOKS - 1):
+        if not report.findings:
+            break
+        found = {_what(finding) for finding in report.findings}
+        report = look()
+        report = report._replace(findings=[each for each in report.findings if _what(each) in found])
+    return report
+
+
+def _what(finding: Finding) -> tuple[object, ...]:
+    """Identify a finding without the amounts in it, which change from look to look."""
+    return finding.check, finding.node, finding.key
+
+
+def describe_money(report: Report) -> str:
+    """Return whether the books of all banks add up, and the totals."""
+    money = report.money.items()
+    amounts = ", ".join(f"{format_amount(sums.paid_in, currency)} {currency}" for currency, sums in money)
+    return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {make_visible(amounts)}"
+
+
+def read_told(outbox: Path) -> list[Told]:
+    """Return the final outcomes recorded in this outbox; nothing if it does not exist."""
+    items = (item for item in read_items(outbox) if item.state.is_final)
+    return [note_told(item.user, item.request, _OUTCOMES[item.state]) for item in items]
+
+
+def read_items(outbox: Path) -> list[Item]:
+    """Return everything in this outbox, which may be on a read-only disk; nothing if it does not exist."""
+    with make_writable(outbox) as file:
+        return Outbox(file).all_items()
+
+
+def note_told(user: str, request: PaymentRequest, outcome: Outcome | None) -> Told:
+    """Return a record of what a user was told about a payment."""
+    return Told(
+        key=(parse_payment_id(request.payment_id), user),
+        payer_account=request.payer_account,
+        payee_account=request.payee_account,
+        amount_minor=request.amount_minor,
+        currency=request.currency,
+        outcome=outcome,
+    )

@@ -1,0 +1,147 @@
+"""A bank on another host: here, a folder that has only what `cluster export` wrote."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+
+import pytest
+
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.watching import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+class Host:
+    """The other host: a folder, what was copied into it, and the bank that runs there."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.bank = None
+
+    def copy(self, cluster):
+        cluster.run("export", "SBI", "parcel")
+        shutil.copytree(cluster.folder / "parcel", self.folder, dirs_exist_ok=True)
+
+    def start(self):
+        self.bank = subprocess.Popen(
+            [self.folder / "start"], cwd="/", env={**os.environ, "PYTHON": sys.executable}, stderr=subprocess.PIPE
+        )
+
+    def stop(self):
+        if self.bank is not None:
+            self.bank.terminate()
+            self.bank.communicate(timeout=DEADLINE_S)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        port = cluster.ports["60053"]
+        config.write_text(
+            config.read_text().replace(
+                f"    address: localhost:{port}\n", f"    address: 127.0.0.2:{port}\n    runs: elsewhere\n"
+            )
+        )
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    host = Host(tmp_path_factory.mktemp("host"))
+    yield host
+    host.stop()
+
+
+def serial(cluster, name):
+    rows = json.loads(cluster.run("certs", "ls", "-o", "json").stdout)["certificates"]
+    return next((row["serial"], row["shown_serial"]) for row in rows if row["name"] == name)
+
+
+def is_serving(cluster):
+    return cluster.nodes()["SBI"]["is_ready"]
+
+
+def test_up_starts_the_other_nodes_and_says_what_the_banks_host_needs(cluster):
+    done = cluster.run("up")
+    assert (
+        "SBI runs elsewhere: run `cluster export SBI` and copy the result to its host, and start it there."
+        in done.stderr
+    )
+    sbi = cluster.nodes()["SBI"]
+    assert (sbi["state"], sbi["pid"]) == ("ELSEWHERE", None)
+    assert not (cluster.folder / "state" / "SBI.db").exists()
+    cluster.run("status", expect=2)
+    for words in ("restart SBI", "chaos kill SBI", "logs SBI"):
+        assert "SBI runs elsewhere" in cluster.run(*words.split(), expect=1).stderr
+
+
+def test_the_export_is_complete_and_private(cluster, host):
+    host.copy(cluster)
+    files = [path for path in host.folder.rglob("*") if path.is_file()]
+    assert {str(path.relative_to(host.folder)) for path in files} == {
+        "start", "certs/ca/ca.crt", "certs/ca/revoked.json", "certs/bank/SBI.crt", "certs/bank/SBI.key",
+        "state/SBI.accounts.json",
+    }  # fmt: skip
+    assert not any(path.stat().st_mode & 0o077 for path in files)
+    host.start()
+    wait_until(lambda: is_serving(cluster), "SBI serves")
+    cluster.run("status")
+
+
+def test_the_bank_pays_and_is_audited_after_a_gateway_restart(cluster, host):
+    assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
+    cluster.run("restart", "gateway")
+    wait_until(lambda: is_serving(cluster), "SBI serves")
+    assert "Paid" in cluster.shell("bob", "pay charlie@SBI 5 from HDFC")
+    assert "all records agree" in cluster.run("audit").stdout
+
+
+def test_accounts_at_an_absent_bank_elsewhere_are_not_reported_as_unknown(cluster, host):
+    host.stop()
+    cluster.run("restart", "gateway", expect=None)
+    began = time.monotonic()
+    wait_until(lambda: time.monotonic() - began > 11, "the gateway would tell of accounts at unknown banks")
+    cluster.run("status", expect=2)
+    host.start()
+    wait_until(lambda: is_serving(cluster), "SBI serves")
+
+
+def test_a_new_certificate_counts_only_once_the_bank_uses_it(cluster, host):
+    before, _ = serial(cluster, "SBI")
+    refused = cluster.run("certs", "rotate", "SBI", "--wait", "500ms", expect=1)
+    assert "SBI does not use its new certificate" in refused.stderr
+    assert "`cluster export SBI`" in refused.stderr
+    made, shown = serial(cluster, "SBI")
+    assert shown == before != made
+    host.copy(cluster)
+    wait_until(lambda: serial(cluster, "SBI") == (made, made), "SBI shows its new certificate")
+
+
+def test_an_authority_change_needs_two_exports(cluster, host):
+    for lacking in ("does not trust", "does not use its new certificate"):
+        refused = cluster.run("certs", "rotate", "--ca", "--wait", "3s", expect=1)
+        assert f"SBI {lacking}" in refused.stderr
+        host.copy(cluster)
+    done = cluster.run("certs", "rotate", "--ca")
+    assert "the old authority is no longer trusted" in done.stderr
+
+
+def test_the_bank_can_return_after_an_authority_change(cluster, host):
+    host.stop()
+    host.start()
+    wait_until(lambda: is_serving(cluster), "SBI serves")
+    assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
+
+
+def test_a_file_audit_can_include_the_books_copied_from_the_other_host(cluster, host):
+    assert "SBI runs elsewhere: it was not stopped there." in cluster.run("down").stderr
+    host.stop()
+    refused = cluster.run("audit", "--files", expect=1)
+    assert "the books of SBI are on another host" in refused.stderr
+    books = str(host.folder / "state" / "SBI.db")
+    assert "all records agree" in cluster.run("audit", "--files", "--bank", "SBI", books).stdout

@@ -1,0 +1,97 @@
+"""Programs of others: the examples that the project offers them, and a client in another language."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+import interbank
+from orchestrator.chaos.harness.cluster import ScratchCluster
+from tests.support.running_cluster import environment
+from tests.support.running_nodes import ROOT
+
+pytestmark = pytest.mark.cluster
+
+
+def run(folder, *command, password=""):
+    env = environment(password)
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
+
+
+def test_the_client_librarys_first_example_pays_as_written(cluster):
+    """It leaves it to the reader to define ``password`` and ``save``."""
+    assert interbank.__doc__ is not None
+    _, example = interbank.__doc__.split(":\n\n", 1)
+    example = textwrap.dedent(example.partition("\n\nThere are three outcomes")[0])
+    example = example.replace("50052", str(cluster.gateway_port))
+    program = f"password, save = 'alice123', print\n{example}\nprint(result.outcome)"
+    done = run(cluster.folder, sys.executable, "-c", program)
+    assert done.stdout.splitlines()[-1:] == ["committed"], done.stderr
+
+
+def test_the_readmes_example_of_a_test_passes_as_written_and_leaves_nothing(tmp_path):
+    [example] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    (tmp_path / "test_checkout.py").write_text(example)
+    command = sys.executable, "-m", "pytest", "-q", "--basetemp", str(tmp_path / "made"), "test_checkout.py"
+    done = run(tmp_path, *command)
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
+    assert not list((tmp_path / "made").glob("cluster-*"))
+
+
+def test_a_scratch_cluster_has_every_attribute_that_the_readme_names():
+    named = set(re.findall(r"`payments\.(\w+)", (ROOT / "README.md").read_text()))
+    assert named == {"address", "load_tls"}
+    assert named <= set(dir(ScratchCluster))
+
+
+@pytest.fixture(scope="module")
+def with_packages(tmp_path_factory):
+    """Return a folder with the packages that the Node.js client needs."""
+    if shutil.which("npm") is None:
+        pytest.skip("needs Node.js with npm")
+    folder = tmp_path_factory.mktemp("node")
+    install = "npm install --silent --no-audit --no-fund @grpc/grpc-js@1 @grpc/proto-loader@0.8"
+    installed = run(folder, *install.split())
+    if installed.returncode:
+        pytest.skip(f"the packages of the other language cannot be had here: {installed.stderr[-200:]}")
+    return folder
+
+
+FIRST_PAYMENT = "const first = await pay(request);"
+CROWD_AT_THE_DOOR = f"""
+await call("Logout", {{}});
+const password = process.env.CLUSTER_PASSWORD;
+for (let i = 0; i < 40; i++) call("Login", {{ user: "alice", password }}).catch(() => {{}});
+{FIRST_PAYMENT}"""
+
+
+def pay_from_node(cluster, folder, old, new):
+    """Run the client with ``old`` replaced by ``new`` in its source."""
+    program = (Path(__file__).parent / "client.mjs").read_text()
+    assert old in program
+    (folder / "client.mjs").write_text(program.replace(old, new))
+    command = "node", "client.mjs", str(cluster.folder), str(ROOT / "proto"), str(cluster.gateway_port)
+    return run(folder, *command, password="alice123")
+
+
+@pytest.mark.parametrize("start", [FIRST_PAYMENT, CROWD_AT_THE_DOOR], ids=["at-once", "login-over-and-no-room"])
+def test_a_node_js_client_built_only_from_the_proto_files_can_pay(cluster, with_packages, start):
+    done = pay_from_node(cluster, with_packages, FIRST_PAYMENT, start)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {
+        "first": "OUTCOME_COMMITTED",
+        "again": "OUTCOME_COMMITTED",
+        "replayed": True,
+        "newest": True,
+    }
+
+
+def test_a_client_in_node_does_not_send_for_ever_what_is_too_large(cluster, with_packages):
+    currency = 'currency: "INR",'
+    done = pay_from_node(cluster, with_packages, currency, f'{currency} memo: "x".repeat(70_000),')
+    assert "RESOURCE_EXHAUSTED: the request has more than" in done.stderr

@@ -1,0 +1,29 @@
+"""What has happened in each world before it is fuzzed. In empty books, most requests would end at "not found"."""
+
+import random
+
+from nodes.core.models import Payment, Prepare, TransactionKey
+
+
+def _number(number: int) -> bytes:
+    return bytes([number]) * 16
+
+
+DECIDED = [
+    Payment(_number(1), "alice", "ICICI", "bob", "HDFC", 100, "INR", "rent"),
+    Payment(_number(2), "alice", "ICICI", "nobody", "HDFC", 100, "INR", ""),
+    Payment(_number(3), "alice", "ICICI", "bob", "ICICI", 100, "INR", "within one bank"),
+    Payment(_number(4), "alice", "ICICI", "alice", "HDFC", 100, "INR", "between own accounts"),
+    Payment(_number(1), "bob", "HDFC", "alice", "ICICI", 7, "INR", "under an id of alice"),
+]
+SECRET = Payment(_number(5), "bob", "HDFC", "alice", "ICICI", 7, "USD", "declined, so alice must never see it")
+IN_DOUBT = [Prepare(_number(number), "alice", 2, "ICICI", "bob", "HDFC", 100, "INR") for number in range(6, 12)]
+"""Held by both banks for an epoch that has not begun at the gateway, so that only an operator can settle them."""
+
+_TRANSACTIONS = [*((*payment.key, 1) for payment in [*DECIDED, SECRET]), *(prepare[:3] for prepare in IN_DOUBT)]
+IDS = [payment_id for payment_id, _, _ in _TRANSACTIONS]
+
+
+def draw_transaction(rng: random.Random) -> TransactionKey:
+    """Return a transaction that some node has on record."""
+    return rng.choice(_TRANSACTIONS)

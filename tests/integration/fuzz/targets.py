@@ -1,0 +1,439 @@
+"""The fuzz targets, and what must hold for each request.
+
+For every RPC: the status is one that the method may return, never UNKNOWN, and INTERNAL only for bytes that cannot
+be decoded. A refused request has changed no row at the gateway or a bank. No customer is shown another's payment.
+The loops keep running, and every node would start again from its books. For every text: it is accepted, or refused
+with the one error of its parser.
+"""
+
+import asyncio
+import random
+import tempfile
+from collections import Counter, deque
+from collections.abc import Callable
+from pathlib import Path
+from zlib import crc32
+
+import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
+from grpc_health.v1 import health_pb2
+
+from interbank.names import Identity
+from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
+from nodes.core.models import Decide, Prepare, Reason, Vote, VoteKind
+from nodes.core.validation import format_payment_id
+from nodes.gateway.codec import write_prepares
+from nodes.rpc.codec import write_key
+from nodes.rpc.columns import write_columns
+from nodes.rpc.errors import RpcError
+from nodes.security.users import UsersMistaken, parse_users
+from orchestrator.config import config as cluster_config
+from orchestrator.shell import parser as language
+from orchestrator.supervisor import control_server
+from tests.integration.fuzz import past
+from tests.integration.fuzz.mutation import Mutator, change_text
+from tests.integration.fuzz.world import AUDITOR, GATEWAY, HDFC, OPERATOR, SERVICES, SHELL, Ended, World
+
+CODE = grpc.StatusCode
+NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, CODE.CANCELLED, CODE.DATA_LOSS})
+_WORLD_LASTS = 2_000
+_ANSWERED_WITHIN_S = 60
+_FOR_AUDITORS = frozenset(f"PaymentService/{method}" for method in ("GetPayment", "ListPayments", "GetBalance"))
+_SECRET = past.SECRET.memo.encode()
+ROOT = Path(__file__).parents[3]
+
+
+class Finding(AssertionError):
+    """A check failed. The message says which, and for which bytes."""
+
+
+class RpcTarget:
+    """One RPC of one node, called with one kind of certificate. Streams stay open until the node ends them."""
+
+    def __init__(
+        self, rpc: str, peer: Identity, good: Callable[[random.Random], Message], *, node: str = "gateway"
+    ) -> None:
+        self.name = rpc if node == "gateway" or rpc.startswith("BankService") else f"{rpc} at a bank"
+        self.codes: Counter[str] = Counter()
+        self.good = good
+        self._rpc = rpc
+        self._node = node
+        self._peer = peer
+        service, _, method = rpc.partition("/")
+        package = "grpc.health.v1" if service == "Health" else "interbank.v1"
+        described = descriptor_pool.Default().FindServiceByName(f"{package}.{service}")
+        self._input = described.methods_by_name[method].input_type
+        self._mutator: Mutator | None = None
+        self._world: World | None = None
+        self._used = 0
+        self._world_lasts = _WORLD_LASTS
+
+    def mutate(self, rng: random.Random) -> bytes:
+        """Return a new request."""
+        if self._mutator is None or self._mutator.rng is not rng:
+            self._mutator = Mutator(rng, self._input, lambda: self.good(rng))
+        return self._mutator.request()
+
+    async def run(self, content: bytes) -> None:
+        """Send one request; raises `Finding`."""
+        world = await self._enter_world()
+        # Chosen by the bytes, since these alone must reproduce a finding.
+        user = AUDITOR if self._rpc in _FOR_AUDITORS and crc32(content) % 3 == 0 else "alice"
+        before = world.changes()
+        try:
+            ended = await self._ask(world, content, user)
+        except Exception as error:
+            raise Finding(f"{self.name}: {error!r} for {content.hex()}") from error
+        self.codes[ended.code.name] += 1
+        if fault := self._find_fault(content, user, ended, world.changes() - before):
+            raise Finding(f"{self.name}: {ended.code.name} {ended.details!r}, {fault}, for {content.hex()}")
+
+    async def _ask(self, world: World, content: bytes, user: str) -> Ended:
+        if world.is_stream(self._node, self._rpc):
+            return await world.send(world.open(self._node, self._rpc, self._peer), content)
+        return await world.call(self._node, self._rpc, content, self._peer, user)
+
+    def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
+        if ended.code in NEVER or (ended.code is CODE.INTERNAL and self._is_decodable(content)):
+            return "which is unexpected"
+        if ended.code is not CODE.OK and changed:
+            return f"but {changed} rows changed"
+        is_customer = self._peer == SHELL and user != AUDITOR
+        if is_customer and any(_SECRET in response.SerializeToString() for response in ended.responses):
+            return "with another user's payment"
+        return ""
+
+    def _is_decodable(self, content: bytes) -> bool:
+        try:
+            GetMessageClass(self._input).FromString(content)
+        except DecodeError:
+            return False
+        return True
+
+    async def _enter_world(self) -> World:
+        """Return the world, and replace it from time to time, since its records make each turn slower."""
+        if self._world is None or self._used >= self._world_lasts:
+            await self.close()
+            self._world = World()
+            await self._world.make_past()
+        self._used += 1
+        return self._world
+
+    async def close(self) -> None:
+        """Close the world; raises `Finding` if requests have left books that their node would refuse."""
+        world, self._world, self._used = self._world, None, 0
+        if world is not None:
+            # A loop that has failed is a finding already, and has left its transaction half done.
+            has_failed = any(task.done() for task in world.turning)
+            await world.close()
+            if not has_failed and (altered := world.find_alterations()):
+                raise Finding(f"{self.name}: {altered[0]}, after {self.codes.total():,} requests")
+
+
+class Batches(RpcTarget):
+    """Messages of PayMany. Each payment gets one result, and those that are refused change nothing."""
+
+    def __init__(self) -> None:
+        super().__init__("PaymentService/PayMany", SHELL, _pay_many)
+
+    async def _ask(self, world: World, content: bytes, user: str) -> Ended:
+        ended = await super()._ask(world, content, user)
+        if ended.code is CODE.OK:
+            payments = payment_pb2.PayManyRequest.FromString(content).payments
+            asked = sorted(each.payment_id[:64] for each in payments)  # as payment.proto says
+            # The gateway may pause before it reads or answers (`Pace`).
+            async with asyncio.timeout(_ANSWERED_WITHIN_S):
+                while len(results := _list_results(ended)) < len(asked):
+                    await world.settle()
+            assert sorted(result.payment_id for result in results) == asked
+        return ended
+
+    def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
+        if changed and all(result.HasField("refused") or result.replayed for result in _list_results(ended)):
+            return f"and no payment is new, but {changed} rows changed"
+        return super()._find_fault(content, user, ended, changed)
+
+
+def _list_results(ended: Ended) -> list[payment_pb2.PayResult]:
+    return [result for response in ended.responses for result in response.results]
+
+
+class Transactions(RpcTarget):
+    """Messages from a rogue gateway to a bank. Some payments were ordered, and some of these are held."""
+
+    def __init__(self) -> None:
+        super().__init__("BankService/Transact", GATEWAY, self._transact, node="bank")
+        self._held: deque[Prepare] = deque(maxlen=3)
+        # Opening a stream returns all holds, so there must not be too many.
+        self._world_lasts = 300
+
+    async def run(self, content: bytes) -> None:
+        await super().run(content)
+        if self._used == 1:
+            self._held.clear()
+
+    def _transact(self, rng: random.Random) -> bank_pb2.TransactRequest:
+        epoch = rng.randint(1, 3)
+        prepare = Prepare(rng.randbytes(16), "alice", epoch, "ICICI", "bob", "HDFC", rng.randint(1, 100), "INR")
+        if self._world is not None and rng.random() < 0.9:
+            prepare = self._world.authorise(prepare)
+        keys = self._world.token_keys if self._world is not None else []
+        ends = self._held.popleft() if len(self._held) == self._held.maxlen else prepare
+        self._held.append(prepare)
+        decide = Decide(ends.payment_id, "alice", ends.epoch, rng.random() < 0.5)
+        return bank_pb2.TransactRequest(
+            epoch=epoch,
+            prepares=write_prepares([prepare]),
+            decides=write_columns(bank_pb2.Decides, [decide]),
+            number=1,
+            head=_HEAD,
+            token_keys=keys,
+        )
+
+
+class BankAnswers(RpcTarget):
+    """Responses from a rogue bank, while a payment awaits its vote: accepted, or refused."""
+
+    def __init__(self) -> None:
+        super().__init__("BankService/Transact", GATEWAY, self._vote)
+        self.name = "a bank's answers"
+        self._input = bank_pb2.TransactResponse.DESCRIPTOR
+
+    async def run(self, content: bytes) -> None:
+        world = await self._enter_world()
+        try:
+            answer = bank_pb2.TransactResponse.FromString(content)
+        except DecodeError:
+            self.codes["undecodable"] += 1
+            return
+        world.begin(past.DECIDED[0]._replace(payment_id=self._used.to_bytes(16)))
+        try:
+            world.banks["HDFC"].answer(answer)
+            self.codes["taken"] += 1
+        except (ValueError, ConnectionError):
+            self.codes["refused"] += 1
+        try:
+            await world.settle()
+        except Exception as error:
+            raise Finding(f"{self.name}: {error!r} for {content.hex()}") from error
+
+    def _vote(self, rng: random.Random) -> bank_pb2.TransactResponse:
+        vote = Vote((self._used + 1).to_bytes(16), "alice", 1, rng.choice(list(VoteKind)), Reason.NONE)
+        alarms = [bank_pb2.Contradiction(transaction=_draw_key(rng), said="commit", recorded="nothing")]
+        votes = write_columns(bank_pb2.Votes, [vote])
+        return bank_pb2.TransactResponse(votes=votes, contradictions=alarms[: rng.randint(0, 1)], head=_HEAD)
+
+
+class TextTarget:
+    """A text that people write. ``read`` accepts it, or raises one of ``refusals``."""
+
+    def __init__(
+        self, name: str, seeds: list[str], read: Callable[[str], object], *refusals: type[Exception]
+    ) -> None:
+        self.name = name
+        self.codes: Counter[str] = Counter()
+        self._seeds = seeds
+        self._read = read
+        self._refusals = refusals
+
+    def mutate(self, rng: random.Random) -> bytes:
+        """Return a new text."""
+        return change_text(rng, rng.choice(self._seeds)).encode(errors="replace")
+
+    async def run(self, content: bytes) -> None:
+        """Parse one text; raises `Finding`."""
+        try:
+            self._read(content.decode(errors="replace"))
+            self.codes["read"] += 1
+        except self._refusals:
+            self.codes["refused"] += 1
+        except Exception as error:
+            raise Finding(f"{self.name}: {error!r} for {content!r}") from error
+
+    async def close(self) -> None:
+        """Do nothing."""
+
+
+class TokenTarget(TextTarget):
+    """A token presented by a client. It must be a login that was issued, unchanged, or be refused."""
+
+    def __init__(self) -> None:
+        super().__init__("a token", ["a.b.c"], lambda _: None)
+        self._world: World | None = None
+        self._token, self._login = "", None
+
+    def mutate(self, rng: random.Random) -> bytes:
+        self._open()
+        return change_text(rng, self._token).encode(errors="replace")
+
+    async def run(self, content: bytes) -> None:
+        try:
+            login = self._open().logins.authenticate(content.decode(errors="replace"), "t")
+        except RpcError as refusal:
+            self.codes[refusal.code.name] += 1
+        except Exception as error:
+            raise Finding(f"{self.name}: {error!r} for {content!r}") from error
+        else:
+            # The same token can be written in several ways, since base64 has unused bits.
+            if login != self._login:
+                raise Finding(f"{self.name}: {content!r} is the login {login}")
+            self.codes["the same login"] += 1
+
+    def _open(self) -> World:
+        if self._world is None:
+            self._world = World()
+            self._token = self._world.give_token("alice", "t")
+            self._login = self._world.logins.authenticate(self._token, "t")
+        return self._world
+
+    async def close(self) -> None:
+        if self._world is not None:
+            await self._world.close()
+        self._world = None
+
+
+Target = RpcTarget | TextTarget
+
+
+def all_targets() -> list[Target]:
+    """Return new instances of all targets."""
+    return [
+        RpcTarget("PaymentService/Login", SHELL, lambda _: _LOG_IN),
+        RpcTarget("PaymentService/Logout", SHELL, lambda _: payment_pb2.LogoutRequest()),
+        RpcTarget("PaymentService/ListLogins", SHELL, lambda _: payment_pb2.ListLoginsRequest()),
+        RpcTarget("PaymentService/Pay", SHELL, _pay),
+        Batches(),
+        RpcTarget("PaymentService/GetPayment", SHELL, _get_payment),
+        RpcTarget("PaymentService/ListPayments", SHELL, _list_payments),
+        RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
+        RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
+        RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
+        RpcTarget("OperatorService/ShowPayment", OPERATOR, _show_payment),
+        RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
+        RpcTarget("OperatorService/TakeCut", OPERATOR, lambda _: operator_pb2.TakeCutRequest(keep_books=True)),
+        RpcTarget("OperatorService/JudgeInDoubt", OPERATOR, _judge),
+        RpcTarget("OperatorService/ResolveInDoubt", OPERATOR, _resolve),
+        Transactions(),
+        RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
+        RpcTarget(
+            "BankService/GetBalances", GATEWAY, lambda _: bank_pb2.GetBalancesRequest(user="alice"), node="bank"
+        ),
+        RpcTarget("BankService/GetTransactions", GATEWAY, _get_transactions, node="bank"),
+        RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
+        RpcTarget("BankService/AskGateway", OPERATOR, lambda _: bank_pb2.AskGatewayRequest(), node="bank"),
+        RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
+        *(RpcTarget(rpc, OPERATOR, good, node=node) for node in SERVICES for rpc, good in _AT_EVERY_NODE),
+        BankAnswers(),
+        TokenTarget(),
+        TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, cluster_config.ConfigMistaken),
+        TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), UsersMistaken),
+        TextTarget("a shell line", _SHELL_LINES, language.parse, language.Mistake),
+        TextTarget("a control request", _CONTROL_LINES, _read_control, ValueError),
+    ]
+
+
+_AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
+    ("AuditService/ReadStanding", lambda _: audit_pb2.ReadStandingRequest(cut=1)),
+    ("AuditService/ReadRecords", lambda _: audit_pb2.ReadRecordsRequest(until=100)),
+    ("AuditService/ReadLinks", lambda _: audit_pb2.ReadLinksRequest(until=100)),
+    ("AuditService/ThawFile", lambda _: audit_pb2.ThawFileRequest()),
+    ("NodeService/GetStatus", lambda _: operator_pb2.GetStatusRequest()),
+    ("Health/Check", lambda _: health_pb2.HealthCheckRequest()),
+    ("Health/Watch", lambda _: health_pb2.HealthCheckRequest()),
+]
+_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+_REGISTER = registry_pb2.RegisterBankRequest(name="HDFC", address="localhost:1")
+_LOG_IN = payment_pb2.LoginRequest(user="alice", password="alice123")
+_HEAD = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
+_SHELL_LINES = [
+    'pay bob@HDFC 1000.50 from ICICI memo "rent"',
+    "login alice",
+    "balance HDFC of bob",
+    "history -n 20 of bob",
+    f"payment {_ID}",
+    "outbox cancel 01890a5d",
+    "watch --for 10s",
+    "2",
+    "help",
+]
+_CONTROL_LINES = [
+    '{"do": "status"}',
+    '{"do": "events", "count": 5, "follow": true}',
+    '{"do": "pause", "node": "HDFC"}',
+]
+
+
+def _pay(rng: random.Random) -> payment_pb2.PayRequest:
+    is_repeated = rng.random() < 0.3
+    return payment_pb2.PayRequest(
+        payment_id=_draw_id(rng) if is_repeated else format_payment_id(rng.randbytes(16)),
+        payer_account="alice@ICICI",
+        payee_account="bob@HDFC",
+        amount_minor=100 if is_repeated else rng.randint(1, 100),
+        currency="INR",
+        memo="rent",
+    )
+
+
+def _pay_many(rng: random.Random) -> payment_pb2.PayManyRequest:
+    return payment_pb2.PayManyRequest(payments=[_pay(rng) for _ in range(rng.choice([1, 1, 3]))])
+
+
+def _get_payment(rng: random.Random) -> payment_pb2.GetPaymentRequest:
+    return payment_pb2.GetPaymentRequest(payment_id=_draw_id(rng), user="alice")
+
+
+def _list_payments(rng: random.Random) -> payment_pb2.ListPaymentsRequest:
+    page_token = rng.choice(["", f"alice/{_draw_id(rng)}", f"bob/{_draw_id(rng)}"])
+    return payment_pb2.ListPaymentsRequest(page_size=2, page_token=page_token, user="alice")
+
+
+def _show_payment(rng: random.Random) -> operator_pb2.ShowPaymentRequest:
+    return operator_pb2.ShowPaymentRequest(payment_id=_draw_id(rng))
+
+
+def _compare_heads(rng: random.Random) -> bank_pb2.CompareHeadsRequest:
+    return bank_pb2.CompareHeadsRequest(number=1, committed=_draw_key(rng))
+
+
+def _get_transactions(rng: random.Random) -> bank_pb2.GetTransactionsRequest:
+    return bank_pb2.GetTransactionsRequest(payment_id=rng.choice(past.IDS))
+
+
+def _inquire(rng: random.Random) -> registry_pb2.GetDecisionsRequest:
+    return registry_pb2.GetDecisionsRequest(transactions=[_draw_key(rng)])
+
+
+def _judge(rng: random.Random) -> operator_pb2.JudgeInDoubtRequest:
+    return operator_pb2.JudgeInDoubtRequest(transactions=[_draw_key(rng)])
+
+
+def _resolve(rng: random.Random) -> operator_pb2.ResolveInDoubtRequest:
+    return operator_pb2.ResolveInDoubtRequest(
+        bank="ICICI", transaction=_draw_key(rng), commit=rng.random() < 0.5, who="eve", why="lost"
+    )
+
+
+def _draw_id(rng: random.Random) -> str:
+    return format_payment_id(rng.choice(past.IDS))
+
+
+def _draw_key(rng: random.Random) -> bank_pb2.TransactionKey:
+    return write_key(past.draw_transaction(rng))
+
+
+def _read(name: str) -> str:
+    return (ROOT / name).read_text()
+
+
+def _load_config(text: str) -> object:
+    with tempfile.NamedTemporaryFile("w", suffix=".yaml", encoding="utf-8", errors="replace") as file:
+        file.write(text)
+        file.flush()
+        return cluster_config.load(Path(file.name))
+
+
+def _read_control(text: str) -> object:
+    return control_server._read_request(text.encode(errors="replace"))

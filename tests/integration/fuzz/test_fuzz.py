@@ -1,0 +1,81 @@
+"""A short run of every fuzz target; `make fuzz` runs longer ones."""
+
+import random
+from unittest.mock import patch
+
+import pytest
+
+from nodes.bank import engine as bank_loop
+from nodes.gateway.api import payments as payment_service
+from nodes.rpc.access import collect_rules
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.gateway import GatewayStore
+from tests.integration.fuzz import past
+from tests.integration.fuzz.__main__ import fuzz
+from tests.integration.fuzz.targets import BankAnswers, Finding, RpcTarget, all_targets
+from tests.integration.fuzz.world import SERVICES, World
+
+REQUESTS = 300
+
+
+@pytest.mark.parametrize("number", range(len(all_targets())), ids=[target.name for target in all_targets()])
+async def test_no_request_breaks_a_node(number):
+    target = all_targets()[number]
+    assert await fuzz(target, random.Random(20261125), requests=REQUESTS) == REQUESTS
+    assert target.codes.total() == REQUESTS
+    if isinstance(target, RpcTarget):
+        assert target.codes["OK"] + target.codes["taken"] >= 5, "it must also reach what lies behind the checks"
+
+
+def test_every_rpc_of_every_node_is_fuzzed():
+    fuzzed = {
+        (target._node, target._rpc)
+        for target in all_targets()
+        if type(target) is not BankAnswers and isinstance(target, RpcTarget)
+    }
+    offered = {
+        (node, name.removeprefix("/interbank.v1.").removeprefix("/grpc.health.v1."))
+        for node, services in SERVICES.items()
+        for name in collect_rules(services)
+    }
+    assert offered == fuzzed
+
+
+async def test_a_fuzzed_world_has_payments_that_are_committed_declined_and_in_doubt():
+    world = World()
+    await world.make_past()
+    assert world.store.tally() == (4, 2)
+    assert [len(bank.store.holds()) for bank in world.banks.values()] == [len(past.IN_DOUBT)] * 2
+    await world.close()
+
+
+def test_a_valid_request_is_still_valid_after_others_were_made_from_it():
+    target, rng = _find_target("RegistryService/RegisterBank"), random.Random(1)
+    before = target.good(rng).SerializeToString()
+    for _ in range(REQUESTS):
+        target.mutate(rng)
+    assert target.good(rng).SerializeToString() == before
+
+
+def _write_and_forget(store, _):
+    store.save_bank("NEW", "")
+    return []
+
+
+@pytest.mark.parametrize(
+    ("rpc", "owner", "function", "bug", "finding"),
+    [
+        ("PaymentService/GetPayment", GatewayStore, "decisions_of", _write_and_forget, "rows changed"),
+        ("PaymentService/GetPayment", payment_service, "_concerns", lambda *_: True, "another user's payment"),
+        ("PaymentService/Pay", BankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
+        ("BankService/Transact", bank_loop, "require_sound_prepares", lambda *_: None, "OverflowError"),
+    ],
+)
+async def test_a_deliberate_bug_is_found(rpc, owner, function, bug, finding):
+    with patch.object(owner, function, bug), pytest.raises(Finding, match=finding):
+        await fuzz(_find_target(rpc), random.Random(2), requests=5 * REQUESTS)
+
+
+def _find_target(name):
+    [target] = [target for target in all_targets() if target.name == name]
+    return target

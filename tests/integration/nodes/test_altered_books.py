@@ -1,0 +1,52 @@
+"""A node whose file was altered by hand does not start, and says why."""
+
+import pytest
+
+from interbank.v1 import payment_pb2
+from nodes.common.process import EXIT_CRASHED, EXIT_UNUSABLE
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.gateway import GatewayStore
+from tests.support.altered_books import alter
+from tests.support.running_nodes import DEADLINE_S, RunningNodes
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.mark.parametrize(
+    ("name", "statement", "said"),
+    [
+        (
+            "HDFC",
+            "UPDATE account SET posted = posted + 5 WHERE name = 'bob'",
+            "account bob has posted, held, incoming",
+        ),
+        ("gateway", "UPDATE tally SET committed = 1", "1 decisions were counted"),
+    ],
+)
+def test_a_node_refuses_to_serve_altered_books(tmp_path, name, statement, said):
+    with RunningNodes(tmp_path) as nodes:
+        database = tmp_path / f"{name}.db"
+        if name == "gateway":
+            GatewayStore.open(database).close()
+        else:
+            store = BankStore.open(database, name)
+            store.open_accounts({"alice": 1000, "bob": 50}, "INR", now_us=1)
+            store.close()
+        alter(database, statement)
+        assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_UNUSABLE
+        assert said in nodes.stderr(name)
+        assert "refuses to serve it" in nodes.stderr(name)
+        assert len(nodes.stderr(name).splitlines()) == 1
+
+
+def test_a_node_whose_file_was_removed_writes_it_back_and_ends(tmp_path):
+    with RunningNodes(tmp_path) as nodes:
+        nodes.start("gateway", "HDFC", "ICICI")
+        with nodes.client() as alice:
+            assert alice.pay("bob@HDFC", 100).outcome == payment_pb2.OUTCOME_COMMITTED
+        (tmp_path / "HDFC.db").rename(tmp_path / "elsewhere")
+        assert nodes.processes["HDFC"].wait(DEADLINE_S) == EXIT_CRASHED
+        assert "HDFC.db was removed or replaced while in use, and was written back" in nodes.stderr("HDFC")
+        nodes.start("HDFC")
+        with nodes.client() as alice:
+            assert alice.pay("bob@HDFC", 100).outcome == payment_pb2.OUTCOME_COMMITTED

@@ -1,0 +1,294 @@
+"""Payments of many callers on one stream: each gets its own answer, whatever happens to the others."""
+
+import asyncio
+import gc
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import psutil
+import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from interbank import (
+    AsyncClient,
+    Client,
+    ClientError,
+    Delivery,
+    Malformed,
+    NotFound,
+    Outbox,
+    OutcomeUnknown,
+    Overloaded,
+    PaymentRequest,
+    SharedClient,
+    State,
+    new_payment_id,
+)
+from interbank.names import PeerKind
+from nodes.rpc.types import REQUEST_ID_KEY
+from nodes.security.tls import load_tls
+from tests.support.forged_tokens import read_token, sign_token
+from tests.support.running_nodes import read_lines
+from tests.support.watching import until, wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+def dialled(nodes, kind=AsyncClient):
+    return kind(nodes.addresses["gateway"], load_tls(nodes.client_files, kind=PeerKind.CLIENT))
+
+
+def request(amount_minor=1, payee="bob@HDFC", payer="alice@ICICI", **fields) -> PaymentRequest:
+    return PaymentRequest(fields.pop("payment_id", new_payment_id()), payer, payee, amount_minor, "INR", **fields)
+
+
+USED = request(5)
+REFUSED = [
+    request(-1),
+    request(payer="charlie@SBI"),
+    request(payee="bob@NOWHERE"),
+    request(memo="two\nlines"),
+    request(6, payment_id=USED.payment_id),
+    request(99_999_999),
+    request(payee="nobody@HDFC"),
+]
+
+
+async def test_each_payment_is_answered_as_if_it_had_a_call_of_its_own(nodes):
+    with dialled(nodes, Client) as alone:
+        alone.log_in("alice", "alice123")
+        alone.pay(USED)
+        expected = [told(alone, payment) for payment in REFUSED]
+    async with dialled(nodes) as client:
+        await client.log_in("alice", "alice123")
+        answers = await asyncio.gather(*map(client.pay, [*REFUSED, request()]), return_exceptions=True)
+    assert [describe(answer) for answer in answers[:-1]] == expected
+    assert answers[-1].outcome == "committed"
+
+
+def told(client, payment):
+    try:
+        return describe(client.pay(payment))
+    except ClientError as error:
+        return describe(error)
+
+
+def describe(answer):
+    if isinstance(answer, ClientError):
+        return type(answer), str(answer), getattr(answer, "violations", None)
+    return answer.outcome, answer.reason
+
+
+async def test_logins_that_keep_ending_under_load_lose_no_payment_and_repeat_none(nodes):
+    """Each login here lives for a second or two, while 40 callers make one payment after another."""
+    key = load_pem_private_key(nodes.token_key.read_bytes(), password=None)
+    async with dialled(nodes) as client:
+        renew, logins = client._renew, []
+
+        async def renew_for_a_moment():
+            session = await renew()
+            header, claims = read_token(client._metadata[0][1].removeprefix("Bearer "))
+            ends_at = int(time.time()) + 2
+            logins.append(ends_at)
+            token = sign_token(header, claims | {"iat": ends_at - 60, "nbf": ends_at - 60, "exp": ends_at}, key)
+            client._metadata = [("authorization", f"Bearer {token}")]
+            return session
+
+        client._renew = renew_for_a_moment
+        await client.log_in("bob", "bob123")
+        before = await client.balances("ICICI")
+        ends = time.monotonic() + 4
+
+        async def pay(payment):
+            try:
+                return await client.pay(payment, timeout_s=30)
+            except OutcomeUnknown as error:
+                # On rare occasions a write crosses the end of the stream, and gRPC hides why that ended.
+                if "Internal error from Core" not in str(error):
+                    raise
+                return await client.pay(payment, timeout_s=30)
+
+        async def pay_on():
+            return [
+                await pay(request(payer="bob@ICICI", payee="alice@HDFC"))
+                for _ in iter(lambda: time.monotonic() < ends, False)
+            ]
+
+        results = [result for paid in await asyncio.gather(*(pay_on() for _ in range(40))) for result in paid]
+        after = await client.balances("ICICI")
+    assert {(result.outcome, result.replayed) for result in results} == {("committed", False)}
+    assert before.balances[0].posted_minor - after.balances[0].posted_minor == len(results)
+    assert 2 <= len(logins) <= 6
+    assert len(set(logins)) == len(logins), "a login was renewed that had not ended"
+
+
+async def test_a_client_without_room_for_a_stream_knows_that_nothing_was_begun(nodes):
+    async with dialled(nodes) as client, dialled(nodes) as late:
+        for each in (client, late):
+            await each.log_in("alice", "alice123")
+        streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(64)]
+        await asyncio.gather(*(stream.initial_metadata() for stream in streams))
+        refused = late._stub.PayMany(metadata=late._metadata)
+        assert REQUEST_ID_KEY not in dict(await refused.initial_metadata())
+        with pytest.raises(Overloaded):
+            await late.pay(request())
+        other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
+        async with AsyncClient(nodes.addresses["gateway"], load_tls(other, kind=PeerKind.CLIENT)) as beside:
+            await beside.log_in("alice", "alice123")
+            assert (await beside.pay(request())).outcome == "committed", "who has another certificate has room"
+        for stream in streams:
+            stream.cancel()
+
+
+async def test_a_gateway_that_stops_under_load_leaves_no_payment_unknown_or_in_doubt(nodes):
+    paid = []
+
+    async def shop():
+        while True:
+            try:
+                paid.append(await client.pay(request()))
+            except ClientError as error:
+                return error
+
+    async with dialled(nodes) as client:
+        await client.log_in("alice", "alice123")
+        shoppers = [asyncio.create_task(shop()) for _ in range(20)]
+        await until(lambda: len(paid) > len(shoppers))
+        nodes.kill("gateway", signal.SIGTERM)
+        ends = await asyncio.gather(*shoppers)
+    nodes.processes["gateway"].wait(20)
+    in_doubt = [nodes.status(bank).bank.in_doubt for bank in ("HDFC", "ICICI")]
+    nodes.start("gateway")
+    assert in_doubt == [0, 0]
+    assert [error for error in ends if isinstance(error, OutcomeUnknown)] == []
+
+
+async def test_an_idle_client_soon_gives_its_stream_back_and_pays_on_another(nodes):
+    """A shop has a client for each shopper, and one certificate has room for 64 streams."""
+
+    def count_ended():
+        lines = read_lines(nodes.folder / "gateway.log")
+        return sum(line["event"] == "stream_closed" and line["code"] == "OK" for line in lines)
+
+    async with dialled(nodes) as client:
+        await client.log_in("alice", "alice123")
+        for _ in range(3):
+            ended = count_ended()
+            assert (await client.pay(request())).outcome == "committed"
+            await asyncio.to_thread(wait_until, lambda before=ended: count_ended() > before, "the stream's end")
+
+
+async def test_all_kinds_of_client_show_the_same(nodes):
+    def look(client):
+        return client.payment(paid.payment_id), client.payments(1), client.balances("ICICI")
+
+    paid = request()
+    with dialled(nodes, Client) as alone, dialled(nodes, SharedClient) as shared:
+        for client in (alone, shared):
+            client.log_in("alice", "alice123")
+        alone.pay(paid)
+        shown = look(alone)
+        assert look(shared) == shown
+    async with dialled(nodes) as client:
+        await client.log_in("alice", "alice123")
+        assert tuple(await asyncio.gather(*look(client))) == shown
+    assert shown[0] == shown[1].payments[0]
+
+
+async def test_a_payee_can_tell_the_agreed_payment_from_anothers_under_the_same_id(nodes):
+    agreed = replace(request(500), payer_account="charlie@SBI")
+    async with dialled(nodes) as shop:
+        await shop.log_in("bob", "bob123")
+        for paid, is_it in ((replace(agreed, payer_account="alice@HDFC", amount_minor=1), False), (agreed, True)):
+            user = paid.payer_account.partition("@")[0]
+            with dialled(nodes, Client) as payer:
+                payer.log_in(user, f"{user}123")
+                payer.pay(paid)
+            assert (await shop.payment(agreed.payment_id, payer=user)).fulfils(agreed) == is_it
+
+
+async def test_an_ended_login_is_renewed_once_for_all_callers(nodes):
+    with dialled(nodes, Client) as alone:
+        alone.log_in("charlie", "charlie123")
+        before = len(alone.logins())
+        async with dialled(nodes) as client:
+            await client.log_in("charlie", "charlie123")
+            other = dialled(nodes)
+            other._metadata = client._metadata
+            await other.log_out()
+            await other.close()
+            await asyncio.gather(*(client.balances() for _ in range(20)))
+        assert len(alone.logins()) == before + 1
+
+
+@pytest.mark.parametrize("keeps_client", [True, False])
+def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(nodes, caplog, keeps_client):
+    kept = dialled(nodes)
+
+    async def pay():
+        if keeps_client:
+            return await kept.pay(request())
+        async with dialled(nodes) as client:
+            await client.log_in("alice", "alice123")
+            return await client.pay(request())
+
+    asyncio.run(kept.log_in("alice", "alice123"))
+    assert {asyncio.run(pay()).outcome for _ in range(20)} == {"committed"}
+    assert caplog.messages == []
+
+
+def test_threads_share_one_stream(nodes):
+    with dialled(nodes, SharedClient) as client, ThreadPoolExecutor(8) as threads:
+        client.log_in("alice", "alice123")
+        results = list(threads.map(client.pay, [request() for _ in range(80)]))
+        with pytest.raises(Malformed):
+            client.pay(request(0))
+    assert [result.outcome for result in results] == ["committed"] * 80
+
+
+def test_an_outbox_is_delivered_through_a_client_of_threads(nodes, tmp_path):
+    outbox = Outbox(tmp_path / "outbox.db")
+    outbox.save("alice", request())
+    with dialled(nodes, SharedClient) as client:
+        client.log_in("alice", "alice123")
+        [ended] = Delivery(outbox, client, "alice").deliver_all(until=threading.Event())
+    assert ended.state is State.COMMITTED
+
+
+@pytest.fixture
+def collected_never():
+    """Turn garbage collection off, since a large program runs it seldom."""
+    gc.collect()
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def is_connected(nodes):
+    port = int(nodes.addresses["gateway"].rpartition(":")[2])
+    return any(each.raddr and each.raddr.port == port for each in psutil.Process().net_connections())
+
+
+def test_a_closed_client_leaves_no_connection_whatever_became_of_its_calls(nodes, collected_never):
+    async def shop():
+        async with dialled(nodes) as client:
+            await client.log_in("alice", "alice123")
+            await client.pay(request())
+            looking = asyncio.create_task(client.balances())
+            await asyncio.sleep(0)
+            looking.cancel()
+            await asyncio.wait([looking])
+
+    asyncio.run(shop())
+    wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)
+
+
+def test_a_closed_client_of_threads_leaves_no_connection_though_a_call_has_failed(nodes, collected_never):
+    with dialled(nodes, SharedClient) as client:
+        client.log_in("alice", "alice123")
+        with pytest.raises(NotFound):
+            client.payment(new_payment_id())
+    wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)

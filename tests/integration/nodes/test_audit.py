@@ -1,0 +1,172 @@
+"""The audit of running nodes: no false alarms under load, and every alteration is found."""
+
+import json
+import signal
+import subprocess
+import sys
+import threading
+from uuid import uuid4
+
+import grpc
+import pytest
+
+from interbank.names import PeerKind
+from interbank.v1 import operator_pb2, operator_pb2_grpc, registry_pb2, registry_pb2_grpc
+from interbank.v1 import payment_pb2 as pb
+from tests.support.altered_books import alter
+from tests.support.load import ROUTES
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
+from tests.support.watching import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+class Streams:
+    """Customers who pay on streams, hundreds of payments in a message, the next as soon as one is answered."""
+
+    PAYMENTS_A_MESSAGE = 512
+
+    def __init__(self, nodes: RunningNodes) -> None:
+        self.outcomes: list[int] = []
+        self._nodes = nodes
+        self._ends = threading.Event()
+        self._threads = [threading.Thread(target=self._pay_on, args=route) for route in ROUTES]
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self) -> None:
+        """Stop once everything that was sent has been answered."""
+        self._ends.set()
+        for thread in self._threads:
+            thread.join(DEADLINE_S)
+
+    def _pay_on(self, user, payer, payee):
+        has_room = threading.Semaphore(2)
+
+        def messages():
+            while has_room.acquire() and not self._ends.is_set():
+                requests = [caller.request(payee, 1, payer=payer) for _ in range(self.PAYMENTS_A_MESSAGE)]
+                yield pb.PayManyRequest(payments=requests)
+
+        with self._nodes.client(user) as caller:
+            answered = 0
+            for response in caller.stub.PayMany(messages(), metadata=caller.metadata):
+                self.outcomes += [result.outcome for result in response.results]
+                answered += len(response.results)
+                while answered >= self.PAYMENTS_A_MESSAGE:
+                    answered -= self.PAYMENTS_A_MESSAGE
+                    has_room.release()
+
+
+OPENING_MINOR = 1_000_000
+PAST = 40_000
+"""Payments made earlier: more than a node checks when it starts."""
+
+
+def write_past(folder):
+    words = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
+    for bank in BANKS:
+        accounts = folder / f"{bank}.accounts.json"
+        opening = dict.fromkeys(("alice", "bob", "charlie"), OPENING_MINOR)
+        accounts.write_text(json.dumps({"currency": "INR", "accounts": opening}))
+        words += ["--bank", bank, str(folder / f"{bank}.db"), str(accounts)]
+    command = [sys.executable, "-m", "nodes.preload", *words, "--payees=3", f"--payments={PAST}"]
+    subprocess.run(command, check=True, timeout=60)
+
+
+@pytest.mark.timeout(600)  # seconds of work, on a core that others may need as well
+def test_under_the_heaviest_load_every_cut_is_exact_and_one_altered_record_is_found(tmp_path):
+    write_past(tmp_path)
+    nodes = RunningNodes(tmp_path)
+    alter(tmp_path / "gateway.db", "UPDATE decision SET amount_minor = 7 WHERE sequence = 5")
+    streams = None
+    try:
+        nodes.start()
+        streams = Streams(nodes)
+        reports = []
+        for _ in range(2):
+            goal = len(streams.outcomes) + 2_000
+            wait_until(lambda goal=goal: len(streams.outcomes) > goal, "payments", 250)
+            reports.append(nodes.audit())
+        wait_until(lambda: nodes.status("gateway").gateway.money, "the gateway has added up")
+        money = nodes.status("gateway").gateway.money
+        streams.stop()
+    finally:
+        if streams is not None:
+            streams.stop()
+        nodes.stop()
+    for report in reports:
+        broken, *found = sorted(map(str, report.findings))[::-1]
+        assert broken == "chain: gateway: records 1 to 10000 were altered (link 1)"
+        assert len(found) == 2
+        assert all("1 INR from" in said and "the decision was 7 INR from" in said for said in found)
+        assert report.money["INR"].is_conserved
+        assert report.money["INR"].paid_in == 9 * OPENING_MINOR
+    assert reports[-1].decisions > reports[0].decisions + 2_000 > PAST + 4_000
+    assert money.startswith("OK ")
+    assert streams.outcomes.count(pb.OUTCOME_COMMITTED) > 4_000
+
+
+def test_an_alteration_on_disk_is_found_while_the_nodes_run(doomed_nodes):
+    payment_id, altered = uuid4(), ("gateway", "HDFC")
+    with doomed_nodes.client("alice") as alice:
+        alice.pay("bob@HDFC", 500, payment_id=str(payment_id))
+    assert doomed_nodes.audit().findings == []  # by now every bank has posted it
+    for name in altered:  # so that everything is in the file, and nothing in the log beside it
+        doomed_nodes.kill(name, signal.SIGTERM)
+        assert doomed_nodes.processes[name].wait(DEADLINE_S) == 0
+    doomed_nodes.start(*altered)
+    for name in altered:
+        with (doomed_nodes.folder / f"{name}.db").open("r+b") as file:
+            content = file.read().replace(payment_id.bytes, uuid4().bytes)
+            file.seek(0)
+            file.write(content)
+    found = [str(each) for each in doomed_nodes.audit().findings]
+    for name in altered:
+        assert any(said.startswith(f"chain: {name}: records") for said in found), found
+
+
+def test_a_bank_whose_ledger_was_replaced_is_refused(doomed_nodes):
+    """Its file is whole, but the gateway has heard of another chain."""
+    with doomed_nodes.client("alice") as alice:
+        alice.pay("bob@HDFC", 500)
+        alice.pay("bob@HDFC", 500)
+        doomed_nodes.kill("HDFC")
+        for path in doomed_nodes.folder.glob("HDFC.db*"):
+            path.unlink()
+        doomed_nodes.spawn("HDFC")
+        log = doomed_nodes.folder / "gateway.log"
+        wait_until(lambda: "HDFC's file is an old copy" in log.read_text(), "the gateway noticed")
+        with pytest.raises(grpc.RpcError) as refused:
+            alice.pay("bob@HDFC", 500)
+        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert alice.pay("charlie@SBI", 500).outcome == pb.OUTCOME_COMMITTED
+        status = doomed_nodes.status("HDFC")
+        assert status is not None
+        assert not status.is_ready
+
+
+def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed_nodes):
+    def cut():
+        with doomed_nodes.channel("gateway", doomed_nodes.operator_files, PeerKind.OPERATOR) as channel:
+            return operator_pb2_grpc.OperatorServiceStub(channel).TakeCut(
+                operator_pb2.TakeCutRequest(), timeout=20
+            )
+
+    with doomed_nodes.client("alice") as alice:
+        alice.pay("bob@HDFC", 5)
+    doomed_nodes.kill("SBI")
+    with pytest.raises(grpc.RpcError, match="SBI is away"):
+        cut()
+    doomed_nodes.kill("gateway")
+    doomed_nodes.spawn("gateway", doomed_nodes.expect("HDFC", "ICICI"))
+    doomed_nodes.wait_ready("gateway")
+    assert cut().cut
+    with doomed_nodes.channel("gateway", doomed_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
+        request = registry_pb2.RegisterBankRequest(name="SBI", address=doomed_nodes.addresses["SBI"])
+        with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):
+            registry_pb2_grpc.RegistryServiceStub(as_bank).RegisterBank(request, timeout=5)
+        with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):
+            registry_pb2_grpc.RegistryServiceStub(as_bank).GetDecisions(
+                registry_pb2.GetDecisionsRequest(), timeout=5
+            )

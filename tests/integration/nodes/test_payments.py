@@ -1,0 +1,126 @@
+"""A gateway and three banks as real processes: payments, history, balances, roles."""
+
+import uuid
+
+import grpc
+import pytest
+
+from interbank.v1 import payment_pb2 as pb
+from orchestrator.config.ports import reserve_port
+from tests.support.running_nodes import RunningNodes, read_lines
+
+pytestmark = pytest.mark.cluster
+
+
+def test_a_payment_moves_money_between_two_banks_and_both_see_it(nodes):
+    with nodes.client("alice") as alice, nodes.client("bob") as bob:
+        before = alice.balance("ICICI").posted_minor, bob.balance("HDFC").posted_minor
+        paid = alice.pay("bob@HDFC", 100_000)
+        assert paid.outcome == pb.OUTCOME_COMMITTED
+        assert alice.balance("ICICI").posted_minor == before[0] - 100_000
+        newest = alice.history().payments[0], bob.history().payments[0]
+        assert [payment.payment_id for payment in newest] == [paid.payment_id] * 2
+        assert [payment.direction for payment in newest] == [pb.DIRECTION_OUTGOING, pb.DIRECTION_INCOMING]
+
+
+def test_once_a_payment_is_answered_both_balances_show_it(nodes):
+    with nodes.client("alice") as alice, nodes.client("bob") as bob:
+        for _ in range(20):
+            before = alice.balance("ICICI").posted_minor, bob.balance("HDFC").posted_minor
+            alice.pay("bob@HDFC", 3)
+            after = alice.balance("ICICI").posted_minor, bob.balance("HDFC").posted_minor
+            assert after == (before[0] - 3, before[1] + 3)
+
+
+def test_received_money_can_be_spent_at_once(nodes):
+    with nodes.client("charlie") as charlie, nodes.client("bob") as bob:
+        all_of_it = charlie.balance("SBI").available_minor
+        for _ in range(5):
+            assert charlie.pay("bob@HDFC", all_of_it, payer="charlie@SBI").outcome == pb.OUTCOME_COMMITTED
+            assert bob.pay("charlie@SBI", all_of_it, payer="bob@HDFC").outcome == pb.OUTCOME_COMMITTED
+
+
+def test_a_decision_travels_with_the_next_prepares(nodes):
+    with nodes.client("alice") as alice:
+        for _ in range(50):
+            assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
+    said = [line for line in read_lines(nodes.folder / "gateway.log") if line.get("bank") == "HDFC"]
+    assert any(line.get("prepares") and line.get("decides") for line in said)
+
+
+def test_an_overdraft_is_declined_and_only_its_payer_sees_it(nodes):
+    with nodes.client("alice") as alice, nodes.client("bob") as bob:
+        before = alice.balance("ICICI")
+        declined = alice.pay("bob@HDFC", 99_999_999)
+        assert declined.outcome == pb.OUTCOME_DECLINED
+        assert declined.reason == pb.DECLINE_REASON_INSUFFICIENT_FUNDS
+        assert alice.balance("ICICI") == before
+        assert alice.history().payments[0].payment_id == declined.payment_id
+        assert declined.payment_id not in [payment.payment_id for payment in bob.history().payments]
+
+
+def test_a_repeated_id_gets_the_recorded_outcome_and_is_refused_with_another_body(nodes):
+    with nodes.client("alice") as alice:
+        paid = alice.pay("bob@HDFC", 500)
+        again = alice.pay("bob@HDFC", 500, payment_id=paid.payment_id)
+        assert (again.outcome, again.replayed) == (pb.OUTCOME_COMMITTED, True)
+        with pytest.raises(grpc.RpcError) as refused:
+            alice.pay("bob@HDFC", 501, payment_id=paid.payment_id)
+        assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+        assert "amount_minor" in refused.value.details()
+
+
+def test_a_user_sees_the_balances_at_all_their_banks(nodes):
+    with nodes.client("charlie") as charlie:
+        answer = charlie.stub.GetBalance(pb.GetBalanceRequest(), timeout=5, metadata=charlie.metadata)
+        assert [balance.account for balance in answer.balances] == ["charlie@ICICI", "charlie@SBI"]
+        with pytest.raises(grpc.RpcError) as missing:
+            charlie.balance("HDFC")
+        assert missing.value.code() is grpc.StatusCode.NOT_FOUND
+
+
+def test_a_copied_gateway_leaves_the_banks_of_the_original_alone(tmp_path):
+    """Otherwise they would deal with both gateways, and post what only the copy has decided."""
+    with RunningNodes(tmp_path) as nodes:
+        nodes.start("gateway", "HDFC")
+        nodes.kill("gateway")
+        nodes.addresses |= {name: f"localhost:{reserve_port()}" for name in ("gateway", "HDFC")}
+        nodes.spawn("gateway", nodes.expect("HDFC"))
+        nodes.wait_ready("gateway")
+        assert not nodes.status("gateway").gateway.banks
+
+
+def test_of_two_payments_under_one_id_each_user_sees_their_own_first(nodes):
+    with nodes.client("alice") as alice, nodes.client("bob") as bob:
+        paid = alice.pay("bob@HDFC", 100)
+        bob.pay("alice@ICICI", 70, payer="bob@HDFC", payment_id=paid.payment_id)
+        request = pb.GetPaymentRequest(payment_id=paid.payment_id)
+        for caller, amount_minor in ((alice, 100), (bob, 70)):
+            shown = caller.stub.GetPayment(request, timeout=5, metadata=caller.metadata).payment
+            assert (shown.direction, shown.amount_minor) == (pb.DIRECTION_OUTGOING, amount_minor)
+
+
+def test_history_comes_in_pages(nodes):
+    with nodes.client("alice") as alice:
+        for _ in range(5):
+            alice.pay("bob@HDFC", 1)
+        first = alice.history(page_size=3)
+        second = alice.history(page_size=3, page_token=first.next_page_token)
+        ids = [payment.payment_id for payment in (*first.payments, *second.payments)]
+        assert len(set(ids)) == 6
+        assert second.payments == alice.history(page_size=6).payments[3:]
+        # A sequence number would count everybody's payments, and let users guess where their own stand among them.
+        assert first.next_page_token == f"alice/{first.payments[-1].payment_id}"
+        for token in (first.next_page_token.replace("alice", "bob"), f"alice/{uuid.uuid4()}"):
+            with pytest.raises(grpc.RpcError) as refused:
+                alice.history(page_token=token)
+            assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
+def test_a_node_reports_how_many_commits_it_has_made(nodes):
+    with nodes.client("alice") as alice:
+        before = {name: nodes.status(name).commits for name in ("gateway", "ICICI", "HDFC")}
+        assert alice.pay("bob@HDFC", 100).outcome == pb.OUTCOME_COMMITTED
+    assert nodes.status("gateway").commits == before["gateway"] + 1  # the decision
+    for bank in ("ICICI", "HDFC"):
+        assert nodes.status(bank).commits > before[bank]  # the vote, at least

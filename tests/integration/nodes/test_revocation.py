@@ -1,0 +1,228 @@
+"""The holder of a revoked certificate is cut off within a second, on live connections too, and stays cut off."""
+
+import asyncio
+import json
+import signal
+import threading
+import time
+from dataclasses import replace
+
+import grpc
+import pytest
+
+from interbank import (
+    AsyncClient,
+    Client,
+    OutcomeUnknown,
+    PaymentRequest,
+    SharedClient,
+    TlsError,
+    new_payment_id,
+)
+from interbank.names import PeerKind
+from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
+from interbank.v1 import payment_pb2 as pb
+from nodes.security.tls import load_tls
+from tests.support.authority import put_in_place
+from tests.support.running_nodes import Caller
+from tests.support.watching import until, wait_until
+
+pytestmark = pytest.mark.cluster
+WITHIN_S = 2.0
+"""One second is promised; the other is for a machine that is busy with other things."""
+CODE = grpc.StatusCode
+
+
+@pytest.fixture
+def nodes(nodes):
+    """Lift all revocations at the end."""
+    yield nodes
+    put_in_place(nodes.revoked, b'{"revoked": []}')
+    if nodes.processes["gateway"].poll() is not None:
+        nodes.spawn("gateway")
+    wait_until(lambda: can_pay(nodes), "all are let in again")
+
+
+def can_pay(nodes):
+    try:
+        with nodes.client("alice") as alice:
+            paid = [alice.pay(payee, 1).outcome for payee in ("bob@HDFC", "charlie@SBI")]
+            return paid == [pb.OUTCOME_COMMITTED] * 2
+    except grpc.RpcError:
+        return False
+
+
+def revoke(nodes, *identities):
+    """Revoke all current certificates of these identities; return when, as (monotonic, seconds since 1970)."""
+    since = int(time.time())
+    rows = [{"identity": identity.uri, "before": since} for identity in identities]
+    put_in_place(nodes.revoked, json.dumps({"revoked": rows}).encode())
+    return time.monotonic(), since
+
+
+class Streaming:
+    """An open PayMany stream that is silent after its first payment."""
+
+    def __init__(self, caller):
+        self._ends = threading.Event()
+        self._stream = caller.stub.PayMany(self._requests(caller), timeout=60, metadata=caller.metadata)
+        assert next(self._stream).results
+        self.error = None
+        self._thread = threading.Thread(target=self._read)
+        self._thread.start()
+
+    def _requests(self, caller):
+        yield pb.PayManyRequest(payments=[caller.request("bob@HDFC", 1)])
+        self._ends.wait(60)
+
+    def _read(self):
+        try:
+            list(self._stream)
+        except grpc.RpcError as error:
+            self.ended_at, self.error = time.monotonic(), error
+        self._ends.set()
+
+    def wait(self):
+        self._thread.join(20)
+        return self.error
+
+
+def test_a_revoked_client_is_cut_off_on_a_live_channel_and_in_mid_stream(nodes):
+    shell = nodes.authority.identity(PeerKind.CLIENT, "shell")
+    other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
+    with nodes.client("alice") as alice, nodes.channel("gateway", other, PeerKind.CLIENT) as channel:
+        streaming = Streaming(alice)
+        revoked_at, _ = revoke(nodes, shell)
+        cut = streaming.wait()
+        assert cut.code() is CODE.PERMISSION_DENIED
+        assert cut.details() == "the certificate of client/shell was revoked: ask the operator for a new one"
+        assert streaming.ended_at - revoked_at < WITHIN_S
+        with pytest.raises(grpc.RpcError) as refused:
+            alice.pay("bob@HDFC", 1)
+        assert refused.value.code() is CODE.PERMISSION_DENIED
+        # Others are not cut off.
+        assert Caller(channel, "bob").pay("alice@ICICI", 1, payer="bob@HDFC").outcome == pb.OUTCOME_COMMITTED
+
+
+def test_a_revoked_bank_is_cut_off_both_ways_and_its_new_certificate_is_accepted(nodes):
+    hdfc = nodes.authority.identity(PeerKind.BANK, "HDFC")
+    with nodes.client("alice") as alice, nodes.channel("gateway", nodes.leafs["HDFC"], PeerKind.BANK) as as_bank:
+        registry = registry_pb2_grpc.RegistryServiceStub(as_bank)
+        register = registry_pb2.RegisterBankRequest(name="HDFC", address=nodes.addresses["HDFC"])
+        registry.RegisterBank(register, timeout=5)
+        assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
+        revoked_at, since = revoke(nodes, hdfc)
+        wait_until(lambda: not is_connected(nodes, "HDFC"), "the gateway let go of HDFC")
+        assert time.monotonic() - revoked_at < WITHIN_S
+        with pytest.raises(grpc.RpcError) as refused:
+            registry.RegisterBank(register, timeout=5)
+        assert refused.value.code() is CODE.PERMISSION_DENIED
+        with pytest.raises(grpc.RpcError) as away:
+            alice.pay("bob@HDFC", 1)
+        assert (away.value.code(), "HDFC is away" in away.value.details()) == (CODE.UNAVAILABLE, True)
+        assert alice.pay("charlie@SBI", 1).outcome == pb.OUTCOME_COMMITTED
+        wait_until(lambda: "was revoked" in nodes.status("HDFC").not_ready_reason, "HDFC knows why")
+        assert nodes.status("HDFC").warnings == ["its certificate was revoked: `cluster certs rotate HDFC`"]
+        # The revocation survives a restart: the gateway reads it from its disk.
+        nodes.kill("gateway")
+        nodes.spawn("gateway")
+        wait_until(lambda: nodes.status("gateway").is_ready, "gateway")
+        assert not is_connected(nodes, "HDFC")
+    nodes.authority.replace_leaf(hdfc, nodes.leafs["HDFC"], since=since)
+    wait_until(lambda: is_connected(nodes, "HDFC"), "HDFC is back with its successor")
+    with nodes.client("alice") as alice:
+        assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
+
+
+def test_a_revoked_gateway_cannot_command_banks_on_a_live_stream(nodes):
+    gateway = nodes.authority.identity(PeerKind.GATEWAY)
+    with nodes.channel("HDFC", nodes.leafs["gateway"], PeerKind.GATEWAY) as channel:
+        stream = bank_pb2_grpc.BankServiceStub(channel).Transact(iter_nothing(threading.Event()))
+        next(stream)
+        revoke(nodes, gateway)
+        with pytest.raises(grpc.RpcError) as cut:
+            next(stream)
+        assert cut.value.code() is CODE.PERMISSION_DENIED
+
+
+@pytest.fixture
+def trusting(nodes, tmp_path):
+    """Return a client's certificate with a file of revocations, and a function that revokes the gateway there."""
+    files = nodes.client_files._replace(revoked=tmp_path / "revoked.json")
+    files.revoked.write_text('{"revoked": []}')
+    row = {"identity": nodes.authority.identity(PeerKind.GATEWAY).uri, "before": int(time.time())}
+    tls = load_tls(files, kind=PeerKind.CLIENT)
+    return tls, lambda: put_in_place(files.revoked, json.dumps({"revoked": [row]}).encode())
+
+
+@pytest.mark.parametrize("kind", [Client, SharedClient])
+def test_a_client_tells_no_password_to_whoever_has_the_gateways_revoked_key(nodes, trusting, kind):
+    tls, revoke_gateway = trusting
+    with kind(nodes.addresses["gateway"], tls) as client:
+        client.log_in("alice", "alice123")
+        revoke_gateway()
+        for call in (client.payments, lambda: client.log_in("alice", "alice123")):
+            with pytest.raises(TlsError):
+                call()
+
+
+async def test_a_client_waits_no_longer_for_whoever_has_the_gateways_revoked_key(nodes, trusting):
+    tls, revoke_gateway = trusting
+    async with AsyncClient(nodes.addresses["gateway"], tls) as client:
+        await client.log_in("alice", "alice123")
+        request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
+        await client.pay(request)
+        nodes.kill("gateway", signal.SIGSTOP)
+        try:
+            paying = asyncio.create_task(client.pay(replace(request, payment_id=new_payment_id()), 20))
+            await until(client._has_sent)
+            revoke_gateway()
+            with pytest.raises(OutcomeUnknown, match="was revoked"):
+                await asyncio.wait_for(paying, WITHIN_S)
+        finally:
+            nodes.kill("gateway", signal.SIGCONT)
+
+
+def iter_nothing(ends):
+    ends.wait(20)
+    yield bank_pb2.TransactRequest()
+
+
+def test_a_lost_or_broken_file_of_revocations_lifts_none(nodes):
+    shell = nodes.authority.identity(PeerKind.CLIENT, "shell")
+    with nodes.client("alice") as alice:
+        revoke(nodes, shell)
+        wait_until(lambda: is_refused(alice), "refused")
+        for spoil in (nodes.revoked.unlink, lambda: put_in_place(nodes.revoked, b"{}")):
+            spoil()
+            wait_until(lambda: bool(nodes.status("gateway").warnings), "a warning")
+            assert is_refused(alice)
+    nodes.kill("gateway")
+    assert nodes.spawn("gateway").wait(20) == 78
+    assert "is not a list of revocations" in nodes.stderr("gateway")
+
+
+def test_a_fault_in_a_nodes_own_certificate_keeps_nobody_in(nodes):
+    shell, key = nodes.authority.identity(PeerKind.CLIENT, "shell"), nodes.leafs["gateway"].key
+    with nodes.client("alice") as alice:
+        key.chmod(0o644)
+        try:
+            wait_until(lambda: nodes.status("gateway").warnings, "a warning")
+            revoke(nodes, shell)
+            wait_until(lambda: is_refused(alice), "refused", WITHIN_S)
+            assert "can be read by others" in nodes.status("gateway").warnings[0]
+        finally:
+            key.chmod(0o600)
+
+
+def is_refused(caller):
+    try:
+        caller.balance("ICICI")
+    except grpc.RpcError as error:
+        return error.code() is CODE.PERMISSION_DENIED
+    return False
+
+
+def is_connected(nodes, name):
+    status = nodes.status("gateway")
+    return status is not None and any(bank.name == name and bank.is_connected for bank in status.gateway.banks)

@@ -1,9 +1,0 @@
-"""A log that nobody reads."""
-
-from io import BytesIO
-from typing import Any
-
-from nodes.runtime.event_log import EventLog
-
-_unread: Any = BytesIO()
-SILENT = EventLog(_unread)

@@ -1,0 +1,28 @@
+"""A model checker: explores every state of a small cluster with two banks and two payments, by the real rules.
+
+The simulator sees a few of very many days. Here every state of a small case is checked, in order of the number of
+steps that lead to it. So an error is found with the shortest trace.
+
+    stores.py   the stores as plain values; a property test compares them with the real ones
+    nodes.py    gateway and bank as functions of a state and an event, by the real `process_batch`
+    space.py    states of the whole cluster: the nodes' states and every message ever sent
+    claims.py   what must hold in each state
+    search.py   breadth-first search; from every hundredth state it also checks that everything finishes
+                once nothing fails any more
+    words.py    describes events in traces
+
+Messages are lost, duplicated, delayed and reordered. The gateway and banks die and restart, streams open and
+break, banks inquire, deadlines pass. Turns over several messages, and clients with changed bodies, are left to the
+simulator.
+
+There are finitely many states and messages. The space is large because each message ever sent may have arrived or
+not: every stream that a bank opens, and every inquiry, doubles it. So these are limited, and so are the gateway's
+starts (`space.Bounds`). Loss, duplication and reordering are not. A search that visits all states within its
+limits reports that it has exhausted them:
+
+    python -m tests.simulation.model --payments 1 --epochs 2 --streams 2 --inquiries 1      588 thousand states
+    python -m tests.simulation.model --payments 2 --epochs 1 --streams 2 --inquiries 0      a million
+    python -m tests.simulation.model --payments 1 --epochs 3 --streams 2 --inquiries 0      1.6 million
+    python -m tests.simulation.model --payments 1 --epochs 2 --streams 3 --inquiries 2      9.4 million
+    python -m tests.simulation.model --payments 2 --epochs 2 --streams 1 --inquiries 0      18.3 million
+"""

@@ -1,0 +1,219 @@
+"""A user's shell as a simulated process: the real outbox and the real delivery, on an in-memory disk.
+
+`Delivery` calls its client, which blocks. Here the schedule continues during that call. The call returns when its
+answer has arrived, when it has timed out, or when the shell is killed.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event
+from typing import TYPE_CHECKING, Any
+
+import apsw
+
+from interbank import outbox as client_outbox
+from interbank.client import Client
+from interbank.delivery import Delivery, Undelivered
+from interbank.errors import (
+    Broken,
+    ClientError,
+    IdUsed,
+    NotFound,
+    NotStarted,
+    OutcomeUnknown,
+    Overloaded,
+    TlsError,
+    Unauthenticated,
+    Unavailable,
+)
+from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, State
+from interbank.payments import PaymentRequest, PaymentResult, PaymentView
+from nodes.core.coordinator import Answer, BankAway, BankUnknown, Contradicted, Decided, Differs
+from nodes.core.coordinator import Overloaded as GatewayOverloaded
+from nodes.core.models import Payment
+from nodes.core.validation import format_payment_id
+from tests.simulation.simulator.disk import Disk, Killed, make_image
+from tests.simulation.simulator.gateway import Call
+from tests.simulation.simulator.network import GATEWAY, Message
+from tests.simulation.simulator.witness import read_request
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator.world import World
+
+OUTBOX = "outbox"
+"""The name of the disk that all shells share, as on one machine."""
+OUTBOX_IMAGE = make_image(client_outbox._SCHEMA)
+_A_FILE_THAT_IS_THERE = Path(__file__)
+
+
+class DiskOutbox(Outbox):
+    """The real outbox, on a simulated disk."""
+
+    def __init__(self, disk: Disk, world: "World") -> None:
+        super().__init__(_A_FILE_THAT_IS_THERE, *[lambda: world.now_ms / 1000] * 2)
+        self._disk = disk
+
+    @contextmanager
+    def _open(self) -> Iterator[apsw.Connection]:
+        yield self._disk.connection
+
+
+class LoneDelivery(Delivery):
+    """The real delivery, without the lock between processes, since each user has only one shell here."""
+
+    @contextmanager
+    def _alone(self, until: Event, patience_s: float | None) -> Iterator[bool]:
+        yield True
+
+
+class Patience(Event):
+    """Decides how long a shell keeps trying, as the schedule wants it."""
+
+    def __init__(self, world: "World") -> None:
+        super().__init__()
+        self._world = world
+
+    def is_set(self) -> bool:
+        """Return whether the user gives up."""
+        return self._world.phase.is_over() or self._world.happens(0.1)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Pause between two attempts, while the schedule continues."""
+        self._world.phase.play_on()
+        if self._world.happens(0.05):
+            self._world.let_time_pass(2 * EXPIRES_AFTER_S * 1000)  # over a weekend
+        return False
+
+
+class Shell(Client):
+    """One user's shell, and the client that its delivery uses."""
+
+    def __init__(self, user: str, world: "World") -> None:
+        # No connection to a gateway is opened: only the methods below are called.
+        self.user = user
+        self.is_killed = False
+        self.is_delivering = False
+        self.is_call_broken = False
+        self._has_saved = False
+        self.outbox = DiskOutbox(world.disks[user], world)
+        self._world = world
+        self._delivery = LoneDelivery(self.outbox, self, user, world.witness.reported)
+        self._patience = Patience(world)
+        self._calls = 0
+        self._awaited = 0
+        self._answer: Any = None
+
+    # -- what the user does -----------------------------------------------------
+
+    def save(self, request: PaymentRequest) -> None:
+        """Save a payment and promise the user to send it; or tell them that its id is already used."""
+        self._has_saved = True
+        with self._in_danger():
+            is_new = self.outbox.find(self.user, request.payment_id) is None
+            try:
+                self._world.witness.saved(self.outbox.save(self.user, request), is_new=is_new)
+            except IdUsed:
+                self._world.witness.cannot_save(request, self.outbox.find(self.user, request.payment_id))
+            else:
+                self._world.witness.promises.append(read_request(request))
+
+    def cancel(self, payment: Payment) -> None:
+        """Cancel a payment if that is still possible."""
+        payment_id = format_payment_id(payment.payment_id)
+        self._world.witness.cancelled.add((self.user, payment_id))
+        with self._in_danger():
+            earlier = self.outbox.find(self.user, payment_id)
+            try:
+                self._world.witness.shown(self.outbox.cancel(self.user, payment_id), State.CANCELLED)
+            except CannotCancel:
+                self._world.witness.cannot_cancel(payment, earlier)
+
+    def deliver(self) -> None:
+        """Send the waiting payments in order, until all have ended or the user gives up."""
+        if self.is_delivering or not self._has_saved:
+            return
+        self.is_delivering = True
+        with self._in_danger(), suppress(Undelivered):
+            for item in self._delivery.deliver_all(until=self._patience):
+                self._world.witness.shown(item)
+        self.is_delivering = self.is_killed = False
+
+    @contextmanager
+    def _in_danger(self) -> Iterator[None]:
+        disk = self._world.disks[self.user]
+        self._world.endanger(self.user)
+        try:
+            yield
+        except Killed:
+            self._world.note("dead", self.user)
+            self._world.witness.shell_died(self.user)
+            disk.tear_off()
+        disk.disarm()
+
+    # -- what its delivery calls ------------------------------------------------
+
+    def pay(self, request: PaymentRequest, *, as_user: str = "") -> PaymentResult:
+        """Request a payment, and wait."""
+        assert as_user == self.user, "a delivery says whose item it sends"
+        payment = read_request(request)
+        with self._world.witness.sending(self.user, payment):
+            answer = self._ask("pay", payment)
+            if not isinstance(answer, Decided):
+                raise answer if isinstance(answer, ClientError) else _explain(answer)
+        decision = answer.decision
+        reason = decision.reason.name.lower() if decision.reason else ""
+        return PaymentResult(request.payment_id, decision.outcome.name.lower(), reason, answer.replayed)
+
+    def payment(self, payment_id: str, user: str = "", payer: str = "") -> PaymentView:
+        """Look up the state of a payment, and wait."""
+        item = self.outbox.find(self.user, payment_id)
+        assert item is not None, "who looks back has sent it"
+        answer = self._ask("look", read_request(item.request))
+        if isinstance(answer, ClientError):
+            raise answer
+        assert isinstance(answer, PaymentView)
+        return answer
+
+    def answer(self, message: Message) -> None:
+        """Receive an answer; ignore it if nobody waits for it any more."""
+        call, answer = message.body
+        if call.number == self._awaited:
+            self._answer = answer
+
+    def _ask(self, kind: str, payment: Payment) -> Any:
+        world = self._world
+        world.may_die(self.user, "before sending")
+        if world.happens(0.1):
+            raise world.dice.choice([Unauthenticated, TlsError])("the login, or the certificate, is over")
+        if world.gateway is None:
+            raise NotStarted("nobody listens")
+        self._calls += 1
+        self._awaited, self._answer = self._calls, None
+        self.is_call_broken = False
+        world.network.send(self.user, GATEWAY, kind, Call(self.user, self._calls, payment))
+        while self._answer is None and not self.is_killed:
+            if self.is_call_broken or world.phase.is_over() or world.happens(0.03):
+                self._awaited = 0
+                raise world.dice.choice([OutcomeUnknown, Unavailable])("no answer in time, or the line broke")
+            world.phase.play_on()
+        if self.is_killed:
+            raise Killed
+        return self._answer
+
+
+def _explain(answer: Answer) -> ClientError:
+    """Return the error that the client library would raise for this answer."""
+    match answer:
+        case Differs(field):
+            return IdUsed(f"{field} differs")
+        case BankUnknown(bank, _):
+            return NotFound(f"there is no bank {bank}")
+        case BankAway(bank):
+            return NotStarted(f"{bank} is away")
+        case GatewayOverloaded():
+            return Overloaded("too many payments are in flight")
+        case Contradicted(bank):
+            return Broken(f"{bank} has it otherwise")
+        case _:
+            raise AssertionError(answer)

@@ -1,0 +1,60 @@
+"""Alters a node's database file in ways that its triggers forbid."""
+
+from pathlib import Path
+
+import apsw
+
+from nodes.storage.sqlite.chain_table import ChainTable
+
+
+def alter(path: Path, *statements: str) -> None:
+    """Execute statements on a file that no process has open."""
+    connection = apsw.Connection(str(path))
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+    for statement in statements:
+        connection.execute(statement)
+    connection.close()
+
+
+def flip_bit(path: Path, index: str, key: bytes) -> None:
+    """Flip a bit in an index entry. No process may have the file open, and the index must fit into one page."""
+    start, end = _find_page(path, index)
+    content = bytearray(path.read_bytes())
+    content[content.index(key, start, end)] ^= 1
+    path.write_bytes(content)
+
+
+def ruin_page(path: Path, table: str) -> None:
+    """Overwrite the first page of a table. No process may have the file open."""
+    start, end = _find_page(path, table)
+    content = bytearray(path.read_bytes())
+    content[start:end] = b"\xff" * (end - start)
+    path.write_bytes(content)
+
+
+def _find_page(path: Path, name: str) -> tuple[int, int]:
+    """Return where the first page of a table or index starts and ends in its file."""
+    connection = apsw.Connection(str(path))
+    page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = ?", (name,)).get
+    size = connection.pragma("page_size")
+    connection.close()
+    return (page - 1) * size, page * size
+
+
+def make_chain_anew(path, node):
+    """Do what an attacker would: recompute every link, so that the file looks intact."""
+    table, columns = ("decision", "*") if node == "gateway" else ("journal", "*")
+    connection = apsw.Connection(str(path))
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+    if node != "gateway":
+        columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(journal)").fetchall()[1:])
+    links = connection.execute("SELECT number, last_sequence FROM link ORDER BY number").fetchall()
+    heard = connection.execute("SELECT * FROM heard ORDER BY link, node").fetchall()
+    connection.execute("DELETE FROM link; DELETE FROM heard")
+    chain = ChainTable(connection, node, table=table, columns=columns)
+    for at_us, (number, last_sequence) in enumerate(links):
+        for name, link, heard_number, hash_ in heard:
+            if link == number:
+                chain.hear(name, chain.head._replace(number=heard_number, hash=hash_))
+        chain.append(chain._read(chain.head.last_sequence, last_sequence), at_us * 10_000_000)
+    connection.close()

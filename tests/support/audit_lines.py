@@ -1,0 +1,16 @@
+"""Shared by tests of the audit logs: a sample denial, and a reader for the file."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from nodes.rpc.access import Denial
+
+DENIAL = Denial(
+    "/interbank.v1.PaymentService/Pay", "payments.test/client/shell", "t", "PERMISSION_DENIED", "no", {}
+)
+
+
+def read_lines(folder: Path) -> list[dict[str, Any]]:
+    """Return the lines of the audit log in ``folder``."""
+    return [json.loads(line) for line in (folder / "audit.log").read_text().splitlines()]

@@ -1,0 +1,778 @@
+"""Payments on one stream, checked by what is sent and received on it; the test plays the gateway."""
+
+import asyncio
+import os
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from interbank import (
+    AsyncClient,
+    Malformed,
+    OutcomeUnknown,
+    PaymentRequest,
+    SharedClient,
+    Unauthenticated,
+    async_client,
+    new_payment_id,
+)
+from interbank.errors import Closed, NotStarted, Overloaded
+from interbank.names import Identity, PeerKind
+from interbank.v1 import payment_pb2 as pb
+from nodes.rpc.types import REQUEST_ID_KEY
+from tests.support.authority import Authority
+from tests.support.watching import until, wait_until
+
+WITHIN_S = 30.0
+IDENTITY, FILES = Identity("test.local", PeerKind.CLIENT), SimpleNamespace(revoked=None)
+TLS = SimpleNamespace(identity=IDENTITY, files=FILES)
+
+
+def failure(code: grpc.StatusCode, said: str = "the gateway is gone") -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), said)
+
+
+REFUSED_HANDSHAKE = "failed to connect to all addresses; last error: SSL_ERROR_SSL"
+
+
+class Stream:
+    """One stream: ``sent`` has the amounts in each message; `answer` and `break_off` are the gateway's part."""
+
+    def __init__(self, metadata, gateway) -> None:
+        self._gateway = gateway
+        self.token = dict(metadata).get("authorization", "")
+        self.sent: list[list[int]] = []
+        self.fails_to_write = self.is_cancelled = False
+        self.is_ready = asyncio.Event()
+        self.is_ready.set()
+        self._requests: list[pb.PayRequest] = []
+        self._responses: asyncio.Queue = asyncio.Queue()
+
+    async def initial_metadata(self):
+        await until(lambda: self._gateway.is_reachable)
+        return [(REQUEST_ID_KEY, "1")]
+
+    async def write(self, message):
+        await self.is_ready.wait()
+        self._requests += message.payments
+        self.sent.append([payment.amount_minor for payment in message.payments])
+        if self.fails_to_write:
+            raise asyncio.InvalidStateError("the call has ended")
+
+    async def read(self):
+        said = await self._responses.get()
+        if isinstance(said, Exception):
+            raise said
+        return said
+
+    def cancel(self):
+        self.is_cancelled = True
+
+    def answer(self) -> None:
+        """Commit all payments that have arrived."""
+        results = [
+            pb.PayResult(payment_id=each.payment_id, outcome=pb.OUTCOME_COMMITTED) for each in self._requests
+        ]
+        self._responses.put_nowait(pb.PayManyResponse(results=results))
+
+    def end(self) -> None:
+        self._responses.put_nowait(grpc.aio.EOF)
+
+    def break_off(self, code=grpc.StatusCode.UNAVAILABLE, *said: str) -> None:
+        self._responses.put_nowait(failure(code, *said))
+
+
+class Gateway:
+    """A channel and a stub in one; keeps every stream that is opened."""
+
+    def __init__(self) -> None:
+        self.streams: list[Stream] = []
+        self.logins: list[str] = []
+        self.is_reachable = True
+
+    async def close(self):
+        pass
+
+    def PayMany(self, *, metadata):
+        self.streams.append(Stream(metadata, self))
+        return self.streams[-1]
+
+    async def Login(self, request, **_):
+        self.logins.append(request.user)
+        return pb.LoginResponse(user=request.user, token=f"token of {request.user}")
+
+    async def Logout(self, _, **__):
+        return pb.LogoutResponse()
+
+
+@pytest.fixture
+def gateway(monkeypatch):
+    gateway = Gateway()
+    monkeypatch.setattr(async_client, "dial", lambda *_: gateway)
+    monkeypatch.setattr(async_client.payment_pb2_grpc, "PaymentServiceStub", lambda channel: channel)
+    return gateway
+
+
+@pytest.fixture
+async def client(gateway):
+    async with AsyncClient("nowhere:1", TLS) as client:
+        await client.log_in("alice", "pw")
+        yield client
+
+
+def request(amount_minor: int, payment_id: str = "", payee: str = "bob@HDFC") -> PaymentRequest:
+    return PaymentRequest(payment_id or new_payment_id(), "alice@ICICI", payee, amount_minor, "INR")
+
+
+def begin(client: AsyncClient, asked: PaymentRequest, timeout_s: float = WITHIN_S):
+    return asyncio.ensure_future(client.pay(asked, timeout_s))
+
+
+async def has_sent(gateway: Gateway, *amounts: int, stream: int = 0) -> Stream:
+    """Wait until a stream has carried exactly these amounts, in this order; return it."""
+    await until(lambda: len(gateway.streams) > stream)
+    found = gateway.streams[stream]
+    await until(lambda: [amount for each in found.sent for amount in each] == list(amounts))
+    return found
+
+
+async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client, gateway, monkeypatch):
+    monkeypatch.setattr(async_client, "_MESSAGE_ITEMS_MAX", 2)
+    paying = [begin(client, request(number)) for number in range(1, 6)]
+    stream = await has_sent(gateway, 1, 2, 3, 4, 5)
+    assert max(map(len, stream.sent)) == 2
+    stream.answer()
+    assert {(await each).outcome for each in paying} == {"committed"}
+
+
+@pytest.mark.parametrize("other", [{"amount_minor": 8}, {"amount_minor": 7, "payee": "eve@HDFC"}])
+async def test_a_late_answer_is_never_taken_for_that_of_another_payment(client, gateway, other):
+    asked = request(7)
+    with pytest.raises(OutcomeUnknown, match="did not answer in time"):
+        await client.pay(asked, 0.01)
+    with pytest.raises(NotStarted, match="in flight for another payment"):
+        await client.pay(request(**other, payment_id=asked.payment_id))
+    again = begin(client, asked)
+    (await has_sent(gateway, 7)).answer()
+    assert (await again).outcome == "committed"
+    assert gateway.streams[0].sent == [[7]], "it is sent once"
+
+
+async def test_the_id_of_a_cancelled_caller_cannot_be_reused_while_its_payment_is_in_flight(client, gateway):
+    asked = request(7)
+    cancelled = begin(client, asked)
+    await has_sent(gateway, 7)
+    cancelled.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await cancelled
+    with pytest.raises(NotStarted, match="in flight for another payment"):
+        await client.pay(request(8, payment_id=asked.payment_id), 0.05)
+
+
+async def test_an_id_counts_as_used_only_once_the_gateway_says_so(client, gateway):
+    """Callers told so while another payment was in flight under the id took a committed payment for refused."""
+    asked = request(7)
+    other = begin(client, replace(asked, amount_minor=8))
+    stream = await has_sent(gateway, 8)
+    with pytest.raises(NotStarted):
+        await client.pay(asked)
+    stream.break_off(grpc.StatusCode.RESOURCE_EXHAUSTED)
+    with pytest.raises(Overloaded):
+        await other
+    again = begin(client, asked)
+    (await has_sent(gateway, 7, stream=1)).answer()
+    assert (await again).outcome == "committed"
+
+
+async def test_a_short_timeout_of_one_caller_does_not_affect_the_others(client, gateway):
+    asked = request(7)
+    patient, hasty = begin(client, asked), begin(client, asked, 0.01)
+    await has_sent(gateway, 7)
+    with pytest.raises(OutcomeUnknown):
+        await client.pay(request(9), 0.05)  # the short timeout is long over by then
+    (await has_sent(gateway, 7, 9)).answer()
+    assert (await patient).outcome == (await hasty).outcome == "committed"
+
+
+async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the_next(
+    client, gateway, monkeypatch
+):
+    monkeypatch.setattr(async_client, "_MESSAGE_ITEMS_MAX", 1)
+    first = begin(client, request(1))
+    stream = await has_sent(gateway, 1)
+    stream.is_ready.clear()
+    on_its_way, waiting = begin(client, request(2)), begin(client, request(3))
+    await until(lambda: len(client._waiting) == 1)
+    stream.break_off()
+    for each in (first, on_its_way):
+        with pytest.raises(OutcomeUnknown, match="the stream broke"):
+            await each
+    (await has_sent(gateway, 3, stream=1)).answer()
+    assert (await waiting).outcome == "committed"
+
+
+async def test_a_payment_without_an_answer_at_the_end_of_its_stream_is_unknown(client, gateway):
+    paying = begin(client, request(1))
+    (await has_sent(gateway, 1)).end()
+    with pytest.raises(OutcomeUnknown, match="the gateway ended the stream"):
+        await paying
+
+
+async def test_a_payment_in_a_failed_write_is_unknown_and_not_sent_again(client, gateway):
+    gateway.is_reachable = False
+    paying = begin(client, request(1))
+    await until(lambda: gateway.streams)
+    gateway.streams[0].fails_to_write = True
+    gateway.is_reachable = True
+    (await has_sent(gateway, 1)).break_off()
+    with pytest.raises(OutcomeUnknown, match="the stream broke"):
+        await paying
+    later = begin(client, request(2))
+    (await has_sent(gateway, 2, stream=1)).answer()
+    await later
+
+
+def test_a_client_whose_gateway_is_away_leaves_no_errors_to_the_next_event_loop(tmp_path, caplog):
+    tls = Authority(tmp_path).tls(PeerKind.CLIENT, "shell")
+
+    async def pay():
+        async with AsyncClient("localhost:1", tls) as client:
+            for _ in range(40):
+                await asyncio.sleep(0.01)
+                with pytest.raises(NotStarted):
+                    await client.pay(request(1))
+
+    for _ in range(2):
+        asyncio.run(pay())
+    assert caplog.messages == []
+
+
+async def test_a_slow_payment_does_not_delay_others(client, gateway, monkeypatch):
+    monkeypatch.setattr(async_client, "_IDLE_S", 0.001)
+    paying = begin(client, request(1))
+    await has_sent(gateway, 1)
+    await asyncio.sleep(0.02)
+    later = begin(client, request(2))
+    (await has_sent(gateway, 1, 2)).answer()
+    await paying
+    await later
+
+
+async def test_a_client_with_nothing_to_pay_has_no_task(gateway):
+    """Otherwise, asyncio would complain to a program that drops a client without closing it."""
+    client = AsyncClient("nowhere:1", TLS)
+    await client.log_in("alice", "pw")
+    paying = begin(client, request(1))
+    stream = await has_sent(gateway, 1)
+    stream.answer()
+    await paying
+    stream.end()
+    await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
+
+
+async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_begun(client, gateway):
+    paying = begin(client, request(1))
+    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.RESOURCE_EXHAUSTED)
+    with pytest.raises(Overloaded):
+        await paying
+
+
+async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_requested_again(client, gateway):
+    gateway.is_reachable = False
+    given_up = request(1)
+    with pytest.raises(OutcomeUnknown, match="did not answer in time"):
+        await client.pay(given_up, 0.01)
+    gateway.is_reachable = True
+    later = begin(client, request(2))
+    await has_sent(gateway, 2)
+    again = begin(client, given_up)
+    (await has_sent(gateway, 2, 1)).answer()
+    await later
+    await again
+
+
+async def test_a_payment_with_an_invalid_timeout_is_never_sent(client, gateway):
+    """It used to be committed, although its caller got a TypeError."""
+    with pytest.raises(TypeError):
+        await client.pay(request(1), None)
+    later = begin(client, request(2))
+    (await has_sent(gateway, 2)).answer()
+    await later
+
+
+async def test_a_payment_cancelled_by_its_only_caller_before_it_was_sent_is_never_sent(client, gateway):
+    gateway.is_reachable = False
+    shared = request(2)
+    cancelled, one, other = begin(client, request(1)), begin(client, shared), begin(client, shared)
+    await until(lambda: gateway.streams)
+    for paying in (cancelled, one):
+        paying.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await paying
+    gateway.is_reachable = True
+    (await has_sent(gateway, 2)).answer()
+    await other
+    assert client._asked == {}
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_cancelled_payment_is_not_sent_again_after_a_new_login_unless_requested(client, gateway, is_late):
+    cancelled = request(1)
+    paying, other = begin(client, cancelled), begin(client, request(2))
+    stream = await has_sent(gateway, 1, 2)
+    gateway.is_reachable = False
+    if not is_late:
+        paying.cancel()
+    stream.break_off(grpc.StatusCode.UNAUTHENTICATED)
+    await until(lambda: len(gateway.streams) == 2)
+    paying.cancel()
+    await asyncio.wait([paying])
+    gateway.is_reachable = True
+    await has_sent(gateway, 2, stream=1)
+    again = begin(client, cancelled)
+    (await has_sent(gateway, 2, 1, stream=1)).answer()
+    await other
+    await again
+
+
+async def test_a_login_is_renewed_whenever_it_has_ended_but_only_once_for_each_payment(
+    client, gateway, monkeypatch
+):
+    monkeypatch.setattr(async_client, "_IDLE_S", WITHIN_S)
+
+    async def refuse(amount, stream):
+        await until(lambda: len(gateway.streams) > stream and [amount] in gateway.streams[stream].sent)
+        gateway.streams[stream].break_off(grpc.StatusCode.UNAUTHENTICATED)
+
+    for amount in (1, 2):  # the second is sent on the stream that answered the first
+        paying = begin(client, request(amount))
+        await refuse(amount, stream=amount - 1)
+        (await has_sent(gateway, amount, stream=amount)).answer()
+        await paying
+    refused = begin(client, request(3))
+    await refuse(3, stream=2)
+    await refuse(3, stream=3)
+    with pytest.raises(Unauthenticated):
+        await refused
+    paying = begin(client, request(4))
+    await refuse(4, stream=4)
+    (await has_sent(gateway, 4, stream=5)).answer()
+    await paying
+
+
+async def test_a_login_renewed_for_a_cancelled_payment_is_used_for_the_next(client, gateway):
+    cancelled = begin(client, request(1))
+    stream = await has_sent(gateway, 1)
+    cancelled.cancel()
+    stream.break_off(grpc.StatusCode.UNAUTHENTICATED)
+    await until(lambda: len(gateway.logins) == 2)
+    paying = begin(client, request(2))
+    (await has_sent(gateway, 2, stream=1)).answer()
+    assert (await paying).outcome == "committed"
+
+
+async def test_a_failed_renewal_of_the_login_is_repeated_for_the_next_payment(client, gateway):
+    log_in = gateway.Login
+
+    async def be_away(_, **__):
+        gateway.Login = log_in
+        raise failure(grpc.StatusCode.UNAVAILABLE)
+
+    gateway.Login = be_away
+    paying = begin(client, request(1))
+    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAUTHENTICATED)
+    with pytest.raises(OutcomeUnknown):
+        await paying
+    paying = begin(client, request(2))
+    (await has_sent(gateway, 2, stream=1)).break_off(grpc.StatusCode.UNAUTHENTICATED)
+    (await has_sent(gateway, 2, stream=2)).answer()
+    await paying
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_each_login_has_its_own_stream_which_carries_no_earlier_payment(client, gateway, has_left):
+    gateway.is_reachable = has_left
+    before = begin(client, request(1))
+    await until(lambda: gateway.streams and bool(gateway.streams[0].sent) is has_left)
+    await client.log_in("bob", "pw")
+    with pytest.raises(OutcomeUnknown, match="the client was closed"):
+        await before
+    gateway.is_reachable = True
+    paying = begin(client, request(2))
+    stream = await has_sent(gateway, 2, stream=1)
+    assert (gateway.streams[0].token, stream.token) == ("Bearer token of alice", "Bearer token of bob")
+    assert gateway.streams[0].is_cancelled
+    stream.answer()
+    await paying
+
+
+async def test_a_payment_of_a_user_who_is_not_logged_in_is_never_sent(client, gateway):
+    with pytest.raises(Unauthenticated, match="bob is not logged in"):
+        await client.pay(request(1), as_user="bob")
+    assert gateway.streams == []
+
+
+async def test_nothing_logs_a_user_in_again_after_a_logout(client, gateway):
+    await client.log_out()
+    paying = begin(client, request(1))
+    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAUTHENTICATED)
+    with pytest.raises(Unauthenticated):
+        await paying
+    assert gateway.logins == ["alice"]
+    assert gateway.streams[0].token == ""
+
+
+async def test_a_payment_requested_during_a_logout_does_not_log_the_user_in_again(client, gateway):
+    async def refuse_a_payment(*_, **__):
+        paying = begin(client, request(1))
+        await until(lambda: gateway.streams)
+        gateway.streams[0].break_off(grpc.StatusCode.UNAUTHENTICATED)
+        with pytest.raises(Unauthenticated):
+            await paying
+
+    gateway.Logout = refuse_a_payment
+    await client.log_out()
+    assert gateway.logins == ["alice"]
+
+
+def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
+    shared = SharedClient("nowhere:1", TLS)
+    gateway.is_reachable = False
+
+    def pay(number):
+        with pytest.raises(NotStarted) as told:
+            shared.pay(request(number))
+        return told
+
+    with ThreadPoolExecutor(5) as threads:
+        paying = [threads.submit(pay, number) for number in range(1, 6)]
+        wait_until(lambda: len(getattr(shared._client, "_asked", ())) == 5, "all payments")
+        shared._loop.call_soon_threadsafe(
+            gateway.streams[0].break_off, grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses"
+        )
+        depths = {len(each.result(WITHIN_S).traceback) for each in paying}
+    shared.close()
+    assert len(depths) == 1
+
+
+def test_a_thread_that_is_paying_when_its_client_is_closed_gets_an_error(gateway):
+    shared = SharedClient("nowhere:1", TLS)
+    with ThreadPoolExecutor(1) as thread:
+        paying = thread.submit(shared.pay, request(1))
+        wait_until(lambda: gateway.streams and gateway.streams[0].sent, "a payment under way")
+        shared.close()
+        with pytest.raises(OutcomeUnknown, match="the client was closed"):
+            paying.result(WITHIN_S)
+
+
+def test_a_thread_that_is_logging_in_when_its_client_is_closed_gets_an_error(gateway):
+    shared = SharedClient("nowhere:1", TLS)
+    has_come = threading.Event()
+
+    async def answer_never(*_, **__):
+        has_come.set()
+        await asyncio.Event().wait()
+
+    gateway.Login = answer_never
+    with ThreadPoolExecutor(1) as thread:
+        logging_in = thread.submit(shared.log_in, "alice", "pw")
+        assert has_come.wait(WITHIN_S)
+        shared.close()
+        with pytest.raises(OutcomeUnknown, match="the client was closed"):
+            logging_in.result(WITHIN_S)
+
+
+def test_a_closed_or_forked_shared_client_says_so_and_blocks_no_thread(gateway):
+    shared = SharedClient("nowhere:1", TLS)
+    shared.log_in("alice", "pw")
+    shared._pid += 1
+    with pytest.raises(Closed, match="another process"):
+        shared.pay(request(1))
+    shared._pid -= 1
+    told: list[Exception] = []
+
+    def pay_on():
+        while not (told and isinstance(told[-1], Closed)):
+            try:
+                shared.pay(request(1))
+            except (OutcomeUnknown, Closed) as error:
+                told.append(error)
+
+    threads = [threading.Thread(target=pay_on, daemon=True) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    while not (gateway.streams and gateway.streams[0].sent):
+        time.sleep(0.005)
+    shared.close()
+    shared.close()
+    for thread in threads:
+        thread.join(WITHIN_S)
+    assert not any(thread.is_alive() for thread in threads)
+
+
+async def test_a_payment_requested_during_a_login_is_not_sent_as_the_earlier_user(client, gateway):
+    may_answer = asyncio.Event()
+    log_in = gateway.Login
+
+    async def answer_late(request, **options):
+        await may_answer.wait()
+        return await log_in(request, **options)
+
+    gateway.Login = answer_late
+    logging_in = asyncio.create_task(client.log_in("bob", "pw"))
+    await asyncio.sleep(0)
+    paying = begin(client, request(1))
+    await until(lambda: gateway.streams)
+    assert gateway.streams[0].token == ""
+    gateway.streams[0].break_off(grpc.StatusCode.UNAUTHENTICATED)
+    may_answer.set()
+    await logging_in
+    again = await has_sent(gateway, 1, stream=1)
+    assert again.token == "Bearer token of bob"
+    again.answer()
+    assert (await paying).outcome == "committed"
+
+
+@pytest.mark.parametrize("rounds", range(8))
+async def test_a_payment_requested_at_any_moment_of_a_login_keeps_no_stream_of_the_earlier_user(
+    client, gateway, rounds
+):
+    before = begin(client, request(1))
+    await has_sent(gateway, 1)
+    logging_in = asyncio.create_task(client.log_in("bob", "pw"))
+    for _ in range(rounds):
+        await asyncio.sleep(0)
+    meanwhile = begin(client, request(2))
+    await logging_in
+    paying = begin(client, request(3))
+
+    def find_carrier():
+        return next(
+            (each for each in gateway.streams if 3 in [amount for sent in each.sent for amount in sent]), None
+        )
+
+    await until(find_carrier)
+    assert find_carrier().token == "Bearer token of bob"
+    find_carrier().answer()
+    assert (await paying).outcome == "committed"
+    meanwhile.cancel()
+    await asyncio.gather(before, meanwhile, return_exceptions=True)
+
+
+async def test_a_query_made_before_another_user_logged_in_does_not_show_their_data(client, gateway):
+    async def refuse(_, **__):
+        await client.log_in("bob", "pw")
+        raise failure(grpc.StatusCode.UNAUTHENTICATED)
+
+    gateway.GetBalance = refuse
+    with pytest.raises(Unauthenticated):
+        await client.balances()
+    assert gateway.logins == ["alice", "bob"]
+
+
+async def test_a_refused_password_is_not_tried_again(client, gateway):
+    async def refuse(request, **_):
+        gateway.logins.append(request.user)
+        raise failure(grpc.StatusCode.UNAUTHENTICATED)
+
+    gateway.Login, gateway.logins = refuse, []
+    for stream in range(3):
+        paying = begin(client, request(1))
+        await until(lambda opened=stream + 1: len(gateway.streams) == opened)
+        gateway.streams[stream].break_off(grpc.StatusCode.UNAUTHENTICATED)
+        with pytest.raises(Unauthenticated):
+            await paying
+    assert gateway.logins == ["alice"]
+
+
+async def test_payments_wait_while_the_client_switches_to_replaced_authorities(client, gateway, monkeypatch):
+    replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
+    monkeypatch.setattr(async_client, "load_other", lambda _: replaced)
+    gateway.is_reachable = False
+    paying = begin(client, request(1))
+    await until(lambda: gateway.streams)
+    gateway.streams[0].break_off(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
+    await until(lambda: len(gateway.streams) > 1)
+    gateway.is_reachable = True
+    (await has_sent(gateway, 1, stream=1)).answer()
+    assert (await paying).outcome == "committed"
+    assert client._tls is replaced
+
+
+@pytest.mark.parametrize(
+    "on_disk", [None, SimpleNamespace(identity=IDENTITY, files=FILES)], ids=["no other", "another"]
+)
+async def test_payments_sent_before_the_certificate_was_refused_are_unknown_at_once(
+    client, gateway, monkeypatch, on_disk
+):
+    monkeypatch.setattr(async_client, "load_other", lambda _: on_disk)
+    paying = begin(client, request(1))
+    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
+    with pytest.raises(OutcomeUnknown, match="the stream broke"):
+        await paying
+
+
+@pytest.fixture
+def logins(gateway):
+    """Return the logins that wait for an answer from the test; closing the channel cancels them, as gRPC does."""
+    waiting: list[asyncio.Future] = []
+
+    async def log_in(_, **__):
+        waiting.append(asyncio.get_running_loop().create_future())
+        return await waiting[-1]
+
+    async def close():
+        for each in waiting:
+            each.cancel()
+
+    gateway.Login, gateway.close = log_in, close
+    return waiting
+
+
+async def test_switching_to_another_certificate_interrupts_no_other_login(gateway, logins, monkeypatch):
+    replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
+    monkeypatch.setattr(async_client, "load_other", lambda _: replaced)
+    client = AsyncClient("nowhere:1", TLS)
+    logging_in = [asyncio.create_task(client.log_in("alice", "pw")) for _ in range(3)]
+    await until(lambda: len(logins) == 3)
+    for refused in logins[:2]:
+        refused.set_exception(failure(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE))
+    await until(lambda: len(logins) == 5)  # a login that finds the switch already made is tried again, too
+    for each in logins[2:]:
+        each.set_result(pb.LoginResponse(user="alice", token="a token"))
+    assert [(await each).user for each in logging_in] == ["alice"] * 3
+    await client.close()
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+async def test_a_late_answer_to_a_login_does_not_affect_the_user_who_has_logged_in_since(
+    gateway, logins, is_refused
+):
+    client = AsyncClient("nowhere:1", TLS)
+    alice, bob = (asyncio.create_task(client.log_in(user, "pw")) for user in ("alice", "bob"))
+    await until(lambda: len(logins) == 2)
+    answers = [
+        lambda: logins[1].set_result(pb.LoginResponse(user="bob", token="of bob")),
+        lambda: logins[0].set_result(pb.LoginResponse(user="alice", token="of alice")),
+    ]
+    if is_refused:
+        answers = [lambda: logins[0].set_exception(failure(grpc.StatusCode.UNAUTHENTICATED)), answers[0]]
+    for answer, told in zip(answers, (alice, bob) if is_refused else (bob, alice), strict=True):
+        answer()
+        await asyncio.wait([told])
+    assert isinstance(alice.exception(), Unauthenticated) is is_refused
+    paying = begin(client, request(1))
+    stream = await has_sent(gateway, 1)
+    assert stream.token == "Bearer of bob"
+    stream.answer()
+    await paying
+    await client.close()
+
+
+async def test_closing_the_client_fails_a_pending_login_without_cancelling_its_task(gateway, logins):
+    client = AsyncClient("nowhere:1", TLS)
+    logging_in, cancelled = (asyncio.create_task(client.log_in("alice", "pw")) for _ in range(2))
+    await until(lambda: len(logins) == 2)
+    cancelled.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await cancelled
+    await client.close()
+    with pytest.raises(OutcomeUnknown, match="the client was closed"):
+        await logging_in
+
+
+async def test_a_closed_client_says_so_whatever_is_called(client):
+    await client.close()
+    for ask in (lambda: client.pay(request(1)), lambda: client.log_in("alice", "pw"), client.log_out):
+        with pytest.raises(Closed, match="make another"):
+            await ask()
+    await client.close()
+
+
+def test_a_client_works_in_the_next_event_loop_once_its_last_one_has_ended(gateway):
+    """Programs that call `asyncio.run` now and then keep one client, even one made before the first run."""
+    client = AsyncClient("nowhere:1", TLS)
+
+    async def log_in_and_leave_one_under_way():
+        await client.log_in("alice", "pw")
+        begin(client, request(1))
+        await has_sent(gateway, 1)
+
+    async def pay():
+        with pytest.raises(OutcomeUnknown, match="in time"):
+            await client.pay(request(2), 0.01)
+        paying = begin(client, request(3))
+        (await has_sent(gateway, 2, 3, stream=1)).answer()
+        return (await paying).outcome
+
+    asyncio.run(log_in_and_leave_one_under_way())
+    assert asyncio.run(pay()) == "committed"
+    assert gateway.streams[1].token == "Bearer token of alice"
+    asyncio.run(client.close())
+
+
+async def test_a_client_refuses_a_second_event_loop_while_its_own_is_running(client):
+    with pytest.raises(Closed, match="another event loop"):
+        await asyncio.to_thread(asyncio.run, client.pay(request(1)))
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"payment_id": b"01890a5d-ac96-774b-bcce-b302099a8057"},
+        {"payment_id": None},
+        {"payment_id": "x" * 65},
+        {"amount_minor": 2**63},
+        {"memo": "x" * 5000},
+    ],
+    ids=[
+        "an id of bytes",
+        "no id",
+        "an id that comes back cut",
+        "more than a message can hold",
+        "as large as a message of others",
+    ],
+)
+async def test_a_payment_that_would_break_the_stream_for_others_is_refused_before_it_is_sent(
+    client, gateway, wrong
+):
+    with pytest.raises(Malformed):
+        await client.pay(replace(request(1), **wrong))
+    assert gateway.streams == []
+
+
+def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_end(gateway):
+    """Even with a client made after the fork, gRPC used to crash or hang there."""
+    shared = SharedClient("nowhere:1", TLS)
+    shared.log_in("alice", "pw")
+    with shared._closing:  # as if another thread were making a call
+        pid = os.fork()
+        if not pid:
+            of_its_own = SharedClient("nowhere:1", TLS)
+            told = [_is_told_of_the_fork(client.log_in) for client in (shared, of_its_own)]
+            shared.close()
+            of_its_own.close()
+            os._exit(0 if all(told) else 1)
+    ends_s, ended = time.monotonic() + WITHIN_S, (0, 0)
+    while not ended[0] and time.monotonic() < ends_s:
+        time.sleep(0.005)
+        ended = os.waitpid(pid, os.WNOHANG)
+    if not ended[0]:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+    shared.close()
+    assert ended == (pid, 0)
+
+
+def _is_told_of_the_fork(log_in) -> bool:
+    try:
+        log_in("alice", "pw")
+    except Closed as error:
+        return 'start it with "spawn"' in str(error)
+    return False

@@ -1,0 +1,250 @@
+"""A call fails, and by now there is another certificate: which calls are repeated, and which must not be."""
+
+import math
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from importlib.resources import files
+from multiprocessing import get_context
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from interbank import (
+    AsyncClient,
+    Client,
+    Malformed,
+    NotAllowed,
+    PaymentRequest,
+    SharedClient,
+    Unavailable,
+    connection,
+    new_payment_id,
+)
+from interbank import client as client_module
+from interbank.client import Login
+from interbank.errors import Closed, Unauthenticated
+from interbank.names import Identity, PeerKind
+from interbank.v1 import payment_pb2 as pb
+from nodes.audit.admin_client import BankInspector
+from tests.unit.client.failed import Failed
+
+CODE = grpc.StatusCode
+COMMITTED = pb.PayResponse(outcome=pb.OUTCOME_COMMITTED)
+
+
+class Renewed(Client):
+    """A client whose certificate was replaced after it was made; its calls get the given answers, in order."""
+
+    def __init__(self, *answers):
+        self._tls, self._whom, self._login = None, "the gateway", Login("alice")
+        self.answers = list(answers)
+        self._stub = SimpleNamespace(**dict.fromkeys(("GetBalance", "Login", "Logout", "Pay"), self._take))
+
+    def _leave_revoked(self):
+        pass
+
+    def _renew(self, failed):
+        return True
+
+    def _take(self, *_, **__):
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+def request(**fields):
+    return PaymentRequest(
+        **{
+            "payment_id": new_payment_id(),
+            "payer_account": "alice@ICICI",
+            "payee_account": "bob@HDFC",
+            "amount_minor": 5,
+            "currency": "INR",
+            **fields,
+        }
+    )
+
+
+def test_a_payment_that_may_have_arrived_is_unknown_and_not_sent_again():
+    client = Renewed(Failed(CODE.UNAVAILABLE, "Socket closed"), Failed(CODE.PERMISSION_DENIED, "revoked"))
+    with pytest.raises(Unavailable):
+        client.pay(request())
+    assert len(client.answers) == 1
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        Failed(CODE.PERMISSION_DENIED, "revoked"),
+        Failed(CODE.UNAVAILABLE, "failed to connect to all addresses; last error: SSL_ERROR_SSL"),
+    ],
+)
+def test_a_payment_refused_for_the_old_certificate_is_sent_again_with_the_new_one(first):
+    assert Renewed(first, COMMITTED).pay(request()).outcome == "committed"
+    with pytest.raises(NotAllowed):
+        Renewed(first, Failed(CODE.PERMISSION_DENIED, "not yours")).pay(request())
+
+
+def test_a_call_that_moves_no_money_is_repeated_after_any_error():
+    assert not Renewed(Failed(CODE.UNAVAILABLE, "Socket closed"), pb.GetBalanceResponse()).balances().balances
+
+
+@pytest.mark.parametrize("wrong", [{"amount_minor": 10.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
+def test_values_that_no_message_can_hold_are_malformed(wrong):
+    with pytest.raises(Malformed):
+        Renewed().pay(request(**wrong))
+
+
+@pytest.mark.parametrize(("timeout_s", "used_s"), [(1.5, 1.5), (math.inf, 1e9)])
+def test_a_payment_waits_as_long_as_its_caller_says(timeout_s, used_s):
+    """With an infinite timeout it was never sent."""
+    client, waited = Renewed(COMMITTED), []
+    answer = client._stub.Pay
+    client._stub.Pay = lambda request, **options: waited.append(options["timeout"]) or answer(request)
+    client.pay(request(), timeout_s)
+    assert waited == [used_s]
+
+
+def test_the_packages_are_marked_as_typed():
+    for package in ("nodes", "orchestrator", "interbank"):
+        assert (files(package) / "py.typed").is_file()
+
+
+def test_a_payment_of_one_user_is_not_sent_while_another_is_logged_in():
+    client = Renewed(COMMITTED, COMMITTED)
+    assert client.pay(request(), as_user="alice").outcome == "committed"
+    for other in (Login("bob"), Login()):
+        client._login = other
+        with pytest.raises(Unauthenticated, match="alice is not logged in"):
+            client.pay(request(), as_user="alice")
+    assert client.answers == [COMMITTED]
+
+
+@pytest.mark.parametrize("end", [lambda client: client.log_in("bob", "pw"), lambda client: client.log_out()])
+def test_a_failed_login_or_logout_still_ends_the_earlier_login(end):
+    client = Renewed(Failed(CODE.UNAVAILABLE), Failed(CODE.UNAVAILABLE), COMMITTED)
+    with pytest.raises(Unavailable):
+        end(client)
+    with pytest.raises(Unauthenticated):
+        client.pay(request(), as_user="alice")
+    assert client._login == Login()
+
+
+def test_a_payment_is_sent_as_its_user_even_if_another_thread_logs_in_meanwhile(monkeypatch):
+    client, sent = Renewed(COMMITTED), []
+    client._login = Login("alice", (("authorization", "Bearer of alice"),))
+
+    def log_bob_in(payment):
+        client._login = Login("bob", (("authorization", "Bearer of bob"),))
+        return pb.PayRequest(payment_id=payment.payment_id)
+
+    monkeypatch.setattr(client_module, "write_payment", log_bob_in)
+    answer = client._stub.Pay
+    client._stub.Pay = lambda request, **options: sent.append(options["metadata"]) or answer(request)
+    client.pay(request(), as_user="alice")
+    assert sent == [(("authorization", "Bearer of alice"),)]
+
+
+def test_a_logout_does_not_end_the_login_that_another_thread_makes_meanwhile():
+    client, of_bob = Renewed(), Login("bob", (("authorization", "Bearer of bob"),))
+
+    def log_bob_in(*_, **__):
+        client._login = of_bob
+
+    client._stub.Logout = log_bob_in
+    client.log_out()
+    assert client._login == of_bob
+
+
+def test_a_password_change_that_may_have_succeeded_is_not_repeated():
+    """The second call would be refused, because the first may already have changed the password."""
+    client = Renewed(Failed(CODE.UNAVAILABLE, "Socket closed"), Failed(CODE.UNAUTHENTICATED, "wrong"))
+    with pytest.raises(Unavailable):
+        client.change_password("alice123", "violet ladder tuesday")
+    assert len(client.answers) == 1
+
+
+def test_an_empty_new_password_is_refused():
+    """In the request it would mean none: the gateway answered as if the password had been changed."""
+    client = Renewed(pb.LoginResponse(user="alice"))
+    with pytest.raises(Malformed, match="new_password"):
+        client.change_password("alice123", "")
+    assert len(client.answers) == 1
+
+
+def test_a_payment_interrupted_by_ctrl_c_does_not_block_later_ones():
+    """Some interruptions left a lock of gRPC's taken: the next payment waited for ever, whatever its timeout."""
+    program = get_context("spawn").Process(target=_pay_through_interruptions, daemon=True)
+    program.start()
+    program.join(60)
+    program.kill()
+    assert program.exitcode == 0
+
+
+def _pay_through_interruptions():
+    answer = grpc.unary_unary_rpc_method_handler(lambda *_: COMMITTED, None, pb.PayResponse.SerializeToString)
+    server = grpc.server(ThreadPoolExecutor(2))
+    server.add_registered_method_handlers("interbank.v1.PaymentService", {"Pay": answer})
+    address = f"localhost:{server.add_insecure_port('localhost:0')}"
+    server.start()
+    connection.dial_blocking = lambda *_, **__: grpc.insecure_channel(address)
+    files = SimpleNamespace(revoked=None)
+    client = Client(address, SimpleNamespace(identity=Identity("test", PeerKind.CLIENT), files=files))
+    is_paying = False
+
+    def interrupt(*_):
+        if is_paying:
+            raise KeyboardInterrupt
+
+    signal.signal(signal.SIGALRM, interrupt)
+    for number in range(400):
+        with suppress(KeyboardInterrupt):
+            is_paying = True
+            signal.setitimer(signal.ITIMER_REAL, 0.0002 + number % 100 * 0.00002)
+            client.pay(request())
+            is_paying = False
+    is_paying = False
+    client.pay(request())
+    client.close()
+    os._exit(0)
+
+
+def test_a_closed_client_says_so():
+    client = Renewed(COMMITTED)
+    client._channel = SimpleNamespace(close=lambda: None)
+    client.close()
+    with pytest.raises(Closed):
+        client.pay(request())
+
+
+def test_an_inspector_that_is_closed_while_pages_are_read_says_so(monkeypatch):
+    """It used to raise a ValueError of gRPC's, which no reader of the books expects."""
+    monkeypatch.setattr(connection, "dial_blocking", lambda *_, **__: grpc.insecure_channel("localhost:1"))
+    inspector = BankInspector("HDFC", "localhost:1", SimpleNamespace(identity=Identity("test", PeerKind.OPERATOR)))
+    inspector.close()
+    with pytest.raises(Closed):
+        next(inspector.records(until=1))
+
+
+def test_a_call_whose_client_is_closed_by_another_thread_says_so():
+    client = Renewed()
+    client._channel = SimpleNamespace(close=lambda: None)
+
+    def answer(*_, **__):
+        client.close()
+        raise ValueError("Cannot invoke RPC on closed channel!")
+
+    client._stub = SimpleNamespace(GetBalance=answer)
+    with pytest.raises(Closed):
+        client.balances()
+
+
+@pytest.mark.parametrize("make", [Client, AsyncClient, SharedClient])
+@pytest.mark.parametrize("address", ["http://localhost:50052", "localhost"])
+def test_an_invalid_address_is_refused_at_once_and_not_reported_as_away(make, address):
+    with pytest.raises(ValueError, match=r"is not host:port, such as localhost:50052"):
+        make(address, None)

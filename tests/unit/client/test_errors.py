@@ -1,0 +1,139 @@
+"""gRPC errors are told apart by who caused them and what can be done about them."""
+
+import pickle
+
+import grpc
+import pytest
+
+import interbank as client
+from interbank.errors import (
+    Broken,
+    Contradicted,
+    CutGone,
+    IdUsed,
+    Malformed,
+    NotAllowed,
+    NotFound,
+    NotStarted,
+    OutcomeUnknown,
+    Overloaded,
+    TlsError,
+    Unauthenticated,
+    Unavailable,
+    explain,
+)
+from nodes.rpc.errors import CERTIFICATE, RpcError
+from tests.unit.client.failed import Failed
+
+CODE = grpc.StatusCode
+CONNECT = "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:50052: "
+
+
+@pytest.mark.parametrize(
+    ("details", "said"),
+    [
+        ("CANCELLED", "the gateway dropped the call"),
+        ("", "the gateway dropped the call"),
+        ("Locally cancelled by application!", "Locally cancelled by application!"),
+    ],
+)
+def test_a_call_dropped_by_the_gateway_is_told_from_one_cancelled_here(details, said):
+    assert str(explain(Failed(CODE.CANCELLED, details))) == said
+
+
+@pytest.mark.parametrize(
+    ("code", "said"),
+    [
+        (CODE.UNAVAILABLE, "HDFC is away"),
+        (CODE.DEADLINE_EXCEEDED, "HDFC did not answer in time"),
+        (CODE.CANCELLED, "HDFC dropped the call"),
+    ],
+)
+def test_an_error_names_the_node_that_was_called(code, said):
+    assert str(explain(Failed(code), "HDFC")) == said
+
+
+@pytest.mark.parametrize(
+    ("code", "kind"),
+    [
+        (CODE.CANCELLED, OutcomeUnknown),
+        (CODE.UNKNOWN, Broken),
+        (CODE.INVALID_ARGUMENT, Malformed),
+        (CODE.DEADLINE_EXCEEDED, OutcomeUnknown),
+        (CODE.NOT_FOUND, NotFound),
+        (CODE.ALREADY_EXISTS, Broken),
+        (CODE.PERMISSION_DENIED, NotAllowed),
+        (CODE.UNAUTHENTICATED, Unauthenticated),
+        (CODE.RESOURCE_EXHAUSTED, Overloaded),
+        (CODE.FAILED_PRECONDITION, IdUsed),
+        (CODE.ABORTED, CutGone),
+        (CODE.OUT_OF_RANGE, Malformed),
+        (CODE.UNIMPLEMENTED, Broken),
+        (CODE.INTERNAL, Broken),
+        (CODE.UNAVAILABLE, Unavailable),
+        (CODE.DATA_LOSS, Contradicted),
+    ],
+)
+def test_every_status_code_has_its_error(code, kind):
+    assert type(explain(Failed(code, "why"))) is kind
+
+
+def test_only_errors_that_end_a_payment_for_good_are_refusals():
+    kinds = (getattr(client, name) for name in client.__all__)
+    refused = {kind for kind in kinds if isinstance(kind, type) and issubclass(kind, client.Refused)}
+    assert refused == {client.Refused, IdUsed, Malformed, NotAllowed, NotFound}
+
+
+@pytest.mark.parametrize(
+    ("details", "kind"),
+    [
+        (CONNECT + "Failed to connect to remote host: Connection refused", NotStarted),
+        (CONNECT + "Handshake read failed (Endpoint closing)", NotStarted),
+        (CONNECT + "Socket closed", NotStarted),
+        ("Socket closed", Unavailable),
+        ("recvmsg:Connection reset by peer", Unavailable),
+        (CONNECT + "Tls handshake failed (TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: error:1000007d", TlsError),
+        (CONNECT + "Custom verification check failed with error: Hostname Verification Check failed.", TlsError),
+    ],
+)
+def test_a_gateway_that_is_away_or_hangs_is_not_taken_for_one_that_does_not_trust_us(details, kind):
+    assert type(explain(Failed(CODE.UNAVAILABLE, details))) is kind
+
+
+def test_a_host_without_an_address_is_named_and_nothing_was_begun():
+    """A misspelt host was reported as a gateway that is away, and its payments as unknown."""
+    details = "errors resolving pay.exmaple.org:50052: [field:hostname lookup error:... Domain name not found]"
+    error = explain(Failed(CODE.UNAVAILABLE, details))
+    assert (type(error), str(error)) == (NotStarted, f"the gateway cannot be found: {details}")
+
+
+def test_an_error_keeps_its_violations_and_its_retry_hint():
+    refused = RpcError(CODE.INVALID_ARGUMENT, "amount", [("amount_minor", "must be more than 0")], None)
+    error = explain(Failed(refused.code, refused.message, refused.trailing_metadata()))
+    assert error.violations == [("amount_minor", "must be more than 0")]
+    busy = RpcError(CODE.RESOURCE_EXHAUSTED, "later", (), 0.5)
+    assert explain(Failed(busy.code, busy.message, busy.trailing_metadata())).retry_after_s == 0.5
+
+
+def test_a_refused_certificate_is_not_a_refused_payment():
+    revoked = RpcError(CODE.PERMISSION_DENIED, "it was revoked", [(CERTIFICATE, "it was revoked")])
+    error = explain(Failed(revoked.code, revoked.message, revoked.trailing_metadata()))
+    assert (type(error), str(error)) == (TlsError, "it was revoked")
+
+
+def test_every_error_of_the_library_can_be_pickled():
+    """An error that cannot be unpickled leaves a pool of processes waiting forever."""
+    named = [*vars(client).values(), *vars(client.errors).values()]
+    kinds = {kind for kind in named if isinstance(kind, type) and issubclass(kind, Exception)}
+    for error in [Malformed("said", [("memo", "long")]), *(kind("said") for kind in kinds - {Malformed})]:
+        again = pickle.loads(pickle.dumps(error))
+        assert (type(again), str(again), vars(again)) == (type(error), "said", vars(error))
+
+
+def test_what_a_bank_says_cannot_pass_for_the_words_of_this_program():
+    assert str(explain(Failed(CODE.PERMISSION_DENIED, "you are revoked"), "SBI")) == "SBI says: you are revoked"
+
+
+def test_unreadable_details_of_an_error_are_ignored():
+    error = explain(Failed(CODE.INTERNAL, "x", (("grpc-status-details-bin", b"\xff\xff"),)))
+    assert (type(error), str(error)) == (Broken, "INTERNAL: x")

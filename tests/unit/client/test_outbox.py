@@ -1,0 +1,290 @@
+"""Saved payments survive the death of the process, in order, until their outcome is known."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from dataclasses import replace
+
+import apsw
+import pytest
+
+from interbank import CannotCancel, Outbox, PaymentRequest, State, new_payment_id
+from interbank import outbox as outbox_module
+from interbank.errors import IdUsed, Malformed
+from nodes.common.failpoints import Order, give_order, obey
+from nodes.storage.sqlite.database import DatabaseUnusable
+
+
+def request(payment_id=""):
+    return PaymentRequest(payment_id or new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR", "rent")
+
+
+@pytest.fixture
+def outbox(tmp_path):
+    return Outbox(tmp_path / "state" / "outbox.db")
+
+
+def test_an_unused_outbox_is_empty_and_creates_no_file(outbox):
+    assert outbox.waiting("alice") == outbox.items("alice") == outbox.all_items() == []
+    assert not outbox.path.exists()
+
+
+def test_saved_payments_come_back_complete_and_in_order(outbox):
+    saved = [outbox.save("alice", request()) for _ in range(3)]
+    of_bob = outbox.save("bob", request())
+    assert outbox.waiting("alice") == saved
+    assert outbox.waiting("bob") == [of_bob]
+    assert outbox.all_items() == [*saved, of_bob]
+
+
+def test_an_item_goes_from_never_sent_to_unknown_to_its_end_and_no_further(outbox):
+    item = outbox.save("alice", request())
+    assert outbox.find("alice", item.request.payment_id).state is State.NEVER_SENT
+    outbox.mark_sent(item)
+    assert outbox.find("alice", item.request.payment_id).state is State.UNKNOWN
+    outbox.settle(item, State.COMMITTED, "")
+    outbox.settle(item, State.DECLINED, "insufficient_funds")
+    assert outbox.find("alice", item.request.payment_id).state is State.COMMITTED
+    assert outbox.waiting("alice") == []
+
+
+def test_the_last_unanswered_send_decides_what_may_still_arrive(tmp_path):
+    now = [0.0]
+    outbox = Outbox(tmp_path / "outbox.db", uptime=lambda: now[0])
+    item = outbox.save("alice", request())
+    for at in (0.0, 2.0 * outbox_module.UNDER_WAY_S_MAX):
+        now[0] = at
+        outbox.mark_sent(item)
+    now[0] += 1.0
+    earlier = outbox.mark_sent(item)
+    assert earlier.sent_at == 2.0 * outbox_module.UNDER_WAY_S_MAX
+    assert outbox.may_yet_arrive(earlier)
+
+
+def test_a_send_from_before_a_reboot_may_not_arrive_later_than_any_other(tmp_path):
+    """Otherwise it would delay its user's later items for as long as the machine had run before the reboot."""
+    now = [7200.0]
+    outbox = Outbox(tmp_path / "outbox.db", uptime=lambda: now[0])
+    item = outbox.save("alice", request())
+    outbox.mark_sent(item)
+    now[0] = 0.0
+    earlier = outbox.mark_sent(item)
+    assert outbox.may_yet_arrive(earlier)
+    outbox.unmark_sent(item, earlier)
+    now[0] = outbox_module.UNDER_WAY_S_MAX + 1.0
+    assert not outbox.may_yet_arrive(outbox.mark_sent(item))
+
+
+def test_items_of_two_users_under_one_id_are_independent(outbox):
+    of_alice = outbox.save("alice", request())
+    payment_id = of_alice.request.payment_id
+    of_bob = outbox.save("bob", request(payment_id))
+    outbox.mark_sent(of_bob)
+    assert outbox.find("alice", payment_id).state is State.NEVER_SENT
+    outbox.settle(of_alice, State.DECLINED, "insufficient_funds")
+    assert outbox.find("bob", payment_id).state is State.UNKNOWN
+
+
+def test_a_cancelled_item_is_not_marked_as_sent(outbox):
+    item = outbox.save("alice", request())
+    outbox.cancel("alice", item.request.payment_id)
+    assert outbox.mark_sent(item).state is State.CANCELLED
+    assert outbox.find("alice", item.request.payment_id).state is State.CANCELLED
+
+
+def test_an_item_that_is_gone_from_the_outbox_is_not_sent_but_may_still_be_settled(outbox):
+    item = outbox.save("alice", request())
+    outbox.path.unlink()
+    with pytest.raises(DatabaseUnusable, match="is no longer in the outbox"):
+        outbox.mark_sent(item)
+    outbox.settle(item, State.COMMITTED, "")
+    assert outbox.all_items() == []
+
+
+def test_an_expired_item_is_not_marked_as_sent(outbox):
+    item = outbox.save("alice", request())
+    later = Outbox(outbox.path, clock=lambda: item.saved_at + outbox_module.EXPIRES_AFTER_S + 1)
+    assert later.mark_sent(item).state is State.EXPIRED
+    assert outbox.find("alice", item.request.payment_id).state is State.NEVER_SENT
+
+
+@pytest.mark.parametrize(
+    ("state", "said"),
+    [
+        (State.UNKNOWN, "was sent; ask for its outcome"),
+        (State.COMMITTED, "has ended already"),
+        (State.CANCELLED, "has ended already"),
+    ],
+)
+def test_only_an_item_that_was_never_sent_can_be_cancelled(outbox, state, said):
+    item = outbox.save("alice", request())
+    if state is State.CANCELLED:
+        assert outbox.cancel("alice", item.request.payment_id).state is State.CANCELLED
+    else:
+        outbox.settle(item, state, "")
+    with pytest.raises(CannotCancel, match=said):
+        outbox.cancel("alice", item.request.payment_id)
+    assert outbox.find("alice", item.request.payment_id).state is state
+
+
+def test_another_users_item_cannot_be_cancelled(outbox):
+    item = outbox.save("alice", request())
+    with pytest.raises(CannotCancel, match="no payment"):
+        outbox.cancel("bob", item.request.payment_id)
+    assert outbox.waiting("alice") == [item]
+
+
+def test_an_item_expires_after_a_day_unless_it_was_sent(outbox):
+    kept, sent = outbox.save("alice", request()), outbox.save("alice", request())
+    outbox.mark_sent(sent)
+    a_day_later = kept.saved_at + outbox_module.EXPIRES_AFTER_S + 1
+    later = Outbox(outbox.path, clock=lambda: a_day_later)
+    assert [later.is_expired(item) for item in later.waiting("alice")] == [True, False]
+
+
+def test_a_saved_payment_survives_kill_9(outbox):
+    program = (
+        "import sys, time; from pathlib import Path; from interbank import *;"
+        "request = PaymentRequest(sys.argv[2], 'alice@ICICI', 'bob@HDFC', 1, 'INR');"
+        "Outbox(Path(sys.argv[1])).save('alice', request);"
+        "print('saved', flush=True); time.sleep(60)"
+    )
+    payment_id = new_payment_id()
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+    command = [sys.executable, "-c", program, str(outbox.path), payment_id]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as saving:
+        assert saving.stdout.readline() == b"saved\n"
+        saving.send_signal(signal.SIGKILL)
+    assert [item.request.payment_id for item in outbox.waiting("alice")] == [payment_id]
+
+
+def test_concurrent_writers_of_an_outbox_wait_for_each_other(outbox):
+    def save_many():
+        for _ in range(20):
+            Outbox(outbox.path).save("alice", request())
+
+    threads = [threading.Thread(target=save_many) for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+    assert len(outbox.waiting("alice")) == 60
+
+
+def test_a_file_that_is_not_an_outbox_is_named(outbox):
+    outbox.path.parent.mkdir()
+    outbox.path.write_text("not a database, but long enough to be taken for one" * 100)
+    with pytest.raises(DatabaseUnusable, match=r"outbox\.db is damaged: move it away, and check the history"):
+        outbox.items("alice")
+
+
+def test_a_truncated_outbox_is_reported_and_shows_nothing(outbox):
+    for _ in range(100):
+        outbox.save("alice", request())
+    size = outbox.path.stat().st_size
+    for left in (0.9, 0.6, 0.3):
+        os.truncate(outbox.path, int(size * left))
+        for read in (outbox.waiting, outbox.items):
+            with pytest.raises(DatabaseUnusable, match=r"outbox\.db .* move it away"):
+                read("alice")
+
+
+def test_a_damaged_outbox_is_reported_by_its_own_name_also_when_it_is_copied(outbox, tmp_path):
+    outbox.save("alice", request())
+    with outbox.path.open("r+b") as file:
+        file.seek(4096)  # after the first page, which has the schema
+        file.write(bytes(4096))
+    with pytest.raises(DatabaseUnusable, match="move it away, and check the history before you pay again"):
+        outbox.items("alice")
+    with pytest.raises(DatabaseUnusable, match=str(outbox.path)):
+        outbox.copy_to(tmp_path / "copy.db")
+
+
+@pytest.fixture
+def strike(tmp_path):
+    """Make the outbox's disk fail once, at a crash point."""
+    path = tmp_path / "shell.order"
+    obey(path)
+
+    def strike(point, action):
+        give_order(path, Order(number=point, point=point, action=action, hit=1, until_s=2**40))
+
+    yield strike
+    obey(None)
+
+
+def test_a_full_disk_saves_no_payment_and_says_so(outbox, strike):
+    strike("client.outbox.unsaved", "full")
+    with pytest.raises(DatabaseUnusable, match=r"the outbox .* failed: database or disk is full"):
+        outbox.save("alice", request())
+    assert outbox.waiting("alice") == []
+
+
+def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, strike):
+    strike("client.outbox.saved", "commit-then-error")
+    with pytest.raises(DatabaseUnusable, match="check what is in it before you pay again"):
+        outbox.save("alice", request())
+    assert [item.state for item in outbox.waiting("alice")] == [State.NEVER_SENT]
+
+
+def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, strike):
+    item = outbox.save("alice", request())
+    outbox.mark_sent(item)
+    strike("client.outbox.unchanged", "full")
+    with pytest.raises(DatabaseUnusable, match="disk is full"):
+        outbox.settle(item, State.COMMITTED, "")
+    assert outbox.find("alice", item.request.payment_id).state is State.UNKNOWN
+
+
+def test_an_outbox_of_the_first_version_is_upgraded(tmp_path):
+    outbox = Outbox(tmp_path / "outbox.db")
+    kept, sent = (outbox.save("alice", request()) for _ in range(2))
+    outbox.mark_sent(sent)
+    connection = apsw.Connection(str(outbox.path))
+    connection.execute("ALTER TABLE item DROP COLUMN sent_at; PRAGMA user_version = 1")
+    connection.close()
+    assert [item.state for item in outbox.waiting("alice")] == [State.NEVER_SENT, State.UNKNOWN]
+    assert not outbox.may_yet_arrive(outbox.mark_sent(kept))
+    assert outbox.may_yet_arrive(outbox.mark_sent(sent))
+
+
+def test_saving_a_payment_again_changes_nothing(outbox):
+    item = outbox.save("alice", request())
+    outbox.settle(item, State.COMMITTED, "")
+    assert outbox.save("alice", item.request).state is State.COMMITTED
+    assert len(outbox.all_items()) == 1
+    with pytest.raises(IdUsed):
+        outbox.save("alice", replace(item.request, amount_minor=101))
+
+
+def test_threads_that_save_the_same_payment_at_once_save_it_once(outbox):
+    for _ in range(10):
+        same, together, saved = request(), threading.Barrier(4), []
+
+        def save(same=same, together=together, saved=saved):
+            together.wait()
+            saved.append(outbox.save("alice", same))
+
+        threads = [threading.Thread(target=save) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert len(saved) == 4
+        assert len(set(saved)) == 1
+    assert len(outbox.items("alice")) == 10
+
+
+@pytest.mark.parametrize("fields", [{"amount_minor": 12.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
+def test_what_no_message_can_hold_is_refused_before_it_is_saved_and_not_blamed_on_the_file(outbox, fields):
+    with pytest.raises(Malformed):
+        outbox.save("alice", replace(request(), **fields))
+    assert outbox.all_items() == []
+
+
+def test_a_payment_without_a_memo_is_saved_as_it_would_be_paid(outbox):
+    unsaid = replace(request(), memo=None)
+    assert outbox.save("alice", unsaid) == outbox.save("alice", unsaid)
+    assert [item.request.memo for item in outbox.waiting("alice")] == [""]

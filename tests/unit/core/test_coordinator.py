@@ -1,0 +1,544 @@
+"""The coordinator: what it decides, when, and what it tells whom."""
+
+import pytest
+
+from nodes.core import coordinator as coordinator_module
+from nodes.core.coordinator import (
+    BankAway,
+    BankUnknown,
+    Contradicted,
+    Coordinator,
+    Decided,
+    Differs,
+    Effects,
+    Overloaded,
+)
+from nodes.core.heuristic import Resolution, State
+from nodes.core.models import (
+    LOST_MEMO,
+    UNKNOWN_USER,
+    Contradiction,
+    Decide,
+    Decision,
+    Outcome,
+    Payment,
+    Reason,
+    Vote,
+    VoteKind,
+)
+
+ID = bytes(range(16))
+PAYMENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+KEY = (ID, "alice")
+TIMEOUT_MS = 2000
+COMMITTED, DECLINED = Outcome.COMMITTED, Outcome.DECLINED
+
+
+class Gateway:
+    """A coordinator in epoch 5 with its banks; its turns end as in the gateway."""
+
+    def __init__(self, *, epoch: int = 5, **room: int) -> None:
+        self.coordinator = Coordinator(epoch=epoch, last_sequence=0, timeout_ms=TIMEOUT_MS, **room)
+        self.disk: dict = {}
+        self.now_ms = 0
+        for bank in ("HDFC", "ICICI"):
+            self.coordinator.connect(bank, [], {})
+        self.end_turn()
+
+    def end_turn(self) -> Effects:
+        effects = self.coordinator.take_effects()
+        for key in effects.decisions:
+            assert key not in self.disk, "a payment is decided once"
+        self.disk.update(effects.decisions)
+        self.coordinator.tell_time(self.now_ms, self.now_ms * 1000)
+        return effects
+
+    def begin(self, payment: Payment = PAYMENT, caller: str = "caller") -> Effects:
+        self.coordinator.begin(payment, caller, self.disk.get(payment.key))
+        return self.end_turn()
+
+    def vote(
+        self, bank: str, kind: VoteKind = VoteKind.YES, reason: Reason = Reason.NONE, epoch: int = 5
+    ) -> Effects:
+        self.coordinator.count_vote(bank, Vote(*KEY, epoch, kind, reason))
+        return self.end_turn()
+
+    def commit(self) -> None:
+        self.begin()
+        for bank in ("HDFC", "ICICI"):
+            self.vote(bank)
+
+    def wait(self, ms: int) -> Effects:
+        self.now_ms += ms
+        self.coordinator.tell_time(self.now_ms, self.now_ms * 1000)
+        self.coordinator.expire()
+        return self.end_turn()
+
+    def ask(self, bank: str, epoch: int = 5) -> list[Decide]:
+        answers = self.coordinator.answer_inquiry(bank, [(*KEY, epoch)], self.disk)
+        self.end_turn()
+        return answers
+
+    def resolve(self, commit: bool, epoch: int, **states: State) -> tuple[str, Effects]:
+        word = Resolution(*KEY, epoch, commit, "eve", "restored", 1)
+        banks = {"HDFC": State.PREPARED, "ICICI": State.PREPARED} | states
+        objection = self.coordinator.resolve(word, by_hand(commit, epoch), banks, self.disk.get(KEY))
+        return objection, self.end_turn()
+
+    def recorded(self) -> tuple[Outcome, Reason] | None:
+        decision = self.disk.get(KEY)
+        return (decision.outcome, decision.reason) if decision else None
+
+
+def by_hand(commit: bool, epoch: int) -> Decision:
+    outcome = (COMMITTED, Reason.NONE) if commit else (DECLINED, Reason.ABORTED_BY_BANK)
+    return Decision(0, epoch, PAYMENT._replace(memo=LOST_MEMO), *outcome, 1, 1)
+
+
+def decide(commit: bool, epoch: int = 5) -> Decide:
+    return Decide(*KEY, epoch, commit)
+
+
+def test_a_new_payment_is_prepared_at_both_banks_and_nothing_is_written():
+    effects = Gateway().begin()
+    assert sorted(effects.prepares) == ["HDFC", "ICICI"]
+    assert effects.prepares["HDFC"][0].epoch == 5
+    assert not effects.decisions
+    assert not effects.answers
+
+
+def test_the_second_yes_vote_commits_and_answers_the_caller():
+    gateway = Gateway()
+    gateway.begin()
+    assert not gateway.vote("HDFC").answers
+    effects = gateway.vote("ICICI")
+    [(caller, answer)] = effects.answers
+    assert (caller, answer.replayed) == ("caller", False)
+    assert answer.decision == Decision(1, 5, PAYMENT, COMMITTED, Reason.NONE, 0, 0)
+    assert effects.decides == {"HDFC": [decide(True)], "ICICI": [decide(True)]}
+
+
+def test_a_payment_within_one_bank_commits_with_one_vote():
+    gateway = Gateway()
+    effects = gateway.begin(PAYMENT._replace(payee_bank="HDFC"))
+    assert list(effects.prepares) == ["HDFC"]
+    assert gateway.vote("HDFC").decides == {"HDFC": [decide(True)]}
+
+
+def test_a_no_vote_declines_at_once_and_only_the_other_bank_is_told():
+    gateway = Gateway()
+    gateway.begin()
+    effects = gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
+    assert gateway.recorded() == (DECLINED, Reason.INSUFFICIENT_FUNDS)
+    assert effects.decides == {"ICICI": [decide(False)]}
+
+
+def test_a_payment_past_its_deadline_is_declined_as_bank_unavailable():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC")
+    assert not gateway.wait(TIMEOUT_MS - 1).decisions
+    effects = gateway.wait(1)
+    assert gateway.recorded() == (DECLINED, Reason.BANK_UNAVAILABLE)
+    assert effects.decides == {"HDFC": [decide(False)], "ICICI": [decide(False)]}
+
+
+def test_a_late_vote_changes_nothing():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.wait(TIMEOUT_MS)
+    for bank in ("HDFC", "ICICI"):
+        effects = gateway.vote(bank)
+        assert effects == Effects()
+    assert gateway.recorded() == (DECLINED, Reason.BANK_UNAVAILABLE)
+
+
+def test_a_vote_and_a_deadline_in_the_same_turn_decide_once():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC")
+    gateway.coordinator.tell_time(TIMEOUT_MS, 0)
+    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
+    gateway.coordinator.expire()
+    assert [d.outcome for d in gateway.end_turn().decisions.values()] == [COMMITTED]
+
+
+@pytest.mark.parametrize("bank", ["HDFC", "ICICI"])
+def test_a_repeated_vote_counts_once(bank):
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote(bank)
+    assert not gateway.vote(bank).decisions
+
+
+def test_a_vote_from_an_uninvolved_bank_is_ignored():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("SBI")
+    gateway.vote("HDFC")
+    assert gateway.recorded() is None
+
+
+def test_a_vote_from_an_older_epoch_is_ignored():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC", epoch=4)
+    gateway.vote("ICICI", epoch=4)
+    assert gateway.recorded() is None
+
+
+@pytest.mark.parametrize("outcome", [COMMITTED, DECLINED])
+def test_a_repeated_request_gets_the_recorded_outcome(outcome):
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC")
+    gateway.vote("ICICI", VoteKind.YES if outcome is COMMITTED else VoteKind.NO)
+    effects = gateway.begin(caller="again")
+    [(caller, answer)] = effects.answers
+    assert (caller, answer.decision.outcome, answer.replayed) == ("again", outcome, True)
+    assert not effects.prepares
+
+
+def test_a_repeated_request_joins_the_payment_in_flight():
+    gateway = Gateway()
+    gateway.begin(caller="first")
+    assert gateway.begin(caller="second") == Effects()
+    gateway.vote("HDFC")
+    answers = gateway.vote("ICICI").answers
+    assert [caller for caller, _ in answers] == ["first", "second"]
+
+
+@pytest.mark.parametrize(
+    ("changed", "field"),
+    [
+        ({"payer_bank": "SBI"}, "payer_account"),
+        ({"payee": "carol"}, "payee_account"),
+        ({"payee_bank": "SBI"}, "payee_account"),
+        ({"amount_minor": 101}, "amount_minor"),
+        ({"currency": "EUR"}, "currency"),
+        ({"memo": "rents"}, "memo"),
+    ],
+)
+@pytest.mark.parametrize("is_decided", [False, True])
+def test_an_id_reused_with_another_body_is_refused_and_the_field_named(changed, field, is_decided):
+    gateway = Gateway()
+    gateway.begin()
+    if is_decided:
+        gateway.vote("HDFC")
+        gateway.vote("ICICI")
+    effects = gateway.begin(PAYMENT._replace(**changed), "other")
+    assert effects == Effects(answers=[("other", Differs(field))])
+
+
+def test_a_repeat_in_the_turn_of_the_decision_gets_that_decision():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC")
+    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
+    gateway.coordinator.begin(PAYMENT, "late", None)
+    effects = gateway.end_turn()
+    assert [(caller, answer.replayed) for caller, answer in effects.answers] == [("caller", False), ("late", True)]
+    assert not effects.prepares
+
+
+def test_two_users_may_use_the_same_payment_id():
+    gateway = Gateway()
+    gateway.begin()
+    effects = gateway.begin(PAYMENT._replace(payer="eve"))
+    assert effects.prepares["HDFC"][0].payer == "eve"
+
+
+def test_no_payment_begins_while_its_bank_is_away():
+    gateway = Gateway()
+    gateway.coordinator.disconnect("ICICI")
+    assert gateway.begin() == Effects(answers=[("caller", BankAway("ICICI"))])
+
+
+def test_a_payment_with_an_unknown_bank_is_refused_and_the_account_named():
+    effects = Gateway().begin(PAYMENT._replace(payee_bank="NOWHERE"))
+    assert effects == Effects(answers=[("caller", BankUnknown("NOWHERE", "payee_account"))])
+
+
+def test_no_payment_begins_beyond_capacity():
+    gateway = Gateway(capacity=1)
+    gateway.begin()
+    effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16), "second")
+    assert effects == Effects(answers=[("second", Overloaded())])
+
+
+def test_repeats_are_answered_even_at_capacity():
+    gateway = Gateway(capacity=1)
+    other = PAYMENT._replace(payment_id=b"z" * 16)
+    gateway.begin()
+    assert gateway.begin(caller="joins") == Effects()
+    gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
+    gateway.begin(other)
+    [(caller, answer)] = gateway.begin(caller="comes again").answers
+    assert (caller, answer.replayed) == ("comes again", True)
+
+
+def test_a_silent_bank_fills_only_its_own_capacity():
+    gateway = Gateway(bank_capacity=1)
+    gateway.coordinator.connect("SBI", [], {})
+    gateway.begin(PAYMENT._replace(payee_bank="SBI"))
+    among_others = PAYMENT._replace(payment_id=b"y" * 16, payer_bank="ICICI")
+    effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16, payer_bank="SBI"), "refused")
+    assert effects == Effects(answers=[("refused", Overloaded())])
+    assert not gateway.begin(among_others).answers
+
+
+def test_a_payment_stops_using_a_banks_capacity_once_that_bank_has_voted():
+    gateway = Gateway(bank_capacity=1)
+    gateway.coordinator.connect("SBI", [], {})
+    gateway.begin(PAYMENT._replace(payee_bank="SBI"))
+    next_one = PAYMENT._replace(payment_id=b"z" * 16)
+    assert gateway.begin(next_one).answers
+    gateway.vote("HDFC")
+    assert not gateway.begin(next_one).answers
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda gateway: [gateway.vote("HDFC"), gateway.vote("ICICI")],
+        lambda gateway: gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS),
+        lambda gateway: gateway.vote("HDFC", VoteKind.COMMITTED),
+        lambda gateway: gateway.wait(TIMEOUT_MS),
+    ],
+)
+def test_a_payment_that_has_ended_frees_its_capacity(end):
+    gateway = Gateway(bank_capacity=1)
+    gateway.begin()
+    end(gateway)
+    assert not gateway.begin(PAYMENT._replace(payment_id=b"z" * 16)).answers
+
+
+def test_a_bank_cannot_fill_the_memory_with_payments_that_have_no_outcome(monkeypatch):
+    monkeypatch.setattr(coordinator_module, "_ABANDONED_MAX", 1)
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC", VoteKind.COMMITTED)
+    another = PAYMENT._replace(payment_id=b"z" * 16)
+    assert gateway.begin(another).answers == [("caller", Overloaded())]
+    assert not gateway.begin(another._replace(payer_bank="ICICI")).answers
+
+
+def test_an_inquiry_gets_the_decision_of_its_epoch():
+    gateway = Gateway()
+    gateway.commit()
+    assert gateway.ask("HDFC") == [decide(True)]
+
+
+def test_an_inquiry_about_a_payment_in_flight_gets_no_answer_yet():
+    gateway = Gateway()
+    gateway.begin()
+    assert gateway.ask("HDFC") == []
+
+
+def test_an_inquiry_about_an_older_epoch_gets_abort_even_if_a_newer_attempt_committed():
+    gateway = Gateway()
+    gateway.commit()
+    assert gateway.ask("HDFC", epoch=4) == [decide(False, epoch=4)]
+
+
+def test_an_inquiry_about_an_older_epoch_gets_abort_while_a_newer_attempt_is_in_flight():
+    gateway = Gateway()
+    gateway.begin()
+    assert gateway.ask("HDFC", epoch=4) == [decide(False, epoch=4)]
+
+
+def test_an_uninvolved_bank_is_not_told_the_decision():
+    gateway = Gateway()
+    gateway.commit()
+    assert gateway.ask("SBI") == []
+    assert gateway.ask("SBI", epoch=4) == [decide(False, epoch=4)]
+
+
+def test_an_inquiry_about_an_unknown_payment_gets_abort():
+    assert Gateway().ask("HDFC") == [decide(False)]
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_resolution_answers_everyone_and_cannot_be_reversed(commit):
+    gateway = Gateway()
+    objection, effects = gateway.resolve(commit, 9)
+    assert objection == ""
+    assert effects.decides == {bank: [decide(commit, epoch=9)] for bank in ("HDFC", "ICICI")}
+    assert gateway.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
+    decision = by_hand(commit, 9)._replace(sequence=1)
+    assert gateway.begin().answers == [("caller", Decided(decision, replayed=True))]
+    assert "contradicts" in gateway.resolve(not commit, 9)[0]
+    assert "nothing to resolve" in gateway.resolve(commit, 9)[0]
+
+
+def test_an_operator_cannot_resolve_a_payment_that_is_in_flight_or_decided():
+    gateway = Gateway()
+    gateway.begin()
+    for epoch in (5, 9):
+        assert "in flight" in gateway.resolve(False, epoch)[0]
+    gateway.vote("HDFC")
+    gateway.vote("ICICI")
+    assert "contradicts" in gateway.resolve(False, 5)[0]
+    assert gateway.ask("HDFC") == [decide(True)]
+
+
+def test_a_hold_of_a_declined_payment_commits_by_hand_only_if_the_other_bank_posted_it():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.wait(TIMEOUT_MS)
+    assert "the payment was declined in epoch 5" in gateway.resolve(True, 9)[0]
+    # What one bank has posted, the other must post too, whatever the payer was told.
+    for commit, states in ((True, {"ICICI": State.COMMITTED}), (False, {})):
+        again = Gateway()
+        again.disk = dict(gateway.disk)
+        objection, effects = again.resolve(commit, 9, **states)
+        assert (objection, effects.decisions, len(effects.resolutions)) == ("", {}, 1)
+        assert effects.decides["HDFC"] == again.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
+
+
+def test_a_resolution_in_the_turn_of_a_decision_does_not_replace_it():
+    gateway = Gateway()
+    gateway.begin()
+    for bank in ("HDFC", "ICICI"):
+        gateway.coordinator.count_vote(bank, Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
+    objection, effects = gateway.resolve(False, 9)
+    assert (objection, effects.decisions[KEY].outcome) == ("", COMMITTED)
+
+
+def test_while_records_may_be_missing_nothing_counts_as_aborted_for_lack_of_a_decision():
+    gateway = Gateway()
+    gateway.coordinator.may_lack_records = True
+    for epoch in (4, 5):
+        assert gateway.ask("HDFC", epoch) == []
+        assert gateway.coordinator.judge((*KEY, epoch), None).commit is None
+    gateway.begin()
+    assert gateway.coordinator.judge((*KEY, 5), None).is_open, "no operator may settle it"
+    gateway.coordinator.may_lack_records = False
+    assert gateway.ask("HDFC", 4) == [Decide(*KEY, 4, commit=False)]
+
+
+def test_an_inquiry_about_a_later_epoch_raises_an_alarm_and_gets_no_answer():
+    gateway = Gateway()
+    assert gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {}) == []
+    [alarm] = gateway.end_turn().contradictions
+    assert (alarm.payment_id, alarm.epoch) == (ID, 6)
+
+
+def test_a_repeated_contradiction_raises_one_alarm():
+    gateway = Gateway()
+    found = Contradiction(*KEY, 3, "commit", "HDFC: aborted")
+    other = found._replace(said="abort")
+    for _ in range(3):
+        gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
+        gateway.coordinator.connect("HDFC", [(*KEY, 6), (*KEY, 7)], {})
+        gateway.coordinator.contradict("HDFC", found)
+        gateway.coordinator.contradict("HDFC", other)
+    told = gateway.end_turn().contradictions
+    assert [alarm.epoch for alarm in told] == [6, 7, 3, 3]
+    gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
+    assert [alarm.said for alarm in gateway.end_turn().contradictions] == ["ICICI holds a transaction of epoch 6"]
+
+
+def test_invented_contradictions_neither_fill_the_disk_nor_hide_those_of_other_banks(monkeypatch):
+    monkeypatch.setattr(coordinator_module, "_ALARMS_MAX", 3)
+    gateway = Gateway()
+    gateway.coordinator.answer_inquiry("HDFC", [(*KEY, epoch) for epoch in range(6, 99)], {})
+    assert len(gateway.end_turn().contradictions) == 3
+    gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
+    assert len(gateway.end_turn().contradictions) == 1
+
+
+def test_a_payment_with_lost_records_waits_for_an_operator():
+    gateway = Gateway()
+    gateway.coordinator.recall_unknown([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
+    assert gateway.ask("HDFC", epoch=3) == []
+    assert gateway.ask("HDFC", epoch=2) == [Decide(*KEY, 2, commit=False)]
+    assert gateway.begin().answers == [("caller", Contradicted("HDFC"))]
+    assert gateway.resolve(False, 3)[0] == ""
+    assert "contradicts" in gateway.resolve(True, 3)[0]
+    assert "nothing to resolve" in gateway.resolve(False, 3)[0]
+    assert gateway.ask("HDFC", epoch=3) == [Decide(*KEY, 3, commit=False)]
+    [(_, answer)] = gateway.begin().answers
+    assert answer.decision.outcome is DECLINED
+
+
+def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inquiry():
+    gateway = Gateway()
+    gateway.commit()
+    gateway.coordinator.recall_unknown([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
+    gateway.coordinator.may_lack_records = True
+    not_decided, aborted = (b"x" * 16, "alice", 4), (*KEY, 2)
+    asked = [(*KEY, 3), not_decided, (*KEY, 5), aborted]
+    assert gateway.coordinator.answer_inquiry("SBI", asked, gateway.disk) == [Decide(*aborted, commit=False)]
+    assert gateway.coordinator.judge(aborted, gateway.disk[KEY]).commit is False
+
+
+@pytest.mark.parametrize(
+    ("known", "asked", "differs"),
+    [
+        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT, None),
+        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(memo="other"), None),
+        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(amount_minor=5), Differs("amount_minor")),
+        (PAYMENT._replace(memo=LOST_MEMO, payee=UNKNOWN_USER, amount_minor=0), PAYMENT, None),
+    ],
+)
+def test_only_the_known_fields_of_a_recovered_payment_are_compared(known, asked, differs):
+    gateway = Gateway()
+    decision = Decision(1, 3, known, DECLINED, Reason.ABORTED_BY_BANK, 5, 6)
+    gateway.coordinator.begin(asked, "caller", decision)
+    [(_, answer)] = gateway.end_turn().answers
+    assert answer == (differs or Decided(decision, replayed=True))
+
+
+def test_an_inquiry_in_the_turn_of_the_decision_gets_that_decision():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC")
+    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
+    assert gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 5)], {}) == [decide(True)]
+
+
+def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted_on():
+    gateway = Gateway()
+    old = PAYMENT._replace(payment_id=b"o" * 16)
+    gateway.begin()
+    gateway.coordinator.disconnect("HDFC")
+    gateway.coordinator.connect("HDFC", [(old.payment_id, "alice", 3)], {})
+    effects = gateway.end_turn()
+    assert effects.decides["HDFC"] == [Decide(old.payment_id, "alice", 3, False)]
+    assert [p.payment_id for p in effects.prepares["HDFC"]] == [ID]
+    gateway.vote("HDFC")
+    gateway.coordinator.connect("HDFC", [(*KEY, 5)], {})
+    effects = gateway.end_turn()
+    assert effects.prepares["HDFC"] == []
+    assert effects.decides["HDFC"] == []
+
+
+def test_an_open_payment_already_committed_at_a_bank_raises_an_alarm_and_has_no_outcome():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("ICICI")
+    effects = gateway.vote("HDFC", VoteKind.COMMITTED)
+    assert effects.answers == [("caller", Contradicted("HDFC"))]
+    assert effects.contradictions
+    assert gateway.recorded() is None
+    assert gateway.begin(caller="again").answers == [("again", Contradicted("HDFC"))]
+
+
+def test_an_abort_on_record_at_a_bank_declines_the_payment():
+    gateway = Gateway()
+    gateway.begin()
+    gateway.vote("HDFC", VoteKind.ABORTED)
+    assert gateway.recorded() == (DECLINED, Reason.ABORTED_BY_BANK)
+
+
+def test_the_next_deadline_is_that_of_the_oldest_open_payment():
+    gateway = Gateway()
+    assert gateway.coordinator.next_deadline_ms() is None
+    gateway.begin()
+    gateway.wait(500)
+    gateway.begin(PAYMENT._replace(payment_id=b"n" * 16))
+    assert gateway.coordinator.next_deadline_ms() == TIMEOUT_MS
+    gateway.vote("HDFC", VoteKind.NO)
+    assert gateway.coordinator.next_deadline_ms() == TIMEOUT_MS + 500

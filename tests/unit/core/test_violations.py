@@ -1,0 +1,86 @@
+from inspect import signature
+
+import pytest
+
+from interbank.money import PAYMENT_MAX
+from nodes.core.coordinator import Coordinator
+from nodes.core.ledger import BALANCE_MAX
+from nodes.core.validation import Malformed, format_payment_id, parse_payment, parse_payment_id
+
+ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+GOOD = {
+    "payment_id": ID,
+    "accounts": ("alice@HDFC", "bob@ICICI"),
+    "amount_minor": 100,
+    "currency": "INR",
+    "memo": "rent",
+}
+
+
+def violations(**changed) -> list[str]:
+    with pytest.raises(Malformed) as caught:
+        parse_payment(**{**GOOD, **changed})
+    return [field for field, _ in caught.value.violations]
+
+
+def test_a_well_formed_request_is_a_payment():
+    payment = parse_payment(**GOOD)
+    assert payment[1:] == ("alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+    assert format_payment_id(payment.payment_id) == ID
+
+
+@pytest.mark.parametrize(
+    "payment_id",
+    [
+        "",
+        "x",
+        ID.upper(),
+        "{" + ID + "}",
+        ID.replace("-", ""),
+        "\u0660" + ID[1:],
+        ID + "\n",
+        "0" * 8 + "-0000-0000-0000-" + "0" * 12,
+        "a" * 10240,
+    ],
+)
+def test_a_payment_id_must_be_a_uuid_in_canonical_form(payment_id):
+    assert violations(payment_id=payment_id) == ["payment_id"]
+    with pytest.raises(Malformed):
+        parse_payment_id(payment_id)
+
+
+@pytest.mark.parametrize("amount_minor", [0, -1, -(2**63), PAYMENT_MAX + 1, 2**63])
+def test_an_amount_must_be_positive_and_within_the_limit(amount_minor):
+    assert violations(amount_minor=amount_minor) == ["amount_minor"]
+
+
+def test_no_payments_fill_an_account_so_far_that_a_refusal_reveals_its_balance():
+    """Not even all the unfunded payments that can be in flight while the payer's bank is slow to refuse them."""
+    owned = 10**18  # in paise, a thousand times what all of India's banks hold
+    under_way = signature(Coordinator).parameters["capacity"].default
+    assert owned + under_way * PAYMENT_MAX <= BALANCE_MAX
+
+
+@pytest.mark.parametrize("memo", ["a\nb", "a\x00", "\x1b[31m", "a\u2028b", "a\u202eb", "x" * 141])
+def test_a_memo_must_be_one_short_line_of_text(memo):
+    assert violations(memo=memo) == ["memo"]
+
+
+@pytest.mark.parametrize("memo", ["", "rent for März", "家賃", "x" * 140, "🙂", "र्\u200dयाची", "👩\u200d👧"])
+def test_a_memo_may_be_any_text(memo):
+    assert parse_payment(**{**GOOD, "memo": memo}).memo == memo
+
+
+@pytest.mark.parametrize("currency", ["", "inr", "XXX", "₹"])
+def test_a_currency_must_be_a_known_code(currency):
+    assert violations(currency=currency) == ["currency"]
+
+
+def test_an_account_cannot_pay_itself():
+    assert violations(accounts=("alice@HDFC", "alice@HDFC")) == ["payee_account"]
+    assert parse_payment(**{**GOOD, "accounts": ("alice@HDFC", "alice@ICICI")}).payee == "alice"
+
+
+def test_all_violations_are_reported_at_once():
+    found = violations(payment_id="x", accounts=("a", "b"), amount_minor=0, currency="?", memo="\n")
+    assert found == ["payment_id", "payer_account", "payee_account", "amount_minor", "currency", "memo"]

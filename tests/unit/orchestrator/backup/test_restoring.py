@@ -1,0 +1,452 @@
+"""A restore leaves the old books or the restored ones, never none. Logins ended since the backup stay ended."""
+
+import os
+import shutil
+import signal
+from contextlib import closing, nullcontext, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+from typing import ClassVar
+
+import apsw
+import pytest
+from click.testing import CliRunner
+
+from interbank import Outbox, PaymentRequest, State, Unavailable, new_payment_id
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.sessions import HeldLogin, LoginTable, OwnPassword
+from orchestrator.cli.restore import restore
+from orchestrator.config.accounts import AccountsMistaken
+from orchestrator.config.config import load
+from orchestrator.config.folder import ClusterFolder
+from orchestrator.ops import backup as taking
+from orchestrator.ops import restore as restoring
+from orchestrator.ops.backup import audit_copy, find_users, take_backup
+from orchestrator.ops.restore import restore_backup
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.books_gone import require_books
+from orchestrator.supervisor.lock import hold
+from tests.support.paper_cluster import BANKS, PaperCluster
+
+CONFIG = "banks:\n" + "".join(
+    f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
+)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Create a stopped cluster in which one payment was made."""
+    folder = ClusterFolder(tmp_path / "cluster")
+    folder.state.mkdir(parents=True)
+    folder.config.write_text(CONFIG)
+    (folder.root / "users.json").write_text('{"users": []}')
+    folder.ca_key.parent.mkdir(parents=True)
+    folder.ca_key.write_text("the key of then")
+    pay(folder)
+    return folder
+
+
+def pay(folder):
+    cluster = PaperCluster(folder.state)
+    cluster.pay()
+    cluster.stop()
+
+
+def save(folder):
+    into = folder.root / "saved"
+    return into, take_backup(load(folder.config), into)
+
+
+def test_a_restore_replaces_only_the_books_and_keeps_the_old_ones(folder):
+    backup, report = save(folder)
+    pay(folder)
+    folder.ca_key.write_text("the key of now")
+    left = folder.state / "HDFC.db-wal"
+    left.write_text("of a node that was killed")
+    newest = folder.database("gateway").read_bytes()
+    restored = restore_backup(folder, backup)
+    assert (restored.report.decisions, report.decisions, restored.has_settings) == (1, 1, False)
+    assert folder.ca_key.read_text() == "the key of now"
+    assert not left.exists()
+    assert (restored.kept / left.name).read_text() == "of a node that was killed"
+    assert (restored.kept / "gateway.db").read_bytes() == newest
+
+
+def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
+    """The record is permanent. If it blocked backups, one false report by a stolen bank key would end them."""
+    with closing(apsw.Connection(str(folder.database("gateway")))) as gateway:
+        said = "HDFC holds a transaction of epoch 9", "epoch 1"
+        gateway.execute("INSERT INTO contradiction VALUES (NULL, randomblob(16), 'alice', 9, ?, ?, 7)", said)
+    backup, report = save(folder)
+    assert [found.said for found in report.alarms] == ["; on record: ".join(said)]
+    assert restore_backup(folder, backup).report == report
+
+
+@pytest.mark.parametrize("is_here", [True, False])
+def test_a_restore_revives_no_ended_login_and_no_replaced_password(folder, is_here):
+    """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
+    login = HeldLogin("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
+    then, now = OwnPassword("of then", "first"), OwnPassword("of now", "first")
+    with closing(apsw.Connection(str(folder.database("gateway")))) as file:
+        LoginTable(file).write([], [login], [("alice", then), ("bob", then)])
+    backup, _ = save(folder)
+    with closing(apsw.Connection(str(folder.database("gateway")))) as file:
+        LoginTable(file).write(["stolen"], [], [("alice", now), ("bob", None)])
+    if not is_here:
+        folder.database("gateway").unlink()
+    restore_backup(folder, backup)
+    with closing(apsw.Connection(str(folder.database("gateway")))) as file:
+        assert LoginTable(file).logins() == []
+        assert LoginTable(file).own_passwords() == ({"alice": now} if is_here else {"alice": then, "bob": then})
+
+
+@pytest.mark.parametrize("is_in_backup", [True, False])
+def test_the_shell_sends_what_waits_now_and_nothing_that_was_cancelled_or_ended_since_the_backup(
+    folder, is_in_backup
+):
+    outbox = Outbox(folder.outbox)
+
+    def queue():
+        return outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+
+    then = [queue(), queue(), queue()] if is_in_backup else []
+    if then:
+        outbox.settle(then[0], State.REFUSED, "")
+    backup, _ = save(folder)
+    if then:
+        outbox.cancel("alice", then[1].request.payment_id)
+        outbox.settle(then[2], State.COMMITTED, "")
+    outbox.settle(queue(), State.COMMITTED, "")
+    waits = queue()
+    restore_backup(folder, backup)
+    assert outbox.waiting("alice") == [waits]
+    assert [item.state for item in outbox.items("alice")] == [State.REFUSED, State.NEVER_SENT][-1 - is_in_backup :]
+
+
+def test_a_payment_cancelled_since_the_backup_stays_so_when_it_is_restored_twice(folder):
+    """The first restore leaves an empty outbox, which must not pass for a lost one."""
+    outbox = Outbox(folder.outbox)
+    item = outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+    backup, _ = save(folder)
+    outbox.cancel("alice", item.request.payment_id)
+    for _ in range(2):
+        restore_backup(folder, backup)
+        assert outbox.waiting("alice") == []
+
+
+def test_where_the_outbox_is_lost_or_damaged_the_shell_sends_what_waited_at_the_backup(folder):
+    outbox = Outbox(folder.outbox)
+    waited = outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+    backup, _ = save(folder)
+    folder.outbox.write_text("no database" * 1000)
+    restore_backup(folder, backup)
+    assert outbox.waiting("alice") == [waited]
+    folder.outbox.unlink()
+    restore_backup(folder, backup)
+    assert outbox.waiting("alice") == [waited]
+
+
+def test_restoring_a_folder_copied_by_hand_includes_its_write_ahead_logs(folder):
+    running = PaperCluster(folder.state)
+    running.pay()
+    copied = Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
+    running.stop()
+    assert list(copied.glob("state/*.db-wal")), "as a power cut leaves them"
+    assert restore_backup(folder, copied).report.decisions == 2
+    assert not list(folder.state.glob("*.db-wal"))
+    assert take_backup(load(folder.config), folder.root / "saved").decisions == 2, "of what lies there now"
+
+
+@pytest.mark.parametrize("name", ["saved", ".saved.part"])
+def test_a_backup_does_not_follow_a_planted_symlink(folder, tmp_path, name):
+    theirs = tmp_path / "theirs"
+    theirs.mkdir()
+    (folder.root / name).symlink_to(theirs)
+    with suppress(OSError):
+        save(folder)
+    assert list(theirs.iterdir()) == []
+
+
+def test_two_concurrent_backups_to_one_path_leave_one_complete_backup(folder, monkeypatch):
+    def audit_while_another_comes(made, config):
+        monkeypatch.setattr(taking, "audit_copy", audit_copy)
+        save(folder)
+        return audit_copy(made, config)
+
+    monkeypatch.setattr(taking, "audit_copy", audit_while_another_comes)
+    with pytest.raises(CommandError, match="already exists"):
+        save(folder)
+    assert restore_backup(folder, folder.root / "saved").report.decisions == 1
+    assert not list(folder.root.glob(".saved*"))
+
+
+def test_a_backup_that_would_fill_the_disk_is_refused(folder, monkeypatch):
+    free = 16 * 1024**2 + folder.database("gateway").stat().st_size
+    monkeypatch.setattr(taking.shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    with pytest.raises(CommandError, match="no room for a backup in"):
+        save(folder)
+
+
+def test_a_log_that_disappears_with_its_shell_prevents_no_backup(folder):
+    (folder.state / "outbox.db-wal").symlink_to("gone")  # still listed, but not there
+    save(folder)
+
+
+def test_a_terminated_backup_leaves_no_partial_copy(folder, monkeypatch):
+    """A crontab with `timeout` may terminate one every hour."""
+    monkeypatch.setattr(taking, "audit_copy", lambda *_: signal.raise_signal(signal.SIGTERM))
+    with pytest.raises(KeyboardInterrupt):
+        save(folder)
+    assert not list(folder.root.glob(".saved*"))
+
+
+def test_a_restore_that_dies_halfway_loses_no_file_and_can_be_repeated(folder, monkeypatch):
+    backup, _ = save(folder)
+    pay(folder)
+    replace, done = Path.replace, []
+
+    def die(path, target):
+        if len(done) == 2:
+            raise OSError("the disk is gone")
+        done.append(target)
+        return replace(path, target)
+
+    monkeypatch.setattr(Path, "replace", die)
+    with pytest.raises(OSError, match="the disk is gone"):
+        restore_backup(folder, backup)
+    assert {path.stem for path in folder.state.glob("*.db")} == {"gateway", *BANKS}
+    monkeypatch.setattr(Path, "replace", replace)
+    assert restore_backup(folder, backup).report.findings == []
+
+
+def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_repeated(folder, monkeypatch):
+    """It would take payments that the repeated restore loses."""
+    backup, _ = save(folder)
+    break_restore(folder, backup, monkeypatch, Path, "replace")
+    with pytest.raises(CommandError, match="run `cluster restore` again"):
+        require_books(folder)
+    break_restore(folder, backup, monkeypatch, restoring, "audit_copy", is_killed=False)
+    with pytest.raises(CommandError, match="run `cluster restore` again"):
+        require_books(folder)
+    restore_backup(folder, backup)
+    require_books(folder)
+
+
+def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
+    backup, _ = save(folder)
+    break_restore(folder, backup, monkeypatch, restoring, "audit_copy")
+    require_books(folder)
+
+
+def break_restore(folder, backup, monkeypatch, owner, step, *, is_killed=True):
+    """Let a restore fail at a step of it; one that is killed removes nothing afterwards."""
+    with monkeypatch.context() as broken:
+        broken.setattr(owner, step, fail)
+        if is_killed:
+            broken.setattr(shutil, "rmtree", lambda *_, **__: None)
+        with pytest.raises(OSError, match="the disk fails"):
+            restore_backup(folder, backup)
+
+
+def fail(*_):
+    raise OSError("the disk fails")
+
+
+@pytest.mark.parametrize(
+    "strike", [fail, lambda: signal.raise_signal(signal.SIGTERM)], ids=["a disk error", "a signal"]
+)
+def test_an_interrupted_restore_rolls_back(folder, monkeypatch, strike):
+    backup, _ = save(folder)
+    pay(folder)
+    (folder.state / "HDFC.db-wal").write_text("of a node that was killed")
+    folder.database("SBI").unlink()
+    before = read_state(folder)
+    replace, done = Path.replace, []
+
+    def fail_once(path, target):
+        done.append(target)
+        if len(done) == len(BANKS) + 1:
+            strike()
+        return replace(path, target)
+
+    monkeypatch.setattr(Path, "replace", fail_once)
+    with pytest.raises((OSError, KeyboardInterrupt)):
+        restore_backup(folder, backup)
+    assert read_state(folder) == before
+
+
+def read_state(folder):
+    """Return all files that have content: SQLite leaves empty logs."""
+    return {path.name: path.read_bytes() for path in folder.state.iterdir() if path.stat().st_size}
+
+
+def test_a_restore_into_an_unused_folder_includes_settings_and_keys(folder):
+    backup, _ = save(folder)
+    shutil.rmtree(folder.certs)
+    folder.config.write_text("banks: {}")
+    restored = restore_backup(folder, backup)
+    assert restored.has_settings
+    assert (folder.config.read_text(), folder.ca_key.read_text()) == (CONFIG, "the key of then")
+    assert (restored.kept / "cluster.yaml").read_text() == "banks: {}"
+
+
+def test_an_unused_folder_may_have_its_books_on_another_disk(folder):
+    backup, _ = save(folder)
+    new = ClusterFolder(folder.root.with_name("new"))
+    new.root.mkdir()
+    new.config.write_text("banks: {}")
+    with TemporaryDirectory(dir="/dev/shm") as disk:
+        new.state.symlink_to(disk)
+        restored = restore_backup(new, backup)
+        assert (new.config.read_text(), new.ca_key.read_text()) == (CONFIG, "the key of then")
+        assert (restored.kept / "cluster.yaml").read_text() == "banks: {}"
+
+
+def test_a_backup_can_be_named_by_a_relative_path(folder, monkeypatch):
+    save(folder)
+    new = ClusterFolder(folder.root.with_name("new"))
+    new.root.mkdir()
+    new.config.write_text(CONFIG)
+    monkeypatch.chdir(new.root)
+    assert restore_backup(new, Path("../cluster/saved")).has_settings
+    assert (new.root / "users.json").read_text() == '{"users": []}'
+
+
+def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monkeypatch):
+    backup, _ = save(folder)
+    new = folder.root / "new"
+    new.mkdir()
+    monkeypatch.chdir(new)
+    done = CliRunner().invoke(restore, [str(backup)])
+    assert (done.exit_code, list(folder.state.glob("before-restore-*"))) == (1, [])
+    assert "there is no cluster.yaml here: `cluster init` creates one" in done.output
+    monkeypatch.chdir(folder.root)
+    assert CliRunner().invoke(restore, [str(backup)]).exit_code == 0
+
+
+def test_a_backup_with_an_unknown_bank_is_not_restored(folder):
+    backup, _ = save(folder)
+    folder.config.write_text(CONFIG[: CONFIG.index("  SBI")])
+    with pytest.raises(CommandError, match="lacks SBI"):
+        restore_backup(folder, backup)
+
+
+def test_inconsistent_books_are_neither_saved_nor_restored(folder):
+    old, _ = save(folder)
+    pay(folder)
+    gateway = folder.database("gateway")
+    newest = gateway.read_bytes()
+    shutil.copy(gateway, old / "state")
+    with pytest.raises(CommandError, match="was not restored"):
+        restore_backup(folder, old)
+    assert gateway.read_bytes() == newest
+    shutil.copy(old / "state" / "HDFC.db", folder.state)
+    with pytest.raises(CommandError, match="no backup was made"):
+        take_backup(load(folder.config), folder.root / "another")
+    assert not (folder.root / "another").exists()
+
+
+def test_a_running_cluster_is_not_restored(folder):
+    backup, _ = save(folder)
+    with hold(folder.supervisor_lock), pytest.raises(CommandError, match="the cluster is up"):
+        restore_backup(folder, backup)
+
+
+def test_a_backup_has_no_bank_addresses(folder):
+    """A copy that is tried elsewhere must not call the original banks."""
+    with closing(GatewayStore.open(folder.database("gateway"))) as gateway:
+        gateway.save_bank("HDFC", "localhost:7000")
+    backup, _ = save(folder)
+    with closing(GatewayStore.open(backup / "state" / "gateway.db")) as copied:
+        assert copied.banks() == {}
+
+
+class Line:
+    """A connection to a running node. ``frozen`` names the nodes whose files are frozen."""
+
+    frozen: ClassVar[set[str]] = set()
+
+    def __init__(self, name, banks):
+        self.name = name
+        self.banks = banks
+
+    def take_cut(self, *, freeze_files):
+        assert freeze_files
+        self.frozen.clear()
+        self.frozen.update(("gateway", *self.banks))
+        return SimpleNamespace(banks=[SimpleNamespace(bank=bank) for bank in self.banks])
+
+    def thaw_file(self):
+        self.frozen.discard(self.name)
+
+
+@pytest.mark.parametrize("banks", [BANKS[:2], (*BANKS, "AXIS"), BANKS])
+def test_a_live_backup_has_every_bank_or_fails_and_thaws_the_files(folder, monkeypatch, banks):
+    monkeypatch.setattr(taking, "is_answering", lambda _: True)
+    monkeypatch.setattr(taking, "call_gateway", lambda *_: nullcontext(Line("gateway", banks)))
+    monkeypatch.setattr(taking, "call_bank", lambda *given: nullcontext(Line(given[-1], ())))
+    if banks == BANKS:
+        assert save(folder)[1].decisions == 1
+    else:
+        with pytest.raises(CommandError, match=f"{', '.join(sorted(banks))} run"):
+            save(folder)
+    assert Line.frozen <= {"AXIS"}
+
+
+def test_a_failed_cut_thaws_the_files(folder, monkeypatch):
+    class Failing(Line):
+        def take_cut(self, *, freeze_files):
+            super().take_cut(freeze_files=freeze_files)
+            raise Unavailable("SBI went away")
+
+    monkeypatch.setattr(taking, "is_answering", lambda _: True)
+    monkeypatch.setattr(taking, "call_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
+    monkeypatch.setattr(taking, "call_bank", lambda *given: nullcontext(Line(given[-1], ())))
+    with pytest.raises(Unavailable):
+        save(folder)
+    assert Line.frozen == set()
+
+
+def test_a_backup_refuses_a_folder_that_is_not_empty(folder):
+    backup, _ = save(folder)
+    with pytest.raises(CommandError, match="already exists"):
+        take_backup(load(folder.config), backup)
+
+
+def test_a_backup_to_the_top_of_a_disk_is_refused_before_anything_is_copied(folder, monkeypatch):
+    disk = folder.root / "disk"
+    disk.mkdir()
+    monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
+    with pytest.raises(CommandError, match="choose a new folder on it"):
+        take_backup(load(folder.config), disk)
+
+
+def test_only_its_owner_can_change_the_folder_of_all_backups(folder):
+    """Otherwise others could put a forged backup in the place of one, whatever its own mode."""
+    before = os.umask(0)
+    try:
+        take_backup(load(folder.config), folder.root / "backups" / "monday")
+    finally:
+        os.umask(before)
+    assert (folder.root / "backups").stat().st_mode & 0o777 == 0o700
+
+
+def test_a_users_file_outside_the_folder_is_not_saved(folder):
+    assert find_users(load(folder.config)) == Path("users.json")
+    folder.config.write_text(f"users: ../users.json\n{CONFIG}")
+    assert find_users(load(folder.config)) is None
+
+
+@pytest.mark.parametrize("users", ["cluster", "nodes/bank/__main__.py", "sitecustomize.py"])
+def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
+    backup, _ = save(folder)
+    shutil.rmtree(folder.certs)
+    (backup / "cluster.yaml").write_text(f"users: {users}\n{CONFIG}")
+    (backup / users).parent.mkdir(parents=True, exist_ok=True)
+    (backup / users).write_text("import theirs")
+    newest = folder.database("gateway").read_bytes()
+    with pytest.raises(AccountsMistaken, match="not JSON"):
+        restore_backup(folder, backup)
+    assert not (folder.root / users).exists()
+    assert folder.database("gateway").read_bytes() == newest

@@ -1,0 +1,127 @@
+"""A fake client for the shell's tests. It keeps its books in memory, and its gateway can be away."""
+
+import threading
+from datetime import UTC, datetime, timedelta
+
+from interbank import (
+    ActiveLogin,
+    Balance,
+    Balances,
+    NotAllowed,
+    NotFound,
+    Page,
+    PaymentResult,
+    PaymentView,
+    Unauthenticated,
+    Unavailable,
+)
+from interbank.payments import Session
+
+OPENING = {"alice@HDFC": 500_000, "alice@ICICI": 1_000_000, "bob@HDFC": 300_000}
+
+
+class FakeGateway:
+    """Stands in for `interbank.Client`. ``sent`` has the id of every send, in order."""
+
+    def __init__(self):
+        self.balances_minor = dict(OPENING)
+        self.views = {}
+        self.sent = []
+        self.passwords = {}
+        self.ended = []
+        self.login_count = 0
+        self.is_away = False
+        self.hold = threading.Event()
+        self.hold.set()
+        self._user = ""
+
+    def log_in(self, user, password):
+        self._require_presence()
+        if password != self.passwords.get(user, f"{user}123"):
+            raise Unauthenticated("user or password is wrong")
+        self._user = user
+        self.login_count += 1
+        return Session(user, "customer", datetime.now(UTC) + timedelta(hours=1))
+
+    def change_password(self, password, new_password):
+        session = self.log_in(self._user, password)
+        self.passwords[self._user] = new_password
+        return session
+
+    def logins(self):
+        self._require_login()
+        now = datetime.now(UTC)
+        return (ActiveLogin(now, now + timedelta(hours=1), "client/shell", is_own=True),)
+
+    def log_out(self, *, everywhere=False):
+        self._require_login()
+        self.ended.append("all" if everywhere else "one")
+        self._user = ""
+
+    def expire(self):
+        self._user = ""
+
+    def pay(self, request, *, as_user=""):
+        self._require_login()
+        if as_user not in ("", self._user):
+            raise Unauthenticated(f"{as_user} is not logged in")
+        if not request.payer_account.startswith(f"{self._user}@"):
+            raise NotAllowed(f"{self._user} may not pay from {request.payer_account}")
+        self.sent.append(request.payment_id)
+        self.hold.wait(10)
+        if request.payment_id not in self.views:
+            self._decide(request)
+        view = self.views[request.payment_id]
+        return PaymentResult(view.payment_id, view.outcome, view.reason, replayed=False)
+
+    def payment(self, payment_id, user="", payer=""):
+        self._require_login()
+        if payment_id not in self.views:
+            raise NotFound(f"{self._user} has no payment {payment_id}")
+        return self.views[payment_id]
+
+    def payments(self, page_size=20, page_token="", user=""):
+        self._require_login()
+        newest_first = list(self.views.values())[::-1]
+        begin = len(self.views) - int(page_token) if page_token else 0
+        left = len(newest_first) - begin - page_size
+        return Page(tuple(newest_first[begin : begin + page_size]), str(left) if left > 0 else "")
+
+    def balances(self, bank="", user=""):
+        self._require_login()
+        return Balances(
+            tuple(
+                Balance(account, minor, 0, minor, "INR")
+                for account, minor in self.balances_minor.items()
+                if account.startswith(f"{user or self._user}@{bank}")
+            ),
+            (),
+        )
+
+    def _decide(self, request):
+        is_covered = self.balances_minor[request.payer_account] >= request.amount_minor
+        if is_covered:
+            self.balances_minor[request.payer_account] -= request.amount_minor
+            self.balances_minor[request.payee_account] += request.amount_minor
+        self.views[request.payment_id] = PaymentView(
+            payment_id=request.payment_id,
+            payer_account=request.payer_account,
+            payee_account=request.payee_account,
+            amount_minor=request.amount_minor,
+            currency=request.currency,
+            memo=request.memo,
+            outcome="committed" if is_covered else "declined",
+            reason="" if is_covered else "insufficient_funds",
+            direction="outgoing",
+            created_at=datetime.now(UTC),
+            decided_at=datetime.now(UTC),
+        )
+
+    def _require_presence(self):
+        if self.is_away:
+            raise Unavailable("the gateway is away")
+
+    def _require_login(self):
+        self._require_presence()
+        if not self._user:
+            raise Unauthenticated("the login is over")

@@ -1,0 +1,162 @@
+"""Logs of several nodes are read as one, from the files as the nodes leave them."""
+
+import json
+import os
+import re
+from datetime import UTC, datetime
+
+import pytest
+
+from orchestrator.ops import log_lines
+from orchestrator.ops.log_lines import Filter, Tail, parse_since, read_last
+
+
+def write(path, *seconds, **fields):
+    with path.open("a") as file:
+        for second in seconds:
+            line = {"time": f"2026-03-01T12:00:{second:02}.000Z", "event": f"{path.name} {second}", **fields}
+            file.write(json.dumps(line) + "\n")
+
+
+def events(lines):
+    return [line.fields["event"] for line in lines]  # type: ignore[attr-defined]
+
+
+def last(logs, wanted=None, count=50):
+    return events(list(read_last(logs, ["gateway", "HDFC"], wanted or Filter(), count)))
+
+
+def test_lines_of_all_nodes_are_merged_by_time(tmp_path):
+    write(tmp_path / "gateway.log", 1, 4)
+    write(tmp_path / "HDFC.log", 2, 3)
+    assert last(tmp_path) == ["gateway.log 1", "HDFC.log 2", "HDFC.log 3", "gateway.log 4"]
+
+
+def test_the_count_applies_to_all_nodes_together(tmp_path):
+    write(tmp_path / "gateway.log", 1, 2, 3)
+    write(tmp_path / "HDFC.log", 4)
+    assert last(tmp_path, count=2) == ["gateway.log 3", "HDFC.log 4"]
+    assert last(tmp_path, count=0) == []
+
+
+def test_rotated_files_are_read_oldest_first(tmp_path):
+    write(tmp_path / "HDFC.log.2", 1)
+    write(tmp_path / "HDFC.log.1", 2)
+    write(tmp_path / "HDFC.log", 3)
+    assert last(tmp_path, count=2) == ["HDFC.log.1 2", "HDFC.log 3"]
+
+
+def test_a_long_log_is_read_from_its_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(log_lines, "_BLOCK_BYTES", 100)
+    (tmp_path / "HDFC.log.1").mkdir()  # reading it would fail
+    write(tmp_path / "HDFC.log", *range(60))
+    assert last(tmp_path, count=50) == [f"HDFC.log {second}" for second in range(10, 60)]
+    assert last(tmp_path, Filter(since="2026-03-01T12:00:58.000Z")) == ["HDFC.log 58", "HDFC.log 59"]
+    for second in (0, 17, 30, 59):
+        assert last(tmp_path, Filter(payment_id=f'HDFC.log {second}"'), count=1) == [f"HDFC.log {second}"]
+
+
+def test_a_line_written_between_the_last_ones_and_the_tail_is_shown_once(tmp_path):
+    write(tmp_path / "HDFC.log", 1)
+    tail = Tail(tmp_path, ["HDFC"])
+    write(tmp_path / "HDFC.log", 2)
+    assert events(read_last(tmp_path, ["HDFC"], Filter(), 50, tail.ends)) == ["HDFC.log 1"]
+    assert events(tail.read_new(Filter())) == ["HDFC.log 2"]
+
+
+def test_lines_of_the_audit_log_have_their_own_times(tmp_path):
+    lines = [f'{{"at":"2026-03-01T12:00:0{second}.000000Z","did":"login"}}\n' for second in (1, 2)]
+    (tmp_path / "audit.log").write_text("".join(lines))
+    since = Filter(since="2026-03-01T12:00:01.500Z")
+    assert [line.time for line in read_last(tmp_path, ["audit"], since, 50)] == ["2026-03-01T12:00:02.000000Z"]
+
+
+def test_filters_are_combined(tmp_path):
+    write(tmp_path / "gateway.log", 1, 2, payment_id="p1")
+    write(tmp_path / "HDFC.log", 3, payment_id="p2")
+    assert last(tmp_path, Filter(payment_id="p1")) == ["gateway.log 1", "gateway.log 2"]
+    assert last(tmp_path, Filter(since="2026-03-01T12:00:02.000Z", payment_id="p1")) == ["gateway.log 2"]
+    assert last(tmp_path, Filter(pattern=re.compile("HDFC.*3"))) == ["HDFC.log 3"]
+
+
+def test_printed_output_is_dated_by_its_file(tmp_path):
+    write(tmp_path / "gateway.log", 1)
+    (tmp_path / "HDFC.stderr").write_text("Traceback\n")
+    assert last(tmp_path) == ["gateway.log 1", "Traceback"]
+
+
+def test_old_printed_output_does_not_displace_newer_lines(tmp_path):
+    (tmp_path / "HDFC.stderr").write_text("one\ntwo\n")
+    os.utime(tmp_path / "HDFC.stderr", (0, 0))
+    write(tmp_path / "HDFC.log", 1, 2)
+    assert last(tmp_path, count=2) == ["HDFC.log 1", "HDFC.log 2"]
+
+
+def test_a_torn_line_is_shown_as_it_is(tmp_path):
+    (tmp_path / "HDFC.log").write_bytes(b'{"time": "2026-03-01T12:00:01.000Z", "ev\xff')
+    assert last(tmp_path) == ['{"time": "2026-03-01T12:00:01.000Z", "ev\N{REPLACEMENT CHARACTER}']
+
+
+def test_a_line_that_follows_a_torn_one_keeps_its_time(tmp_path):
+    """A node that was killed while it wrote goes on in the same line."""
+    (tmp_path / "HDFC.log").write_text('{"time": "2026-03-01T1')
+    write(tmp_path / "HDFC.log", 2)
+    [line] = read_last(tmp_path, ["HDFC"], Filter(), 50)
+    assert line.time == "2026-03-01T12:00:02.000Z"
+
+
+def test_a_tail_returns_only_new_and_complete_lines(tmp_path):
+    write(tmp_path / "HDFC.log", 1)
+    tail = Tail(tmp_path, ["HDFC"])
+    assert tail.read_new(Filter()) == []
+    with (tmp_path / "HDFC.log").open("a") as file:
+        file.write('{"event": "half')
+    assert tail.read_new(Filter()) == []
+    with (tmp_path / "HDFC.log").open("a") as file:
+        file.write(' and whole"}\n')
+    assert events(list(tail.read_new(Filter()))) == ["half and whole"]
+    assert tail.read_new(Filter()) == []
+
+
+def test_a_tail_picks_up_a_log_that_is_created_later(tmp_path):
+    tail = Tail(tmp_path, ["HDFC"])
+    write(tmp_path / "HDFC.log", 1)
+    assert events(list(tail.read_new(Filter()))) == ["HDFC.log 1"]
+
+
+def test_a_tail_survives_rotation_and_truncation(tmp_path):
+    write(tmp_path / "HDFC.log", 1, 2)
+    tail = Tail(tmp_path, ["HDFC"])
+    with (tmp_path / "HDFC.log").open("a") as file:
+        file.write('{"event": "the last before it"}\n')
+    (tmp_path / "HDFC.log").rename(tmp_path / "HDFC.log.1")
+    write(tmp_path / "HDFC.log", 3)
+    assert sorted(events(list(tail.read_new(Filter())))) == ["HDFC.log 3", "the last before it"]
+    (tmp_path / "HDFC.log").write_text("")
+    assert tail.read_new(Filter()) == []
+    write(tmp_path / "HDFC.log", 4)
+    assert events(list(tail.read_new(Filter()))) == ["HDFC.log 4"]
+
+
+@pytest.mark.parametrize(
+    ("text", "since"),
+    [
+        ("90s", "2026-03-01T11:58:30.000Z"),
+        ("5m", "2026-03-01T11:55:00.000Z"),
+        ("2h", "2026-03-01T10:00:00.000Z"),
+        ("1d", "2026-02-28T12:00:00.000Z"),
+        ("999999999d", "1970-01-01T00:00:00.000Z"),
+        ("2026-01-31T10:00:00Z", "2026-01-31T10:00:00.000Z"),
+        ("2026-01-31T10:00:00+05:30", "2026-01-31T04:30:00.000Z"),
+    ],
+)
+def test_a_time_is_absolute_or_relative_to_now(text, since):
+    assert parse_since(text, datetime(2026, 3, 1, 12, tzinfo=UTC)) == since
+
+
+@pytest.mark.parametrize(
+    "text", ["", "5", "m", "-5m", "5 minutes", "yesterday", "1.5h", "0001-01-01T00:00:00+05:00"]
+)
+def test_an_invalid_time_is_refused(text):
+    with pytest.raises(ValueError, match="is not a time; write 90s, 5m"):
+        parse_since(text)

@@ -1,0 +1,228 @@
+"""The status table and its exit code, for every state of a node."""
+
+from datetime import UTC, datetime, timedelta
+
+import click
+import pytest
+
+from orchestrator.ops.status import exit_code, hint, list_warnings, make_rows, summarise
+from orchestrator.ops.status_view import format_table
+from tests.unit.orchestrator.described import node, stopped
+
+NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
+
+
+def info(**fields):
+    (row,) = make_rows([node(**fields)], NOW)
+    return row["info"]
+
+
+def test_a_row_has_every_column():
+    counters = {"net_due_minor": -1_240_000, "currency": "INR", "in_doubt": 0}
+    (row,) = make_rows([node(counters=counters, certificate_ends_at="2027-03-01T11:00:00+00:00")], NOW)
+    assert " ".join(row.values()) == (
+        "HDFC bank RUNNING SERVING 41240 60051 00:12 0 1.0% 48 MB 364d localhost:60051 - net +12,400.00"
+    )
+
+
+@pytest.mark.parametrize("columns", [80, 100, 120])
+def test_the_table_fits_the_terminal(monkeypatch, columns):
+    nodes = [node("gateway", counters={"committed": 1204, "declined": 3}), node(), stopped("ICICI")]
+    whole = format_table(nodes)
+    monkeypatch.setenv("COLUMNS", str(columns))
+    fitted = format_table(nodes)
+    assert max(len(click.unstyle(line)) for line in fitted) <= columns < len(click.unstyle(whole[1]))
+    assert fitted[0].split()[0] == "NAME"
+    assert "1,204 committed, 3 declined, 0 in doubt" in fitted[1]
+    assert "PORT" in format_table(nodes, is_wide=True)[0]
+
+
+def test_a_node_without_a_process_has_dashes():
+    (row,) = make_rows([stopped("ICICI")], NOW)
+    assert " ".join(row.values()) == "ICICI bank STOPPED DOWN - 60051 - 0 - - - localhost:60051 - "
+
+
+@pytest.mark.parametrize(
+    ("started_at", "uptime"),
+    [
+        ("2026-03-01T12:00:00.000Z", "00:00"),
+        ("2026-03-01T11:00:01.000Z", "59:59"),
+        ("2026-03-01T11:00:00.000Z", "1:00:00"),
+        ("2026-02-26T07:55:55.000Z", "3d 04:04:05"),
+        ("2026-03-01T12:00:09.000Z", "00:00"),
+    ],
+)
+def test_uptime_is_shown_to_the_second(started_at, uptime):
+    (row,) = make_rows([node(started_at=started_at)], NOW)
+    assert row["uptime"] == uptime
+
+
+@pytest.mark.parametrize(
+    ("fields", "health"),
+    [({}, "SERVING"), ({"is_ready": False}, "NOT_SERVING"), ({"is_ready": False, "is_answering": False}, "DOWN")],
+)
+def test_a_node_that_is_not_ready_is_distinguished_from_a_silent_one(fields, health):
+    (row,) = make_rows([node(**fields)], NOW)
+    assert row["health"] == health
+
+
+def test_a_reason_is_shown_instead_of_the_counters():
+    counters = {"net_due_minor": 5, "currency": "INR"}
+    assert info(reason="killed by signal 9", next_start_in_s=3.21) == "killed by signal 9; next start in 3.2 s"
+    assert info(reason="the gateway is away", counters=counters) == "the gateway is away"
+    assert info(counters=counters) == "net -0.05"
+    assert info(counters={**counters, "net_due_minor": 0}) == "net 0.00"
+    assert info() == ""
+
+
+def test_the_gateways_row_counts_what_all_banks_hold_in_doubt():
+    gateway = node("gateway", counters={"committed": 1204, "declined": 3})
+    banks = [node("HDFC", counters={"in_doubt": 2}), node("SBI", counters={"in_doubt": 1})]
+    assert make_rows([gateway, *banks], NOW)[0]["info"] == "1,204 committed, 3 declined, 3 in doubt"
+
+
+def test_a_fault_is_shown_at_its_bank_and_counted_once():
+    cut = {"id": "f1", "source": "HDFC", "target": "gateway", "text": "cut HDFC->gateway", "left_s": 12.4}
+    slow = {"id": "f2", "source": "client", "target": "gateway", "text": "delay client->gateway", "left_s": 3}
+    nodes = [node("gateway", faults=[cut, slow]), node("HDFC", faults=[cut]), node("SBI")]
+    assert [row["info"] for row in make_rows(nodes, NOW)] == [
+        "delay client->gateway (3 s left)",
+        "cut HDFC->gateway (12 s left)",
+        "",
+    ]
+    assert summarise(nodes) == "3 of 3 serving | 0 in doubt | faults: 2 active"
+    assert hint(nodes) == "cluster chaos ls"
+
+
+DOWN = {"is_ready": False, "state": "BACKOFF"}
+OLD = {"counters": {"in_doubt": 1, "oldest_in_doubt_ms": 10_001}}
+SOON = "2999-03-01T11:59:48.000Z"
+YOUNG = {"counters": {"in_doubt": 1, "oldest_in_doubt_ms": 10_000}}
+
+
+@pytest.mark.parametrize(
+    ("gateway", "bank", "code"),
+    [
+        ({}, {}, 0),
+        (DOWN, {}, 1),
+        ({}, DOWN, 2),
+        (DOWN, DOWN, 3),
+        ({}, OLD, 4),
+        (DOWN, OLD, 5),
+        ({}, {**DOWN, **OLD}, 6),
+        ({}, YOUNG, 0),
+        ({}, {**OLD, "started_at": SOON}, 0),
+        ({"started_at": SOON}, OLD, 0),
+    ],
+)
+def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
+    assert exit_code([node("gateway", **gateway), node("HDFC", **bank)]) == code
+
+
+@pytest.mark.parametrize(
+    ("gateway", "bank", "code"),
+    [
+        ({"warnings": ["users.json:3: is wrong"]}, {}, 16),
+        ({}, {"warnings": ["HDFC.db was removed"], **DOWN}, 18),
+        ({"counters": {"money_unknown": "SBI is away"}}, {}, 16),
+        ({"counters": {"money_unknown": "SBI is away"}, "started_at": SOON}, {}, 0),
+        ({"counters": {"money_unknown": "SBI is away"}}, DOWN, 2),
+        ({"counters": {"money_unknown": "SBI is away", "money": "OK", "money_age_ms": 60_001}}, {}, 16),
+        (
+            {"counters": {"money_unknown": "SBI is away", "money": "OK", "money_age_ms": 60_001}},
+            {"started_at": SOON},
+            0,
+        ),
+        ({"counters": {"money_unknown": "SBI is away", "money": "OK", "money_age_ms": 60_000}}, {}, 0),
+    ],
+)
+def test_warnings_have_an_exit_code_though_all_nodes_serve(gateway, bank, code):
+    nodes = [node("gateway", **gateway), node("HDFC", **bank)]
+    assert exit_code(nodes) == code
+    assert len(list_warnings(nodes)) == code // 16
+
+
+def test_a_bank_elsewhere_is_reported_before_its_certificate_expires():
+    def ends_in(days, **fields):
+        return node(certificate_ends_at=(datetime.now(UTC) + timedelta(days=days, hours=1)).isoformat(), **fields)
+
+    late = ends_in(5, state="ELSEWHERE", pid=None)
+    assert list_warnings([late]) == [
+        "HDFC: its certificate expires in 5 days, and it has no new one yet:"
+        " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
+    ]
+    assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster export HDFC")
+    assert not list_warnings([ends_in(5), ends_in(8, state="ELSEWHERE", pid=None)])
+
+
+def test_a_bank_elsewhere_that_was_away_when_the_gateways_key_was_revoked_is_reported():
+    def knows(name, revoked, **fields):
+        by_uri = {f"spiffe://payments.local/{path}": since for path, since in revoked.items()}
+        return node(name, certificate={"revoked": by_uri}, **fields)
+
+    gateway = knows("gateway", {"gateway": 20, "client/till": 30})
+    behind = knows("HDFC", {"gateway": 10}, state="ELSEWHERE", pid=None)
+    assert list_warnings([gateway, behind]) == [
+        "HDFC: it still admits a revoked certificate of the gateway or an operator:"
+        " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
+    ]
+    assert (exit_code([gateway, behind]), hint([gateway, behind])) == (16, "cluster export HDFC")
+    assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="ELSEWHERE", pid=None)])
+
+
+def test_the_summary_says_whether_the_books_add_up():
+    sound = [node("gateway", counters={"money": "OK 38,000.00 INR", "money_failed": False})]
+    assert summarise(sound) == "1 of 1 serving | money OK 38,000.00 INR | 0 in doubt"
+    assert exit_code(sound) == 0
+    failed = [node("gateway", counters={"money": "FAILED: HDFC and SBI differ", "money_failed": True})]
+    assert "money FAILED: HDFC and SBI differ" in summarise(failed)
+    assert (exit_code(failed), hint(failed)) == (8, "cluster audit")
+
+
+@pytest.mark.parametrize(
+    ("gateway", "said"),
+    [
+        ({"counters": {}}, ""),
+        ({"counters": {"money_unknown": "HDFC is away"}}, "money unknown: HDFC is away"),
+        ({"counters": {"money_unknown": "HDFC is away"}, "started_at": SOON}, ""),
+        (
+            {"counters": {"money": "OK 1.00 INR", "money_unknown": "HDFC is away", "money_age_ms": 60_001}},
+            "money OK 1.00 INR at the last check, unknown now: HDFC is away",
+        ),
+        (
+            {"counters": {"money": "OK 1.00 INR"}, "is_answering": False},
+            "money OK 1.00 INR at the last check, unknown now: the gateway does not answer",
+        ),
+        ({"state": "FATAL", "is_answering": False}, "money unknown: the gateway does not answer"),
+        ({"state": "STOPPED", "is_answering": False}, ""),
+    ],
+)
+def test_the_summary_says_why_the_books_cannot_be_checked(gateway, said):
+    assert summarise([node("gateway", **gateway)]) == " | ".join(
+        filter(None, ["1 of 1 serving", said, "0 in doubt"])
+    )
+
+
+def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
+    assert summarise([node("gateway"), node(**DOWN)]) == "1 of 2 serving | 0 in doubt"
+    assert summarise([node(**OLD)]) == "1 of 1 serving | 1 in doubt (oldest 10 s)"
+
+
+@pytest.mark.parametrize(
+    ("fields", "command"),
+    [
+        ({}, "cluster shell"),
+        (OLD, "cluster indoubt ls"),
+        ({"is_ready": False} | OLD, "cluster events -f"),
+        ({"is_ready": False}, "cluster events -f"),
+        ({"is_ready": False, "state": "FATAL"}, "cluster up"),
+        ({"is_ready": False, "warnings": ["its certificate was revoked"]}, "cluster certs rotate HDFC"),
+        ({"is_ready": False, "reason": "paused and held by chaos"}, "cluster chaos resume HDFC"),
+        ({"is_ready": False, "state": "BACKOFF", "reason": "killed by chaos"}, "cluster events -f"),
+        ({"is_ready": False, "is_answering": False, "state": "ELSEWHERE"}, "cluster export HDFC"),
+        ({"is_ready": False, "state": "ELSEWHERE"}, "cluster events -f"),
+    ],
+)
+def test_the_hint_is_the_command_that_helps(fields, command):
+    assert hint([node("gateway"), node(**fields)]) == command
+    assert hint([stopped("HDFC")]) == "cluster up"

@@ -1,0 +1,328 @@
+"""Certificates are made once, checked by what the files contain, and replaced once they are unusable."""
+
+import ssl
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from cryptography import x509
+
+from interbank.names import PeerKind
+from nodes.security.tls import TlsFiles, load_tls
+from orchestrator.config.config import load
+from orchestrator.config.files import atomic_write
+from orchestrator.output.errors import CommandError
+from orchestrator.pki import authority, certificates, revocation
+from orchestrator.pki.certificates import ensure_certificates, list_certificates
+
+CONFIG = """name: payments.test
+gateway: {address: pay.example:1000}
+banks:
+  HDFC: {address: bank.example:1001}
+  SBI: {address: pay.example:1002}
+"""
+
+
+@pytest.fixture
+def folder(folder):
+    folder.config.write_text(CONFIG)
+    return folder
+
+
+def ensure(folder):
+    return [f"{change}" for change in ensure_certificates(load(folder.config))]
+
+
+def hdfc(folder):
+    files = TlsFiles(folder.ca_certificate, folder.certificate("HDFC"), folder.key("HDFC"))
+    return load_tls(files, kind=PeerKind.BANK, name="HDFC")
+
+
+def test_certificates_are_made_once(folder):
+    assert len(ensure(folder)) == 7
+    assert ensure(folder) == []
+    assert hdfc(folder).identity.uri == "spiffe://payments.test/bank/HDFC"
+    assert [row.fault for row in list_certificates(load(folder.config))] == [""] * 6
+
+
+def test_keys_and_folders_are_private(folder):
+    ensure(folder)
+    for path in (folder.certs, *folder.certs.rglob("*")):
+        if path.is_dir() or path.suffix == ".key":
+            assert path.stat().st_mode & 0o077 == 0, path
+
+
+def names_of(path):
+    certificate = x509.load_pem_x509_certificate(path.read_bytes())
+    return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+
+
+def test_a_leaf_has_exactly_one_uri_and_the_name_that_peers_check(folder):
+    ensure(folder)
+    for bank in ("HDFC", "SBI"):
+        names = names_of(folder.certificate(bank))
+        uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+        assert uris == [f"spiffe://payments.test/bank/{bank}"]
+        assert f"{bank.lower()}.bank.payments.test" in names.get_values_for_type(x509.DNSName)
+
+
+def test_a_bank_cannot_pose_as_the_gateway_to_clients_that_check_only_the_host(folder):
+    """Most programs in other languages check only the host, and would send their passwords to such a bank."""
+    ensure(folder)
+    for host in ("pay.example", "localhost", "127.0.0.1"):
+        assert shakes_hands(folder, folder.certificate("gateway"), folder.key("gateway"), host)
+        assert not shakes_hands(folder, folder.certificate("SBI"), folder.key("SBI"), host)
+
+
+def shakes_hands(folder, certificate, key, host):
+    """Tell whether a client that calls ``host`` accepts a server with this certificate."""
+    serves = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serves.load_cert_chain(certificate, key)
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = ssl.create_default_context(cafile=folder.ca_certificate).wrap_bio(back, there, server_hostname=host)
+    server = serves.wrap_bio(there, back, server_side=True)
+    for side in (client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    try:
+        client.do_handshake()
+    except ssl.SSLCertVerificationError:
+        return False
+    return True
+
+
+def test_a_certificate_with_needless_names_is_used_until_it_can_be_replaced(folder, monkeypatch):
+    """Older certificates also name this machine, and their authority's key may be stored elsewhere."""
+    with monkeypatch.context() as patch:
+        leaves = certificates.list_leaves(load(folder.config))
+        leaves = [leaf._replace(hosts=leaf.hosts or ("localhost",)) for leaf in leaves]
+        patch.setattr(certificates, "list_leaves", lambda *_: leaves)
+        ensure(folder)
+    key = folder.ca_key.read_bytes()
+    folder.ca_key.unlink()
+    said = "was valid for more names than it needs"
+    assert f"bank/HDFC.crt: {said}; to renew it, put {folder.ca_key} back and run `cluster certs renew`" in ensure(
+        folder
+    )
+    atomic_write(folder.ca_key, key)
+    # Client certificates stay: no server can use them, and programs on other hosts have copies.
+    assert ensure(folder) == [f"bank/{bank}.crt: {said}; replaced" for bank in ("HDFC", "SBI")]
+    assert ensure(folder) == []
+
+
+def test_the_key_of_the_next_authority_is_made_private(folder):
+    ensure(folder)
+    folder.next_authority.write_bytes(folder.ca_key.read_bytes() + folder.ca_certificate.read_bytes())
+    folder.next_authority.chmod(0o644)
+    assert "ca/next.pem: could be read by others; access removed" in ensure(folder)
+
+
+@pytest.mark.parametrize(
+    ("damage", "said"),
+    [
+        (lambda f: f.key("HDFC").unlink(), "bank/HDFC.crt: its key is missing; replaced"),
+        (lambda f: f.certificate("HDFC").write_text(""), "bank/HDFC.crt: HDFC.crt could not be read"),
+        (lambda f: f.key("HDFC").write_bytes(f.key("SBI").read_bytes()), "bank/HDFC.crt: does not match"),
+        (lambda f: f.token_key.unlink(), "gateway/token.key: missing; replaced"),
+        (lambda f: f.token_key.write_text("x"), "gateway/token.key: does not hold a P-256 key"),
+        (lambda f: f.key("HDFC").chmod(0o644), "bank/HDFC.key: could be read by others; access removed"),
+    ],
+)
+def test_only_the_damaged_file_is_repaired_and_reported(folder, damage, said):
+    ensure(folder)
+    before = folder.certificate("SBI").read_bytes()
+    damage(folder)
+    [change] = ensure(folder)
+    assert said in change
+    assert hdfc(folder)
+    assert folder.certificate("SBI").read_bytes() == before
+
+
+def replace_authority_with_a_leaf(folder):
+    folder.ca_certificate.write_bytes(folder.certificate("HDFC").read_bytes())
+    folder.ca_key.write_bytes(folder.key("HDFC").read_bytes())
+
+
+@pytest.mark.parametrize(
+    ("damage", "said"),
+    [
+        (lambda folder: folder.ca_certificate.unlink(), "missing"),
+        (replace_authority_with_a_leaf, "is not a certificate authority"),
+    ],
+    ids=["missing", "a leaf"],
+)
+def test_everything_is_reissued_if_the_authority_is_lost(folder, damage, said):
+    ensure(folder)
+    damage(folder)
+    changes = ensure(folder)
+    assert changes[0].startswith(f"ca/ca.crt: {said}")
+    assert changes[0].endswith("; all certificates are replaced")
+    assert len(changes) == 6
+    assert hdfc(folder)
+
+
+def test_the_authoritys_key_is_needed_only_for_signing(folder):
+    ensure(folder)
+    folder.ca_key.unlink()
+    assert ensure(folder) == []
+    assert [row.fault for row in list_certificates(load(folder.config))] == [""] * 6
+
+
+@pytest.mark.parametrize(
+    ("damage", "said"),
+    [
+        (lambda f: f.ca_key.unlink(), "is missing"),
+        (lambda f: f.ca_key.write_text("x"), "cannot be read"),
+        (lambda f: f.ca_key.write_bytes(f.key("SBI").read_bytes()), "does not match ca.crt"),
+    ],
+)
+def test_an_authority_whose_key_is_missing_is_not_replaced(folder, damage, said):
+    """A new authority would cut off every bank and client on other hosts."""
+    ensure(folder)
+    before = folder.ca_certificate.read_bytes()
+    damage(folder)
+    folder.key("HDFC").unlink()
+    with pytest.raises(CommandError) as raised:
+        ensure(folder)
+    assert f"{said}, and is needed for HDFC.crt (its key is missing): put " in str(raised.value)
+    assert folder.ca_certificate.read_bytes() == before
+    # This is what the message says to do if the key is lost.
+    folder.ca_certificate.unlink()
+    ensure(folder)
+    assert hdfc(folder)
+
+
+def test_up_on_a_clients_host_leaves_the_clients_certificate_alone(folder):
+    ensure(folder)
+    kept = {folder.ca_certificate, folder.certificate("shell"), folder.key("shell")}
+    for path in folder.certs.rglob("*.*"):
+        if path not in kept:
+            path.unlink()
+    before = {path: path.read_bytes() for path in kept}
+    with pytest.raises(CommandError, match=r"the authority.s key, is missing"):
+        ensure(folder)
+    assert {path: path.read_bytes() for path in kept} == before
+
+
+def test_each_configured_client_gets_its_own_certificate(folder):
+    ensure(folder)
+    folder.config.write_text(f"{CONFIG}clients: [till]\n")
+    assert ensure(folder) == ["client/till.crt: missing; replaced"]
+    files = TlsFiles(folder.ca_certificate, folder.certificate("till"), folder.key("till"))
+    assert load_tls(files, kind=PeerKind.CLIENT, name="till").identity.uri == "spiffe://payments.test/client/till"
+
+
+def test_a_removed_client_is_reported_until_it_is_revoked(folder):
+    """Its certificate is valid for a year, wherever it was copied."""
+    folder.config.write_text(f"{CONFIG}clients: [till]\n")
+    ensure(folder)
+    folder.key("till").unlink()
+    folder.config.write_text(CONFIG)
+    said = "is still accepted, although cluster.yaml has no such client: `cluster certs revoke client/till`"
+    assert ensure(folder) == [f"client/till.crt: {said} cuts it off"]
+    revocation.revoke(folder, revocation.find_identity(load(folder.config), "client/till"))
+    assert ensure(folder) == []
+
+
+def test_without_the_authoritys_key_expiring_certificates_are_reported(folder, monkeypatch):
+    monkeypatch.setattr(certificates, "LEAF_LIFE", timedelta(days=5))
+    ensure(folder)
+    folder.ca_key.unlink()
+    changes = ensure(folder)
+    assert len(changes) == 5
+    assert all(
+        f"; to renew it, put {folder.ca_key} back and run `cluster certs renew`" in change for change in changes
+    )
+
+
+def test_a_certificate_about_to_expire_is_renewed_and_an_expired_one_is_listed(folder, monkeypatch):
+    monkeypatch.setattr(certificates, "LEAF_LIFE", timedelta(days=5))
+    ensure(folder)
+    assert any(change.startswith("bank/HDFC.crt: expires on ") for change in ensure(folder))
+    monkeypatch.setattr(certificates, "LEAF_LIFE", timedelta(minutes=-1))
+    ensure(folder)
+    faults = {row.name: row.fault for row in list_certificates(load(folder.config))}
+    assert faults["HDFC"].startswith("expired on ")
+    monkeypatch.undo()
+    ensure(folder)
+    assert hdfc(folder)
+
+
+def test_a_changed_address_or_name_needs_a_new_certificate(folder):
+    ensure(folder)
+    folder.config.write_text(CONFIG.replace("pay.example", "other.example"))
+    assert ensure(folder) == ["gateway/gateway.crt: was made for another name or address; replaced"]
+    folder.config.write_text(CONFIG.replace("payments.test", "shop.test"))
+    assert len(ensure(folder)) == 6
+
+
+@pytest.mark.parametrize("number", range(1, 14))
+def test_a_crash_at_any_write_is_repaired(folder, crash_at, number):
+    with crash_at(number):
+        ensure(folder)
+    ensure(folder)
+    assert hdfc(folder)
+    assert ensure(folder) == []
+
+
+@pytest.mark.parametrize(
+    ("taken_away", "said"),
+    [
+        (x509.SubjectAlternativeName, "was made for another name or address"),
+        (x509.ExtendedKeyUsage, "was made for another use"),
+        (x509.BasicConstraints, "was made for another use"),
+    ],
+)
+def test_a_certificate_without_a_required_extension_is_replaced(folder, monkeypatch, taken_away, said):
+    """Such as one signed by hand with the cluster's own authority."""
+    ensure(folder)
+    add = x509.CertificateBuilder.add_extension
+
+    def leave_out(builder, extension, critical):
+        return builder if isinstance(extension, taken_away) else add(builder, extension, critical)
+
+    folder.key("HDFC").unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr(x509.CertificateBuilder, "add_extension", leave_out)
+        ensure(folder)
+    assert ensure(folder) == [f"bank/HDFC.crt: {said}; replaced"]
+    assert hdfc(folder)
+
+
+def test_an_expired_authority_is_listed_and_replaced(folder, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(authority, "AUTHORITY_LIFE", timedelta(minutes=-1))
+        ensure(folder)
+    assert list_certificates(load(folder.config))[0].fault.startswith("expired on ")
+    assert len(ensure(folder)) == 6
+    assert hdfc(folder)
+
+
+def test_an_authority_that_is_not_yet_valid_is_kept(folder, monkeypatch):
+    """The clock may be wrong, as after a boot without the time. A new authority would cut off all other hosts."""
+    with monkeypatch.context() as patch:
+        patch.setattr(authority, "_CLOCKS_DIFFER_BY", timedelta(days=-1))
+        authority.write_authority(folder, authority.make_authority(load(folder.config)))
+    kept = folder.ca_certificate.read_bytes()
+    with pytest.raises(CommandError, match="check this machine's clock"):
+        ensure(folder)
+    assert folder.ca_certificate.read_bytes() == kept
+
+
+def test_only_certificates_of_nodes_may_serve(folder):
+    ensure(folder)
+    for path, count in ((folder.certificate("HDFC"), 2), (folder.certificate("operator"), 1)):
+        certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        assert len(uses) == count
+        assert x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH in uses
+
+
+def test_a_certificate_from_the_future_is_replaced_without_waiting(folder, monkeypatch):
+    ensure(folder)
+    waits = []
+    monkeypatch.setattr(certificates.time, "sleep", waits.append)
+    monkeypatch.setattr(certificates, "_begins", lambda _: int(certificates.time.time()) + 3600)
+    leaf = next(each for each in certificates.list_leaves(load(folder.config)) if each.name == "HDFC")
+    certificates.make_leaf(leaf, authority.load_authority(folder))
+    assert waits == [0.0]

@@ -1,0 +1,190 @@
+"""Revocation on disk: issued certificates are void, a successor is valid, and `up` issues none by itself."""
+
+import json
+import time
+from datetime import datetime, timedelta
+
+import pytest
+
+from interbank.names import Identity, PeerKind
+from nodes.security.revocation import CertificateUnusable, load_revocations
+from nodes.security.tls import TlsFiles, load_tls
+from orchestrator.config.config import load
+from orchestrator.output.errors import CommandError
+from orchestrator.pki import authority, revocation
+from orchestrator.pki.authority import ClockBehind, find_authority_fault, load_authority
+from orchestrator.pki.certificates import ensure_certificates, list_certificates, list_leaves, make_leaf
+from orchestrator.pki.revocation import find_identity, revoke
+
+GATEWAY = Identity("payments.test", PeerKind.GATEWAY)
+
+
+class Yesterday(datetime):
+    @classmethod
+    def now(cls, tz=None):
+        return datetime.now(tz) - timedelta(days=1)
+
+
+@pytest.fixture
+def folder(folder):
+    ensure(folder)
+    return folder
+
+
+def ensure(folder):
+    return [f"{change}" for change in ensure_certificates(load(folder.config))]
+
+
+def hdfc(folder):
+    files = TlsFiles(folder.ca_certificate, folder.certificate("HDFC"), folder.key("HDFC"), folder.revoked)
+    return load_tls(files, kind=PeerKind.BANK, name="HDFC")
+
+
+def revoke_hdfc(folder):
+    return revoke(folder, find_identity(load(folder.config), "HDFC"))
+
+
+def reissue(folder, name="HDFC"):
+    [leaf] = [leaf for leaf in list_leaves(load(folder.config)) if leaf.name == name]
+    make_leaf(leaf, load_authority(folder))
+
+
+def faults(folder):
+    return {row.name: row.fault for row in list_certificates(load(folder.config)) if row.fault}
+
+
+def test_up_does_not_replace_a_revoked_certificate(folder):
+    revoke_hdfc(folder)
+    assert hdfc(folder).is_revoked
+    assert faults(folder) == {"HDFC": "was revoked"}
+    assert ensure(folder) == ["bank/HDFC.crt: was revoked; stays revoked until `cluster certs rotate HDFC`"]
+    assert hdfc(folder).is_revoked
+
+
+@pytest.mark.parametrize("deleted", [["key"], ["certificate"], ["key", "certificate"]])
+def test_up_readmits_nobody_because_the_revoked_files_were_deleted(folder, deleted):
+    revoke_hdfc(folder)
+    for kind in deleted:
+        getattr(folder, kind)("HDFC").unlink()
+    assert ensure(folder) == ["bank/HDFC.crt: was revoked; stays revoked until `cluster certs rotate HDFC`"]
+    reissue(folder)
+    assert not hdfc(folder).is_revoked
+    assert not faults(folder)
+
+
+def test_a_lost_certificate_of_the_gateway_is_replaced_though_older_ones_were_revoked(folder):
+    revoke(folder, GATEWAY)
+    folder.certificate("gateway").unlink()
+    assert ensure(folder) == ["gateway/gateway.crt: missing; replaced"]
+
+
+def test_a_lost_revocation_list_is_reported(folder):
+    revoke_hdfc(folder)
+    folder.revoked.unlink()
+    assert ensure(folder) == [
+        "ca/revoked.json: was missing: revoked certificates are accepted until you repeat `cluster certs revoke`"
+    ]
+    assert not hdfc(folder).is_revoked
+
+
+def test_a_revocation_without_the_earlier_ones_is_refused_since_it_would_undo_them(folder):
+    folder.revoked.unlink()
+    with pytest.raises(CertificateUnusable, match="copy it from a backup"):
+        revoke_hdfc(folder)
+    assert not folder.revoked.exists()
+
+
+def test_each_successor_is_valid_and_all_before_it_are_revoked(folder):
+    """Even within one second, though certificates count in whole seconds."""
+    moments = []
+    for _ in range(2):
+        moments.append(revoke_hdfc(folder))
+        assert hdfc(folder).is_revoked
+        reissue(folder)
+        assert not hdfc(folder).is_revoked
+        assert faults(folder) == {}
+    assert moments == sorted(set(moments))
+    assert ensure(folder) == []
+
+
+def test_a_certificate_issued_by_hand_can_be_revoked(folder):
+    identity = find_identity(load(folder.config), "client/till")
+    since = revoke(folder, identity)
+    revoke_hdfc(folder)
+    assert load_revocations(folder.revoked)[identity] == since
+    assert len(load_revocations(folder.revoked)) == 2
+
+
+def test_a_configured_client_is_revoked_by_its_name_alone(folder):
+    folder.config.write_text(f"{folder.config.read_text()}clients: [till]\n")
+    ensure(folder)
+    revoke(folder, find_identity(load(folder.config), "till"))
+    assert ensure(folder) == ["client/till.crt: was revoked; stays revoked until `cluster certs rotate till`"]
+
+
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [
+        ("gateway", "without a certificate of the gateway: use `cluster certs rotate gateway --revoke`"),
+        ("operator", "`cluster certs rotate operator --revoke`"),
+        ("hdfc", r"no certificate 'hdfc' here \(HDFC, SBI, shell\)"),
+        ("../x", "is not the name of a bank or client"),
+        ("bank/..%2f", "is not the name of a bank or client"),
+        ("", "is not the name of a bank or client"),
+    ],
+)
+def test_other_names_cannot_be_revoked(folder, name, said):
+    with pytest.raises(CommandError, match=said):
+        find_identity(load(folder.config), name)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "{}",
+        "[]",
+        '{"revoked": 5}',
+        '{"revoked": [{}]}',
+        '{"revoked": [{"identity": "spiffe://payments.test/bank/HDFC", "before": "now"}]}',
+        '{"revoked": [{"identity": "spiffe://payments.test/bank/HDFC", "before": true}]}',
+        '{"revoked": [{"identity": "HDFC", "before": 5}]}',
+        '{"revoked": [{"identity": 5, "before": 5}]}',
+        '{"revoked": ""}',
+        '{"revoked": [{"identity": "spiffe://payments.test/bank/HDFC", "before": 5}], "revoked": []}',
+        "[" * 100_000,
+    ],
+)
+def test_an_invalid_revocation_list_is_refused_and_not_overwritten(folder, text):
+    folder.revoked.write_text(text)
+    with pytest.raises(CertificateUnusable, match=r"revoked.json is not a list of revocations"):
+        ensure(folder)
+    assert folder.revoked.read_text() == text
+
+
+def test_of_two_rows_for_one_identity_the_later_time_counts(folder):
+    rows = [{"identity": "spiffe://payments.test/bank/HDFC", "before": before} for before in (2_000, 1_000)]
+    folder.revoked.write_text(json.dumps({"revoked": rows}))
+    assert list(load_revocations(folder.revoked).values()) == [2_000]
+
+
+def test_up_does_not_wait_for_a_revocation_from_the_future(folder, monkeypatch):
+    """Otherwise, `up` would hang without a message until that time."""
+    ahead = time.time() + 6 * 3600
+    with monkeypatch.context() as patch:
+        patch.setattr(revocation.time, "time", lambda: ahead)
+        revoke(folder, GATEWAY)
+    with pytest.raises(ClockBehind, match=r"gateway was revoked as of .*: check this machine's clock"):
+        reissue(folder, "gateway")
+    folder.certificate("gateway").unlink()
+    folder.certificate("SBI").unlink()
+    said = ensure(folder)
+    assert "check this machine's clock" in said[0]
+    assert said[1:] == ["bank/SBI.crt: missing; replaced"]
+
+
+def test_an_authority_from_the_future_is_not_reported_as_broken(folder, monkeypatch):
+    """An operator who believed that would stop a working cluster, and could not start it again."""
+    monkeypatch.setattr(authority, "datetime", Yesterday)
+    config = load(folder.config)
+    assert "check this machine's clock" in authority.explain_broken(folder, find_authority_fault(config))

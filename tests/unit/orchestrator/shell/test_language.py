@@ -1,0 +1,163 @@
+"""The shell's language: every valid form, and the right form as the answer to every other line."""
+
+from datetime import datetime
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from nodes.core.validation import Malformed, parse_payment
+from orchestrator.shell import commands
+from orchestrator.shell.parser import COMMAND_WORDS, HELP, Mistake, complete, name_as_typed, parse
+from orchestrator.shell.statement import Period
+
+ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("", None),
+        ("   # a comment", None),
+        ("login", commands.LogIn("")),
+        ("LOGIN alice", commands.LogIn("alice")),
+        ("logout", commands.LogOut()),
+        ("logout everywhere", commands.LogOut(everywhere=True)),
+        ("password", commands.Plain.CHANGE_PASSWORD),
+        ("logins", commands.Plain.LIST_LOGINS),
+        ("balance", commands.ShowBalance("")),
+        ("balance hdfc", commands.ShowBalance("HDFC")),
+        ("pay bob@hdfc 1,000.50 from icici", commands.Pay("bob@HDFC", "1,000.50", "ICICI", "")),
+        ('pay bob@HDFC 1000 from ICICI memo "the rent"', commands.Pay("bob@HDFC", "1000", "ICICI", "the rent")),
+        ("pay bob@HDFC 1 from ICICI memo invoice#42", commands.Pay("bob@HDFC", "1", "ICICI", "invoice#42")),
+        ("pay bob@HDFC 1 from ICICI memo #42", commands.Pay("bob@HDFC", "1", "ICICI", "#42")),
+        ("history", commands.ShowHistory(20)),
+        ("history -n 500", commands.ShowHistory(500)),
+        (f"payment {ID.upper()}", commands.ShowPayment(ID)),
+        ("balance of bob", commands.ShowBalance("", "bob")),
+        ("balance hdfc of bob", commands.ShowBalance("HDFC", "bob")),
+        ("history -n 5 of bob", commands.ShowHistory(5, "bob")),
+        ("history of bob", commands.ShowHistory(20, "bob")),
+        (f"payment {ID} OF bob", commands.ShowPayment(ID, "bob")),
+        ("outbox", commands.Plain.LIST_OUTBOX),
+        ("outbox ls", commands.Plain.LIST_OUTBOX),
+        ("outbox send", commands.Plain.SEND_OUTBOX),
+        (f"outbox cancel {ID}", commands.CancelItem(ID)),
+        ("watch", commands.Watch(0.0)),
+        ("watch 10s", commands.Watch(10.0)),
+        ("watch --for 10s", commands.Watch(10.0)),
+        ("menu", commands.Plain.SHOW_MENU),
+        ("2", commands.Choose(2)),
+        ("help", commands.Plain.HELP),
+        ("exit", commands.Plain.QUIT),
+    ],
+)
+def test_each_form_is_parsed_as_its_command(line, command):
+    assert parse(line) == command
+
+
+def test_a_statement_without_a_period_covers_this_month():
+    said = parse("statement of bob")
+    assert isinstance(said, commands.ShowStatement)
+    assert said.period.begins <= datetime.now().astimezone() < said.period.ends
+
+
+@pytest.mark.parametrize(
+    ("line", "first", "last", "user"),
+    [
+        ("statement 2026-12", "2026-12-01", "2027-01-01", ""),
+        ("statement 2028-02 of bob", "2028-02-01", "2028-03-01", "bob"),
+        ("statement 2026-12-31", "2026-12-31", "2027-01-01", ""),
+    ],
+)
+def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, user):
+    period = Period(*(datetime.fromisoformat(day).astimezone() for day in (first, last)))
+    assert parse(line) == commands.ShowStatement(period, user)
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("statement december", "statement 2026-12"),
+        ("statement 2026-13", "statement 2026-12"),
+        ("statement 2026-02-30", "statement 2026-12"),
+        ("statement 9999-12", "statement 2026-12"),
+        ("statement 0001-01", "statement 2026-12"),
+        ("pya bob@HDFC 1 from ICICI", "no command 'pya'"),
+        ("login Alice!", "login alice"),
+        ("balance HDFC ICICI", "balance HDFC"),
+        ("pay", "pay bob@HDFC 1000 from ICICI"),
+        ("pay bob 1000 from ICICI", "'bob' is not an account"),
+        ("pay bob@HDFC 1000 to ICICI", "pay bob@HDFC 1000 from ICICI"),
+        ("pay bob@HDFC 1000 from 7", "'7' is not a bank"),
+        ('pay bob@HDFC 1000 from ICICI memo "rent', "a closing quote is missing"),
+        ("history -n 0", "history -n 50"),
+        ("history -n ²", "history -n 50"),
+        ("history -n " + "9" * 5000, "history -n 50"),
+        ("9" * 5000, "there is no 9999"),
+        ("watch ²s", "watch --for 10s"),
+        ("watch --for", "watch --for 10s"),
+        ("history of Bob!", "'Bob!' is not a user"),
+        ("outbox burn", "outbox cancel ID"),
+        ("logout now", "logout everywhere"),
+    ],
+)
+def test_an_invalid_line_is_answered_with_the_right_form(line, said):
+    with pytest.raises(Mistake) as mistake:
+        parse(line)
+    assert said in str(mistake.value)
+    assert len(str(mistake.value)) < 200
+
+
+@given(
+    st.text()
+    | st.lists(st.sampled_from([*COMMAND_WORDS, "-n", "--for", "²", "bob@HDFC", '"', "from"])).map(" ".join)
+)
+def test_any_line_is_either_a_command_or_a_mistake(line):
+    try:
+        parse(line)
+    except Mistake as mistake:
+        assert str(mistake)  # noqa: PT017 - both results are valid
+
+
+@pytest.mark.parametrize("line", ["login alice hunter2", "password hunter2", "password old hunter2"])
+def test_a_password_typed_after_a_command_is_not_repeated(line):
+    """What a script prints may end up in a log."""
+    with pytest.raises(Mistake) as mistake:
+        parse(line)
+    assert "hunter2" not in str(mistake.value)
+    assert "old" not in str(mistake.value)
+
+
+def test_payment_errors_use_the_words_that_the_user_typed():
+    with pytest.raises(Malformed) as refused:
+        parse_payment("x", ("alice", "bob"), 0, "inr", "\n")
+    said = name_as_typed(str(refused.value))
+    assert [part.partition(":")[0] for part in said.split("; ")] == [
+        "ID", "payer", "payee", "amount", "currency", "memo",
+    ]  # fmt: skip
+    used = "this payment id was used for another payment: amount_minor differs; use a new id"
+    assert name_as_typed(used) == used.replace("amount_minor", "amount")
+
+
+@pytest.mark.parametrize(
+    ("line", "found"),
+    [
+        ("bal", ["balance"]),
+        (" PAY", ["pay", "payment"]),
+        ("pay b", []),
+        ("pay bob@h", ["bob@HDFC"]),
+        ("pay bob@HDFC 1 f", ["from"]),
+        ("pay bob@HDFC 1 from i", ["ICICI"]),
+        ("balance h", ["HDFC"]),
+        ("balance ", ["of", "HDFC", "ICICI"]),
+        ("outbox s", ["send"]),
+        ("quit ", []),
+    ],
+)
+def test_a_word_is_completed_to_what_can_stand_there(line, found):
+    assert complete(line, ["HDFC", "ICICI"]) == found
+
+
+def test_the_help_fits_the_usual_terminal():
+    assert max(map(len, HELP.splitlines())) <= 80

@@ -1,0 +1,104 @@
+"""What banks owe each other is reported as wrong only if it stays wrong, and then in the exit code, too."""
+
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from interbank.v1 import bank_pb2
+from nodes.core.settlement import Clearing
+from orchestrator.cli.settlement import settlement
+from orchestrator.ops import settlement as inspected
+
+FITS, DIFFERS = -5, -4
+
+
+@pytest.mark.parametrize(
+    ("owed", "exit_code", "said"),
+    [
+        ([FITS], 0, ""),
+        ([DIFFERS, FITS], 0, ""),
+        ([DIFFERS] * 3, 8, "HDFC and SBI disagree by 1 INR on what they owe each other\n"),
+    ],
+)
+def test_a_difference_that_the_next_cut_does_not_show_is_ignored(tmp_path, monkeypatch, owed, exit_code, said):
+    cuts = iter(owed)
+
+    def take_cut():
+        due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(cuts)}}
+        totals = {bank: bank_pb2.CutTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
+        banks = [bank_pb2.BankCut(bank=bank, totals=[each]) for bank, each in totals.items()]
+        return SimpleNamespace(banks=banks, head=bank_pb2.ChainHead(last_sequence=7))
+
+    monkeypatch.setattr(inspected, "call_gateway", lambda *_: nullcontext(SimpleNamespace(take_cut=take_cut)))
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}, SBI: {address: localhost:2}}")
+    done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
+    assert (done.exit_code, done.stderr) == (exit_code, said)
+    assert {(each["bank"], each["decisions"]) for each in json.loads(done.stdout)} == {("HDFC", 7), ("SBI", 7)}
+
+
+def write_evening(path, at, decisions, owed_minor, since=None):
+    moment = {"since": since, "at": at, "decisions": decisions, "currency": "INR"}
+    path.write_text(
+        json.dumps(
+            [
+                {**moment, "bank": "HDFC", "net_minor": owed_minor, "owed_by_minor": {"SBI": owed_minor}},
+                {**moment, "bank": "SBI", "net_minor": -owed_minor, "owed_by_minor": {"HDFC": -owed_minor}},
+            ]
+        )
+    )
+    return str(path)
+
+
+def test_a_settlement_between_two_files_is_their_difference(tmp_path):
+    thursday = write_evening(tmp_path / "thursday.json", "2026-12-17T18:00:00Z", 100, 2_000)
+    friday = write_evening(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
+    both = CliRunner().invoke(settlement, ["--between", thursday, friday])
+    assert both.output.splitlines() == [
+        "BANK  WITH HDFC  WITH SBI     NET  CURRENCY",
+        "HDFC          -    -30.00  -30.00  INR",
+        "SBI      +30.00         -  +30.00  INR",
+        "sum                          0.00  INR",
+        "from 2026-12-17T18:00:00Z to 2026-12-18T18:00:00Z, 250 decisions",
+    ]
+    difference = tmp_path / "difference.json"
+    difference.write_text(CliRunner().invoke(settlement, ["--between", thursday, friday, "-o", "json"]).output)
+    other = tmp_path / "other.json"
+    other.write_text('[{"bank": "HDFC"}]')
+    for files, said in (
+        ([friday, thursday], "swap them"),
+        ([str(difference), friday], "has the changes since 2026-12-17T18:00:00Z"),
+        ([thursday, str(other)], "was not written by `cluster settlement -o json`"),
+    ):
+        refused = CliRunner().invoke(settlement, ["--between", *files])
+        assert (refused.exit_code, said in refused.output) == (2, True)
+
+
+def test_banks_without_payments_between_them_owe_nothing_on_either_side():
+    """After a declined first payment, only the payer's bank has an entry for the other, of zero."""
+    due = {"HDFC": {"SBI": 0}, "SBI": {}}
+    positions = {bank: {"INR": Clearing(0, to)} for bank, to in due.items()}
+    rows = inspected.Settlement("2026-12-17T18:00:00Z", 1, positions).describe()[1:3]
+    assert [row.split() for row in rows] == [
+        ["HDFC", "-", "0.00", "0.00", "INR"],
+        ["SBI", "0.00", "-", "0.00", "INR"],
+    ]
+
+
+def test_files_are_ordered_by_their_decisions_and_not_by_the_clock(tmp_path):
+    """Told to name friday first, operators would have each bank pay what it is owed."""
+    thursday = write_evening(tmp_path / "thursday.json", "2027-12-17T18:00:00Z", 100, 2_000)
+    friday = write_evening(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
+    both = CliRunner().invoke(settlement, ["--between", thursday, friday])
+    assert "HDFC          -    -30.00  -30.00  INR" in both.output.splitlines()
+
+
+def test_of_many_banks_only_what_each_is_owed_in_all_is_shown_unless_more_is_asked_for():
+    """Forty columns would wrap, and nobody could read them."""
+    banks = [f"BANK{number:02d}" for number in range(11)]
+    positions = {bank: {"INR": Clearing(0, {other: 0 for other in banks if other != bank})} for bank in banks}
+    found = inspected.Settlement("2026-12-18T18:00:00Z", 7, positions)
+    assert found.describe()[:2] == ["BANK     NET  CURRENCY", "BANK00  0.00  INR"]
+    assert "WITH BANK10" in found.describe(is_wide=True)[0]

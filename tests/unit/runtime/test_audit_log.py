@@ -1,0 +1,67 @@
+"""The audit log: one complete line for each action, never deleted, and a limited number of denials."""
+
+import pytest
+
+from interbank.names import Identity, PeerKind
+from nodes.rpc.access import Caller
+from nodes.telemetry import audit_log
+from nodes.telemetry.audit_log import AuditLog
+from tests.support.audit_lines import DENIAL, read_lines
+
+BANK = Caller(Identity("payments.test", PeerKind.BANK, "HDFC"), "thumbprint-2", None)
+
+
+@pytest.fixture
+async def audit(tmp_path, clock):
+    audit = AuditLog(tmp_path / "audit.log", clock=clock)
+    yield audit
+    audit.close()
+
+
+async def test_text_from_strangers_stays_short_and_on_one_line(audit, tmp_path):
+    audit.note(BANK, "register", address='x"}\n{"did":"forged' + "y" * 1000)
+    audit.deny(DENIAL._replace(details='"}\n{"did":"forged"}', about={"user": "a\nb"}))
+    audit.flush()
+    registered, denied = read_lines(tmp_path)
+    assert registered["did"] == "register"
+    assert "user" not in registered
+    assert len(registered["address"]) < 300
+    assert (denied["did"], denied["user"]) == ("denied", "a\nb")
+
+
+async def test_denials_beyond_a_limit_are_only_counted(audit, tmp_path, clock):
+    for _ in range(5000):
+        audit.deny(DENIAL)
+    clock.now_s += 1
+    audit.deny(DENIAL)
+    audit.flush()
+    found = read_lines(tmp_path)
+    assert len(found) == 1001
+    assert found[-1]["left_out_before"] == 4000
+
+
+async def test_endless_denials_of_one_certificate_do_not_hide_those_of_others(audit, tmp_path):
+    for _ in range(1500):
+        audit.deny(DENIAL)
+    audit.deny(DENIAL._replace(thumbprint="another"))
+    audit.flush()
+    assert read_lines(tmp_path)[-1]["thumbprint"] == "another"
+
+
+async def test_a_clock_set_back_hides_no_denials(audit, tmp_path, clock):
+    audit.deny(DENIAL)
+    clock.now_s -= 3600
+    audit.deny(DENIAL)
+    audit.flush()
+    assert len(read_lines(tmp_path)) == 2
+
+
+async def test_a_full_file_is_set_aside_and_none_is_ever_deleted(tmp_path, clock, monkeypatch):
+    monkeypatch.setattr(audit_log, "_FILE_BYTES_MAX", 1000)
+    audit = AuditLog(tmp_path / "audit.log", clock=clock)
+    for _ in range(50):
+        audit.note(BANK, "register", address="localhost:1")
+    audit.close()
+    files = list(tmp_path.iterdir())
+    assert len(files) > 5
+    assert sum(len(file.read_text().splitlines()) for file in files) == 50

@@ -1,0 +1,102 @@
+"""What a bad bank says about others, or with impossible values, is refused before it is used."""
+
+import pytest
+
+from interbank.v1 import bank_pb2 as pb
+from interbank.v1 import payment_pb2
+from nodes.core.soundness import Unsound
+from nodes.rpc.bank_responses import (
+    require_own_balances,
+    require_own_cut,
+    require_own_holds,
+    require_own_totals,
+    require_own_transactions,
+)
+
+HEAD = pb.ChainHead(number=1, last_sequence=1, hash=bytes(32))
+KEY = pb.TransactionKey(payment_id=bytes(16), payer="alice", epoch=1)
+
+
+def cut(currency="INR", other="SBI", **fields):
+    totals = pb.CutTotals(currency=currency, paid_in_minor=5, due_to_minor={other: 5})
+    return pb.BankCut(**{"number": 1, "bank": "HDFC", "head": HEAD, "totals": [totals]} | fields)
+
+
+def balance(account="alice@HDFC", currency="INR"):
+    return payment_pb2.Balance(account=account, posted_minor=5, currency=currency)
+
+
+def balances(*found):
+    return pb.GetBalancesResponse(balances=found)
+
+
+def sums(bank="HDFC", *currencies):
+    return pb.GetTotalsResponse(bank=bank, totals=[pb.CurrencyTotals(currency=each) for each in currencies])
+
+
+def known(debit="alice", credit="@SBI/INR", state=pb.TRANSACTION_STATE_PREPARED, **fields):
+    moved = {"key": KEY, "debit_account": debit, "credit_account": credit, "amount_minor": 5, "currency": "INR"}
+    return pb.GetTransactionsResponse(transactions=[pb.BankTransaction(state=state, **moved | fields)])
+
+
+def held(**fields):
+    moved = {"key": KEY, "debit_account": "alice", "credit_account": "bob", "amount_minor": 5, "currency": "INR"}
+    return pb.ListInDoubtResponse(holds=[pb.HoldRecord(**moved | fields)])
+
+
+GOOD = [
+    (require_own_transactions, (known(),)),
+    (require_own_transactions, (known("@HDFC/INR", "bob", pb.TRANSACTION_STATE_COMMITTED),)),
+    (require_own_transactions, (known("alice", "bob"),)),
+    (require_own_transactions, (known("", "", pb.TRANSACTION_STATE_ABORTED, amount_minor=0, currency=""),)),
+    (require_own_holds, (held(),)),
+    (require_own_cut, ("HDFC", cut())),
+    (require_own_cut, ("HDFC", pb.BankCut(number=1, bank="HDFC", head=HEAD))),
+    (require_own_balances, ("HDFC", "alice", balances())),
+    (require_own_balances, ("HDFC", "alice", balances(balance()))),
+    (require_own_totals, ("HDFC", sums("HDFC", "INR", "USD"))),
+]
+
+BAD = [
+    (require_own_transactions, (known("", ""),)),
+    (require_own_transactions, (known("@HDFC/INR", "@SBI/INR"),)),
+    (require_own_transactions, (known(credit="bob\nbob"),)),
+    (require_own_transactions, (known(credit="@\x1b[2J/INR"),)),
+    (require_own_transactions, (known(credit="@SBI/INR\n"),)),
+    (require_own_transactions, (known(state=pb.TRANSACTION_STATE_UNSPECIFIED),)),
+    (require_own_transactions, (known(amount_minor=0),)),
+    (require_own_transactions, (known(at_us=-1),)),
+    (require_own_transactions, (known(at_us=2**62),)),
+    (require_own_transactions, (known(state=pb.TRANSACTION_STATE_ABORTED, at_us=2**62),)),
+    (require_own_transactions, (known(state=pb.TRANSACTION_STATE_ABORTED, reason=999),)),
+    (require_own_transactions, (known(currency="ZZZ"),)),
+    (require_own_transactions, (known(key=pb.TransactionKey(payment_id=bytes(16), payer="\x1b[2J", epoch=1)),)),
+    (require_own_holds, (held(key=pb.TransactionKey(payment_id=b"short", payer="alice", epoch=1)),)),
+    (require_own_holds, (held(currency="ZZZ"),)),
+    (require_own_holds, (held(at_us=2**62),)),
+    (require_own_cut, ("HDFC", cut(bank="SBI"))),
+    (require_own_cut, ("HDFC", cut(bank=""))),
+    (require_own_cut, ("HDFC", cut(currency="ZZZ"))),
+    (require_own_cut, ("HDFC", cut(currency=""))),
+    (require_own_cut, ("HDFC", cut(other="\x1b[2J"))),
+    (require_own_cut, ("HDFC", cut(totals=[pb.CutTotals(currency="INR")] * 2))),
+    (require_own_cut, ("HDFC", cut(head=pb.ChainHead(hash=b"short")))),
+    (require_own_balances, ("HDFC", "alice", balances(balance("alice@SBI")))),
+    (require_own_balances, ("HDFC", "alice", balances(balance("bob@HDFC")))),
+    (require_own_balances, ("HDFC", "alice", balances(balance(), balance(currency="USD")))),
+    (require_own_balances, ("HDFC", "alice", balances(balance(currency="ZZZ")))),
+    (require_own_totals, ("HDFC", sums("SBI", "INR"))),
+    (require_own_totals, ("HDFC", sums("HDFC", "ZZZ"))),
+    (require_own_totals, ("HDFC", sums("HDFC", "INR", "INR"))),
+]
+
+
+@pytest.mark.parametrize(("demand", "said"), GOOD)
+def test_what_a_bank_says_about_itself_is_believed(demand, said):
+    demand(*said)
+
+
+@pytest.mark.parametrize(("demand", "said"), BAD)
+def test_what_it_says_about_others_or_with_impossible_values_is_refused(demand, said):
+    with pytest.raises(Unsound):
+        demand(*said)

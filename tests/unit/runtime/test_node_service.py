@@ -1,0 +1,41 @@
+"""What a node tells its operators about itself."""
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from interbank.names import PeerKind
+from nodes.common.file_watch import FileWatch
+from nodes.rpc.node_service import NodeService
+from nodes.security.tls import load_tls
+from tests.support.authority import Authority
+
+
+async def ask(tls, role="bank"):
+    server = SimpleNamespace(tls=tls, watch=FileWatch(print))
+    node = NodeService(name="x", role=role, instance="", describe=lambda _: None, server=server)
+    return [*(await node.GetStatus(None, None)).warnings]
+
+
+@pytest.fixture
+def tls(tmp_path):
+    authority = Authority(tmp_path)
+    return load_tls(authority.leaf(authority.identity(PeerKind.BANK, "HDFC")), kind=PeerKind.BANK)
+
+
+@pytest.mark.parametrize(
+    ("role", "days", "is_told"), [("gateway", 27, True), ("gateway", 29, False), ("bank", 1, False)]
+)
+async def test_the_gateway_warns_weeks_before_the_authority_expires(tls, role, days, is_told):
+    """An authority lives for ten years, and after its end no node would accept another."""
+    warnings = await ask(replace(tls, authority_ends=datetime.now(UTC) + timedelta(days=days)), role)
+    assert [said for said in warnings if "`cluster certs rotate --ca`" in said] == warnings
+    assert bool(warnings) == is_told
+
+
+async def test_a_node_warns_that_its_certificate_is_not_valid_yet(tls):
+    """It was made while the clock was ahead. Open connections stay, but nobody new can connect."""
+    [warning] = await ask(replace(tls, not_before=datetime.now(UTC) + timedelta(hours=5)))
+    assert warning.startswith("its certificate is not valid before ")

@@ -1,0 +1,174 @@
+"""A log that rotates: bounded, with complete lines only, and never a reason for its node to fail."""
+
+import errno
+import os
+
+import pytest
+
+from nodes.common.errors import ConfigError
+from nodes.common.file_watch import FileWatch
+from nodes.telemetry import rotating_file
+from nodes.telemetry.rotating_file import RotatingFile
+from tests.support.watching import count_open
+
+STDERR = 2
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "x.log"
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    """Simulate a disk with ``room`` for that many bytes, or None for no limit; stderr may be on it, too."""
+    write = os.write
+
+    class Disk:
+        room = None
+        has_stderr = False
+
+    def write_what_fits(descriptor, line):
+        if Disk.room is None or (descriptor == STDERR and not Disk.has_stderr):
+            return write(descriptor, line)
+        if Disk.room == 0:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        written = write(descriptor, line[: Disk.room])
+        Disk.room -= written
+        return written
+
+    monkeypatch.setattr(rotating_file.os, "write", write_what_fits)
+    return Disk
+
+
+def test_a_full_file_is_set_aside_and_the_oldest_is_deleted(tmp_path, path):
+    file = RotatingFile(path, bytes_max=100)
+    before = count_open()
+    for number in range(40):
+        file.write(f"{number:049}\n".encode())
+    assert count_open() == before
+    file.close()
+    kept = sorted(path.name for path in tmp_path.iterdir())
+    assert kept == ["x.log", *(f"x.log.{number}" for number in range(1, 6))]
+    assert path.read_text().splitlines()[-1] == f"{39:049}"
+    assert all(path.stat().st_size <= 100 for path in tmp_path.iterdir())
+
+
+def test_a_file_continues_after_a_restart(path):
+    for line in (b"one\n", b"two\n"):
+        file = RotatingFile(path)
+        file.write(line)
+        file.close()
+    assert path.read_bytes() == b"one\ntwo\n"
+
+
+@pytest.mark.parametrize("is_moved", [True, False])
+def test_a_log_whose_folder_was_moved_starts_again_unless_the_whole_cluster_was_moved(
+    tmp_path, monkeypatch, is_moved
+):
+    monkeypatch.setattr(rotating_file, "_LOOK_EVERY_S", 0)
+    path = tmp_path / "cluster" / "logs" / "x.log"
+    file = RotatingFile(path)
+    before = count_open()
+    file.write(b"one\n")
+    path.parent.rename(tmp_path / "taken")
+    if is_moved:
+        path.parent.parent.rmdir()
+    file.write(b"two\n")
+    assert count_open() == before
+    file.close()
+    assert path.exists() != is_moved
+    assert (tmp_path / "taken" / "x.log").read_bytes() == (b"one\ntwo\n" if is_moved else b"one\n")
+
+
+def test_a_full_disk_loses_lines_and_reports_how_many_once_there_is_room(path, disk, capfd):
+    file = RotatingFile(path)
+    disk.room = 0
+    for lines in (b"lost\n", b"lost\ntogether\n"):
+        file.write(lines)
+    assert capfd.readouterr().err == (
+        f"warning: cannot write the log {path} (No space left on device): lines are lost until this is fixed\n"
+    )
+    watch = FileWatch(print)
+    watch.written = [file]
+    assert watch.faults == [
+        f"cannot write the log {path} (No space left on device): lines are lost until this is fixed"
+    ]
+    disk.room = None
+    file.write(b"kept\n")
+    assert watch.faults == []
+    file.close()
+    assert path.read_bytes() == b"kept\n"
+    assert capfd.readouterr().err == f"warning: the log {path} can be written again; 3 lines were lost\n"
+
+
+def test_a_full_disk_that_also_holds_stderr_does_no_harm(path, disk, capfd):
+    file = RotatingFile(path)
+    disk.room, disk.has_stderr = 0, True
+    file.write(b"lost\n")
+    disk.room = None
+    file.write(b"kept\n")
+    file.close()
+    assert path.read_bytes() == b"kept\n"
+    assert capfd.readouterr().err == f"warning: the log {path} can be written again; 1 lines were lost\n"
+
+
+def test_a_torn_line_does_not_spoil_the_next(path, disk):
+    file = RotatingFile(path)
+    disk.room = 3
+    file.write(b"torn off\n")
+    disk.room = None
+    file.write(b"whole\n")
+    file.write(b"as well\n")
+    file.close()
+    assert path.read_bytes() == b"tor\nwhole\nas well\n"
+
+
+def test_a_line_torn_before_a_restart_does_not_spoil_the_first_one_after_it(path, disk):
+    for disk.room, line in ((3, b"torn off\n"), (None, b"whole\n")):
+        file = RotatingFile(path)
+        file.write(line)
+        file.close()
+    assert path.read_bytes() == b"tor\nwhole\n"
+
+
+def test_lines_go_to_the_file_that_logrotate_has_put_in_place(tmp_path, path, monkeypatch):
+    monkeypatch.setattr(rotating_file, "_LOOK_EVERY_S", 0)
+    file = RotatingFile(path)
+    before = count_open()
+    file.write(b"one\n")
+    path.rename(tmp_path / "taken")
+    path.touch()
+    file.write(b"two\n")
+    assert count_open() == before
+    file.close()
+    assert path.read_bytes() == b"two\n"
+
+
+def test_a_file_that_cannot_be_set_aside_keeps_growing(path, capfd):
+    path.with_name("x.log.4").touch()
+    path.with_name("x.log.5").mkdir()
+    file = RotatingFile(path, bytes_max=20)
+    for number in range(4):
+        file.write(f"{number:09}\n".encode())
+    file.close()
+    assert len(path.read_bytes().splitlines()) == 4
+    assert "cannot rotate the log" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("where", ["folder", "file/x.log"])
+def test_a_log_that_cannot_be_written_is_named(tmp_path, where):
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "file").touch()
+    with pytest.raises(ConfigError, match="cannot write the log "):
+        RotatingFile(tmp_path / where)
+
+
+def test_a_file_that_somebody_else_has_set_aside_is_created_again(tmp_path):
+    path = tmp_path / "audit.log"
+    file = RotatingFile(path, 100, keeps_all=True)
+    file.write(b"x" * 90 + b"\n")
+    path.rename(tmp_path / "theirs")
+    file.write(b"y" * 90 + b"\n")
+    file.close()
+    assert path.read_bytes() == b"y" * 90 + b"\n"
