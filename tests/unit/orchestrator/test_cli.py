@@ -58,7 +58,7 @@ def raising(error):
 
 def test_help_imports_only_click_and_the_list_of_commands():
     code = (
-        "import sys\nbefore = set(sys.modules)\nfrom orchestrator.cli import main as cli\nsys.argv = ['cluster', '--help']\n"
+        "import sys\nbefore = set(sys.modules)\nimport orchestrator.cli.main as cli\nsys.argv = ['cluster', '--help']\n"  # noqa: E501
         "try: cli.main()\nexcept SystemExit: pass\n"
         "sys.exit(' '.join(set(sys.modules) - before))"
     )

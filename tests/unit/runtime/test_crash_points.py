@@ -53,9 +53,9 @@ def test_an_order_strikes_once_and_only_at_its_point(path):
 _REACHES = """
 import sys
 from pathlib import Path
-from nodes.common.failpoints import obey, reach
+from nodes.common.failpoints import obey, failpoint
 obey(Path(sys.argv[1]))
-reach("a.point")
+failpoint("a.point")
 print("alive")
 """
 

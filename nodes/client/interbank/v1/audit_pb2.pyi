@@ -5,23 +5,19 @@ The service that an auditor calls at every node: it returns the node's records a
 hash-chained, page by page, all of one moment (OperatorService.TakeCut).
 """
 
-import builtins as _builtins
-import sys
-import typing as _typing
 from collections import abc as _abc
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-
 from interbank.v1 import bank_pb2 as _bank_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
 if sys.version_info >= (3, 11):
-    from typing import Never as _Never
-    from typing import TypeAlias as _TypeAlias
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    from typing_extensions import Never as _Never
-    from typing_extensions import TypeAlias as _TypeAlias
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -87,20 +83,7 @@ class ReadStandingResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "accounts",
-        b"accounts",
-        "contradictions",
-        b"contradictions",
-        "holds",
-        b"holds",
-        "next_start",
-        b"next_start",
-        "recoveries",
-        b"recoveries",
-        "resolutions",
-        b"resolutions",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "contradictions", b"contradictions", "holds", b"holds", "next_start", b"next_start", "recoveries", b"recoveries", "resolutions", b"resolutions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -131,18 +114,7 @@ class AccountRecord(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "currency",
-        b"currency",
-        "held_minor",
-        b"held_minor",
-        "incoming_minor",
-        b"incoming_minor",
-        "name",
-        b"name",
-        "posted_minor",
-        b"posted_minor",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "held_minor", b"held_minor", "incoming_minor", b"incoming_minor", "name", b"name", "posted_minor", b"posted_minor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -178,9 +150,7 @@ class ResolutionRecord(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "at_us", b"at_us", "commit", b"commit", "key", b"key", "link", b"link", "who", b"who", "why", b"why"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_us", b"at_us", "commit", b"commit", "key", b"key", "link", b"link", "who", b"who", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -220,22 +190,7 @@ class RecoveryRecord(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "at_us",
-        b"at_us",
-        "follows",
-        b"follows",
-        "heads",
-        b"heads",
-        "link",
-        b"link",
-        "node",
-        b"node",
-        "who",
-        b"who",
-        "why",
-        b"why",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_us", b"at_us", "follows", b"follows", "heads", b"heads", "link", b"link", "node", b"node", "who", b"who", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -346,30 +301,7 @@ class EntryRecords(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "amounts_minor",
-        b"amounts_minor",
-        "at_us",
-        b"at_us",
-        "credit_accounts",
-        b"credit_accounts",
-        "currencies",
-        b"currencies",
-        "debit_accounts",
-        b"debit_accounts",
-        "epochs",
-        b"epochs",
-        "outcomes",
-        b"outcomes",
-        "payers",
-        b"payers",
-        "payment_ids",
-        b"payment_ids",
-        "reasons",
-        b"reasons",
-        "sequences",
-        b"sequences",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amounts_minor", b"amounts_minor", "at_us", b"at_us", "credit_accounts", b"credit_accounts", "currencies", b"currencies", "debit_accounts", b"debit_accounts", "epochs", b"epochs", "outcomes", b"outcomes", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons", "sequences", b"sequences"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -445,36 +377,7 @@ class DecisionRecords(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "amounts_minor",
-        b"amounts_minor",
-        "created_at_us",
-        b"created_at_us",
-        "currencies",
-        b"currencies",
-        "decided_at_us",
-        b"decided_at_us",
-        "epochs",
-        b"epochs",
-        "memos",
-        b"memos",
-        "outcomes",
-        b"outcomes",
-        "payee_banks",
-        b"payee_banks",
-        "payees",
-        b"payees",
-        "payer_banks",
-        b"payer_banks",
-        "payers",
-        b"payers",
-        "payment_ids",
-        b"payment_ids",
-        "reasons",
-        b"reasons",
-        "sequences",
-        b"sequences",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amounts_minor", b"amounts_minor", "created_at_us", b"created_at_us", "currencies", b"currencies", "decided_at_us", b"decided_at_us", "epochs", b"epochs", "memos", b"memos", "outcomes", b"outcomes", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons", "sequences", b"sequences"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -580,9 +483,7 @@ class HeardHead(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "hash", b"hash", "link", b"link", "node", b"node", "number", b"number"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "link", b"link", "node", b"node", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,15 +5,13 @@ The service that an auditor calls at every node: it returns the node's records a
 hash-chained, page by page, all of one moment (OperatorService.TakeCut).
 """
 
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import audit_pb2 as _audit_pb2
 import abc as _abc_1
+import grpc as _grpc
 import sys
 import typing as _typing
-from collections import abc as _abc
-
-import grpc as _grpc
-from grpc import aio as _aio
-
-from interbank.v1 import audit_pb2 as _audit_pb2
 
 if sys.version_info >= (3, 11):
     from typing import Self as _Self
@@ -23,6 +21,7 @@ else:
 _T = _typing.TypeVar("_T")
 
 class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
 class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
@@ -88,6 +87,4 @@ class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_audit_pb2.ThawFileResponse, _abc.Awaitable[_audit_pb2.ThawFileResponse]]:
         """Lets the node write to its database file again, which it had frozen at a cut."""
 
-def add_AuditServiceServicer_to_server(
-    servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]
-) -> None: ...
+def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

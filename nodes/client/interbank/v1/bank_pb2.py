@@ -4,15 +4,18 @@
 # source: interbank/v1/bank.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "interbank/v1/bank.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'interbank/v1/bank.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -22,95 +25,92 @@ _sym_db = _symbol_database.Default()
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x17interbank/v1/bank.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto"B\n\x0eTransactionKey\x12\x12\n\npayment_id\x18\x01 \x01(\x0c\x12\r\n\x05payer\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04"\xf3\x01\n\x0fTransactRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12(\n\x08prepares\x18\x02 \x01(\x0b\x32\x16.interbank.v1.Prepares\x12&\n\x07\x64\x65\x63ides\x18\x03 \x01(\x0b\x32\x15.interbank.v1.Decides\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12%\n\x04head\x18\x05 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\x0b\n\x03\x63ut\x18\x06 \x01(\x04\x12\x12\n\nkeep_books\x18\x07 \x01(\x08\x12\x12\n\ntoken_keys\x18\x08 \x03(\t\x12\x13\n\x0b\x66reeze_file\x18\t \x01(\x08"@\n\tChainHead\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x15\n\rlast_sequence\x18\x02 \x01(\x04\x12\x0c\n\x04hash\x18\x03 \x01(\x0c"\xec\x01\n\x08Prepares\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\x0e\n\x06payers\x18\x02 \x03(\t\x12\x13\n\x0bpayer_banks\x18\x03 \x03(\t\x12\x0e\n\x06payees\x18\x04 \x03(\t\x12\x13\n\x0bpayee_banks\x18\x05 \x03(\t\x12\x15\n\ramounts_minor\x18\x06 \x03(\x03\x12\x12\n\ncurrencies\x18\x07 \x03(\t\x12\x14\n\x06logins\x18\x08 \x03(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\rlogin_numbers\x18\t \x03(\r\x12\x14\n\x0c\x66ingerprints\x18\n \x03(\x07\x12\x13\n\x0btaken_at_us\x18\x0b \x03(\x03"O\n\x07\x44\x65\x63ides\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\x0e\n\x06payers\x18\x02 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x03 \x03(\x04\x12\x0f\n\x07\x63ommits\x18\x04 \x03(\x08"\xfb\x01\n\x10TransactResponse\x12"\n\x05votes\x18\x01 \x01(\x0b\x32\x13.interbank.v1.Votes\x12\x13\n\x0b\x64one_number\x18\x02 \x01(\x04\x12.\n\x08in_doubt\x18\x03 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x33\n\x0e\x63ontradictions\x18\x04 \x03(\x0b\x32\x1b.interbank.v1.Contradiction\x12%\n\x04head\x18\x05 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12"\n\x03\x63ut\x18\x06 \x01(\x0b\x32\x15.interbank.v1.BankCut"\x89\x01\n\x07\x42\x61nkCut\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04\x62\x61nk\x18\x02 \x01(\t\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\'\n\x06totals\x18\x04 \x03(\x0b\x32\x17.interbank.v1.CutTotals\x12\x10\n\x08in_doubt\x18\x05 \x01(\x04"\xa6\x01\n\tCutTotals\x12\x10\n\x08\x63urrency\x18\x01 \x01(\t\x12\x15\n\rpaid_in_minor\x18\x02 \x01(\x03\x12=\n\x0c\x64ue_to_minor\x18\x03 \x03(\x0b\x32\'.interbank.v1.CutTotals.DueToMinorEntry\x1a\x31\n\x0f\x44ueToMinorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01"\x91\x01\n\x05Votes\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\x0e\n\x06payers\x18\x02 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x03 \x03(\x04\x12%\n\x05kinds\x18\x04 \x03(\x0e\x32\x16.interbank.v1.VoteKind\x12,\n\x07reasons\x18\x05 \x03(\x0e\x32\x1b.interbank.v1.DeclineReason"b\n\rContradiction\x12\x31\n\x0btransaction\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0c\n\x04said\x18\x02 \x01(\t\x12\x10\n\x08recorded\x18\x03 \x01(\t"V\n\x13\x43ompareHeadsRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12/\n\tcommitted\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey"\xac\x01\n\x14\x43ompareHeadsResponse\x12%\n\x04link\x18\x01 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12&\n\x05heard\x18\x02 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\x17\n\x0fknows_committed\x18\x03 \x01(\x08\x12,\n\x06posted\x18\x04 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey""\n\x12GetBalancesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t">\n\x13GetBalancesResponse\x12\'\n\x08\x62\x61lances\x18\x01 \x03(\x0b\x32\x15.interbank.v1.Balance",\n\x16GetTransactionsRequest\x12\x12\n\npayment_id\x18\x01 \x01(\x0c"N\n\x17GetTransactionsResponse\x12\x33\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction"\xfe\x01\n\x0f\x42\x61nkTransaction\x12)\n\x03key\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12-\n\x05state\x18\x02 \x01(\x0e\x32\x1e.interbank.v1.TransactionState\x12+\n\x06reason\x18\x03 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\r\n\x05\x61t_us\x18\x04 \x01(\x03\x12\x15\n\rdebit_account\x18\x05 \x01(\t\x12\x16\n\x0e\x63redit_account\x18\x06 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x07 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x08 \x01(\t"\x9d\x01\n\nHoldRecord\x12)\n\x03key\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x15\n\rdebit_account\x18\x02 \x01(\t\x12\x16\n\x0e\x63redit_account\x18\x03 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x05 \x01(\t\x12\r\n\x05\x61t_us\x18\x06 \x01(\x03"\x14\n\x12ListInDoubtRequest">\n\x13ListInDoubtResponse\x12\'\n\x05holds\x18\x01 \x03(\x0b\x32\x18.interbank.v1.HoldRecord"\x13\n\x11\x41skGatewayRequest"5\n\x12\x41skGatewayResponse\x12\r\n\x05\x61sked\x18\x01 \x01(\x04\x12\x10\n\x08\x61nswered\x18\x02 \x01(\x04"\x12\n\x10GetTotalsRequest"q\n\x11GetTotalsResponse\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12,\n\x06totals\x18\x02 \x03(\x0b\x32\x1c.interbank.v1.CurrencyTotals\x12\x10\n\x08in_doubt\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61ults\x18\x04 \x03(\t"\xdd\x01\n\x0e\x43urrencyTotals\x12\x10\n\x08\x63urrency\x18\x01 \x01(\t\x12\x17\n\x0f\x63ustomers_minor\x18\x02 \x01(\x03\x12\x15\n\rpaid_in_minor\x18\x03 \x01(\x03\x12\x12\n\nheld_minor\x18\x04 \x01(\x03\x12\x42\n\x0c\x64ue_to_minor\x18\x05 \x03(\x0b\x32,.interbank.v1.CurrencyTotals.DueToMinorEntry\x1a\x31\n\x0f\x44ueToMinorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01*z\n\x08VoteKind\x12\x19\n\x15VOTE_KIND_UNSPECIFIED\x10\x00\x12\x11\n\rVOTE_KIND_YES\x10\x01\x12\x10\n\x0cVOTE_KIND_NO\x10\x02\x12\x17\n\x13VOTE_KIND_COMMITTED\x10\x03\x12\x15\n\x11VOTE_KIND_ABORTED\x10\x04*\x95\x01\n\x10TransactionState\x12!\n\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1e\n\x1aTRANSACTION_STATE_PREPARED\x10\x01\x12\x1f\n\x1bTRANSACTION_STATE_COMMITTED\x10\x02\x12\x1d\n\x19TRANSACTION_STATE_ABORTED\x10\x03\x32\x9c\x05\n\x0b\x42\x61nkService\x12V\n\x08Transact\x12\x1d.interbank.v1.TransactRequest\x1a\x1e.interbank.v1.TransactResponse"\x07\xaa\xbb\x18\x03\n\x01\x04(\x01\x30\x01\x12^\n\x0c\x43ompareHeads\x12!.interbank.v1.CompareHeadsRequest\x1a".interbank.v1.CompareHeadsResponse"\x07\xaa\xbb\x18\x03\n\x01\x04\x12[\n\x0bGetBalances\x12 .interbank.v1.GetBalancesRequest\x1a!.interbank.v1.GetBalancesResponse"\x07\xaa\xbb\x18\x03\n\x01\x04\x12h\n\x0fGetTransactions\x12$.interbank.v1.GetTransactionsRequest\x1a%.interbank.v1.GetTransactionsResponse"\x08\xaa\xbb\x18\x04\n\x02\x04\x02\x12\\\n\x0bListInDoubt\x12 .interbank.v1.ListInDoubtRequest\x1a!.interbank.v1.ListInDoubtResponse"\x08\xaa\xbb\x18\x04\n\x02\x04\x02\x12X\n\nAskGateway\x12\x1f.interbank.v1.AskGatewayRequest\x1a .interbank.v1.AskGatewayResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x12V\n\tGetTotals\x12\x1e.interbank.v1.GetTotalsRequest\x1a\x1f.interbank.v1.GetTotalsResponse"\x08\xaa\xbb\x18\x04\n\x02\x04\x02\x62\x06proto3'
-)
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/bank.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"B\n\x0eTransactionKey\x12\x12\n\npayment_id\x18\x01 \x01(\x0c\x12\r\n\x05payer\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\"\xf3\x01\n\x0fTransactRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12(\n\x08prepares\x18\x02 \x01(\x0b\x32\x16.interbank.v1.Prepares\x12&\n\x07\x64\x65\x63ides\x18\x03 \x01(\x0b\x32\x15.interbank.v1.Decides\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12%\n\x04head\x18\x05 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\x0b\n\x03\x63ut\x18\x06 \x01(\x04\x12\x12\n\nkeep_books\x18\x07 \x01(\x08\x12\x12\n\ntoken_keys\x18\x08 \x03(\t\x12\x13\n\x0b\x66reeze_file\x18\t \x01(\x08\"@\n\tChainHead\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x15\n\rlast_sequence\x18\x02 \x01(\x04\x12\x0c\n\x04hash\x18\x03 \x01(\x0c\"\xec\x01\n\x08Prepares\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\x0e\n\x06payers\x18\x02 \x03(\t\x12\x13\n\x0bpayer_banks\x18\x03 \x03(\t\x12\x0e\n\x06payees\x18\x04 \x03(\t\x12\x13\n\x0bpayee_banks\x18\x05 \x03(\t\x12\x15\n\ramounts_minor\x18\x06 \x03(\x03\x12\x12\n\ncurrencies\x18\x07 \x03(\t\x12\x14\n\x06logins\x18\x08 \x03(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\rlogin_numbers\x18\t \x03(\r\x12\x14\n\x0c\x66ingerprints\x18\n \x03(\x07\x12\x13\n\x0btaken_at_us\x18\x0b \x03(\x03\"O\n\x07\x44\x65\x63ides\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\x0e\n\x06payers\x18\x02 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x03 \x03(\x04\x12\x0f\n\x07\x63ommits\x18\x04 \x03(\x08\"\xfb\x01\n\x10TransactResponse\x12\"\n\x05votes\x18\x01 \x01(\x0b\x32\x13.interbank.v1.Votes\x12\x13\n\x0b\x64one_number\x18\x02 \x01(\x04\x12.\n\x08in_doubt\x18\x03 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x33\n\x0e\x63ontradictions\x18\x04 \x03(\x0b\x32\x1b.interbank.v1.Contradiction\x12%\n\x04head\x18\x05 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\"\n\x03\x63ut\x18\x06 \x01(\x0b\x32\x15.interbank.v1.BankCut\"\x89\x01\n\x07\x42\x61nkCut\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04\x62\x61nk\x18\x02 \x01(\t\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\'\n\x06totals\x18\x04 \x03(\x0b\x32\x17.interbank.v1.CutTotals\x12\x10\n\x08in_doubt\x18\x05 \x01(\x04\"\xa6\x01\n\tCutTotals\x12\x10\n\x08\x63urrency\x18\x01 \x01(\t\x12\x15\n\rpaid_in_minor\x18\x02 \x01(\x03\x12=\n\x0c\x64ue_to_minor\x18\x03 \x03(\x0b\x32\'.interbank.v1.CutTotals.DueToMinorEntry\x1a\x31\n\x0f\x44ueToMinorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\x91\x01\n\x05Votes\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\x0e\n\x06payers\x18\x02 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x03 \x03(\x04\x12%\n\x05kinds\x18\x04 \x03(\x0e\x32\x16.interbank.v1.VoteKind\x12,\n\x07reasons\x18\x05 \x03(\x0e\x32\x1b.interbank.v1.DeclineReason\"b\n\rContradiction\x12\x31\n\x0btransaction\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0c\n\x04said\x18\x02 \x01(\t\x12\x10\n\x08recorded\x18\x03 \x01(\t\"V\n\x13\x43ompareHeadsRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12/\n\tcommitted\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\"\xac\x01\n\x14\x43ompareHeadsResponse\x12%\n\x04link\x18\x01 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12&\n\x05heard\x18\x02 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12\x17\n\x0fknows_committed\x18\x03 \x01(\x08\x12,\n\x06posted\x18\x04 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\"\"\n\x12GetBalancesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\">\n\x13GetBalancesResponse\x12\'\n\x08\x62\x61lances\x18\x01 \x03(\x0b\x32\x15.interbank.v1.Balance\",\n\x16GetTransactionsRequest\x12\x12\n\npayment_id\x18\x01 \x01(\x0c\"N\n\x17GetTransactionsResponse\x12\x33\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\"\xfe\x01\n\x0f\x42\x61nkTransaction\x12)\n\x03key\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12-\n\x05state\x18\x02 \x01(\x0e\x32\x1e.interbank.v1.TransactionState\x12+\n\x06reason\x18\x03 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\r\n\x05\x61t_us\x18\x04 \x01(\x03\x12\x15\n\rdebit_account\x18\x05 \x01(\t\x12\x16\n\x0e\x63redit_account\x18\x06 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x07 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x08 \x01(\t\"\x9d\x01\n\nHoldRecord\x12)\n\x03key\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x15\n\rdebit_account\x18\x02 \x01(\t\x12\x16\n\x0e\x63redit_account\x18\x03 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x05 \x01(\t\x12\r\n\x05\x61t_us\x18\x06 \x01(\x03\"\x14\n\x12ListInDoubtRequest\">\n\x13ListInDoubtResponse\x12\'\n\x05holds\x18\x01 \x03(\x0b\x32\x18.interbank.v1.HoldRecord\"\x13\n\x11\x41skGatewayRequest\"5\n\x12\x41skGatewayResponse\x12\r\n\x05\x61sked\x18\x01 \x01(\x04\x12\x10\n\x08\x61nswered\x18\x02 \x01(\x04\"\x12\n\x10GetTotalsRequest\"q\n\x11GetTotalsResponse\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12,\n\x06totals\x18\x02 \x03(\x0b\x32\x1c.interbank.v1.CurrencyTotals\x12\x10\n\x08in_doubt\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61ults\x18\x04 \x03(\t\"\xdd\x01\n\x0e\x43urrencyTotals\x12\x10\n\x08\x63urrency\x18\x01 \x01(\t\x12\x17\n\x0f\x63ustomers_minor\x18\x02 \x01(\x03\x12\x15\n\rpaid_in_minor\x18\x03 \x01(\x03\x12\x12\n\nheld_minor\x18\x04 \x01(\x03\x12\x42\n\x0c\x64ue_to_minor\x18\x05 \x03(\x0b\x32,.interbank.v1.CurrencyTotals.DueToMinorEntry\x1a\x31\n\x0f\x44ueToMinorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01*z\n\x08VoteKind\x12\x19\n\x15VOTE_KIND_UNSPECIFIED\x10\x00\x12\x11\n\rVOTE_KIND_YES\x10\x01\x12\x10\n\x0cVOTE_KIND_NO\x10\x02\x12\x17\n\x13VOTE_KIND_COMMITTED\x10\x03\x12\x15\n\x11VOTE_KIND_ABORTED\x10\x04*\x95\x01\n\x10TransactionState\x12!\n\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1e\n\x1aTRANSACTION_STATE_PREPARED\x10\x01\x12\x1f\n\x1bTRANSACTION_STATE_COMMITTED\x10\x02\x12\x1d\n\x19TRANSACTION_STATE_ABORTED\x10\x03\x32\x9c\x05\n\x0b\x42\x61nkService\x12V\n\x08Transact\x12\x1d.interbank.v1.TransactRequest\x1a\x1e.interbank.v1.TransactResponse\"\x07\xaa\xbb\x18\x03\n\x01\x04(\x01\x30\x01\x12^\n\x0c\x43ompareHeads\x12!.interbank.v1.CompareHeadsRequest\x1a\".interbank.v1.CompareHeadsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x04\x12[\n\x0bGetBalances\x12 .interbank.v1.GetBalancesRequest\x1a!.interbank.v1.GetBalancesResponse\"\x07\xaa\xbb\x18\x03\n\x01\x04\x12h\n\x0fGetTransactions\x12$.interbank.v1.GetTransactionsRequest\x1a%.interbank.v1.GetTransactionsResponse\"\x08\xaa\xbb\x18\x04\n\x02\x04\x02\x12\\\n\x0bListInDoubt\x12 .interbank.v1.ListInDoubtRequest\x1a!.interbank.v1.ListInDoubtResponse\"\x08\xaa\xbb\x18\x04\n\x02\x04\x02\x12X\n\nAskGateway\x12\x1f.interbank.v1.AskGatewayRequest\x1a .interbank.v1.AskGatewayResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12V\n\tGetTotals\x12\x1e.interbank.v1.GetTotalsRequest\x1a\x1f.interbank.v1.GetTotalsResponse\"\x08\xaa\xbb\x18\x04\n\x02\x04\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "interbank.v1.bank_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.bank_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    DESCRIPTOR._loaded_options = None
-    _globals["_PREPARES"].fields_by_name["logins"]._loaded_options = None
-    _globals["_PREPARES"].fields_by_name["logins"]._serialized_options = b"\260\273\030\001"
-    _globals["_CUTTOTALS_DUETOMINORENTRY"]._loaded_options = None
-    _globals["_CUTTOTALS_DUETOMINORENTRY"]._serialized_options = b"8\001"
-    _globals["_CURRENCYTOTALS_DUETOMINORENTRY"]._loaded_options = None
-    _globals["_CURRENCYTOTALS_DUETOMINORENTRY"]._serialized_options = b"8\001"
-    _globals["_BANKSERVICE"].methods_by_name["Transact"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name["Transact"]._serialized_options = b"\252\273\030\003\n\001\004"
-    _globals["_BANKSERVICE"].methods_by_name["CompareHeads"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name["CompareHeads"]._serialized_options = b"\252\273\030\003\n\001\004"
-    _globals["_BANKSERVICE"].methods_by_name["GetBalances"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name["GetBalances"]._serialized_options = b"\252\273\030\003\n\001\004"
-    _globals["_BANKSERVICE"].methods_by_name["GetTransactions"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name[
-        "GetTransactions"
-    ]._serialized_options = b"\252\273\030\004\n\002\004\002"
-    _globals["_BANKSERVICE"].methods_by_name["ListInDoubt"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name["ListInDoubt"]._serialized_options = b"\252\273\030\004\n\002\004\002"
-    _globals["_BANKSERVICE"].methods_by_name["AskGateway"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name["AskGateway"]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_BANKSERVICE"].methods_by_name["GetTotals"]._loaded_options = None
-    _globals["_BANKSERVICE"].methods_by_name["GetTotals"]._serialized_options = b"\252\273\030\004\n\002\004\002"
-    _globals["_VOTEKIND"]._serialized_start = 3034
-    _globals["_VOTEKIND"]._serialized_end = 3156
-    _globals["_TRANSACTIONSTATE"]._serialized_start = 3159
-    _globals["_TRANSACTIONSTATE"]._serialized_end = 3308
-    _globals["_TRANSACTIONKEY"]._serialized_start = 96
-    _globals["_TRANSACTIONKEY"]._serialized_end = 162
-    _globals["_TRANSACTREQUEST"]._serialized_start = 165
-    _globals["_TRANSACTREQUEST"]._serialized_end = 408
-    _globals["_CHAINHEAD"]._serialized_start = 410
-    _globals["_CHAINHEAD"]._serialized_end = 474
-    _globals["_PREPARES"]._serialized_start = 477
-    _globals["_PREPARES"]._serialized_end = 713
-    _globals["_DECIDES"]._serialized_start = 715
-    _globals["_DECIDES"]._serialized_end = 794
-    _globals["_TRANSACTRESPONSE"]._serialized_start = 797
-    _globals["_TRANSACTRESPONSE"]._serialized_end = 1048
-    _globals["_BANKCUT"]._serialized_start = 1051
-    _globals["_BANKCUT"]._serialized_end = 1188
-    _globals["_CUTTOTALS"]._serialized_start = 1191
-    _globals["_CUTTOTALS"]._serialized_end = 1357
-    _globals["_CUTTOTALS_DUETOMINORENTRY"]._serialized_start = 1308
-    _globals["_CUTTOTALS_DUETOMINORENTRY"]._serialized_end = 1357
-    _globals["_VOTES"]._serialized_start = 1360
-    _globals["_VOTES"]._serialized_end = 1505
-    _globals["_CONTRADICTION"]._serialized_start = 1507
-    _globals["_CONTRADICTION"]._serialized_end = 1605
-    _globals["_COMPAREHEADSREQUEST"]._serialized_start = 1607
-    _globals["_COMPAREHEADSREQUEST"]._serialized_end = 1693
-    _globals["_COMPAREHEADSRESPONSE"]._serialized_start = 1696
-    _globals["_COMPAREHEADSRESPONSE"]._serialized_end = 1868
-    _globals["_GETBALANCESREQUEST"]._serialized_start = 1870
-    _globals["_GETBALANCESREQUEST"]._serialized_end = 1904
-    _globals["_GETBALANCESRESPONSE"]._serialized_start = 1906
-    _globals["_GETBALANCESRESPONSE"]._serialized_end = 1968
-    _globals["_GETTRANSACTIONSREQUEST"]._serialized_start = 1970
-    _globals["_GETTRANSACTIONSREQUEST"]._serialized_end = 2014
-    _globals["_GETTRANSACTIONSRESPONSE"]._serialized_start = 2016
-    _globals["_GETTRANSACTIONSRESPONSE"]._serialized_end = 2094
-    _globals["_BANKTRANSACTION"]._serialized_start = 2097
-    _globals["_BANKTRANSACTION"]._serialized_end = 2351
-    _globals["_HOLDRECORD"]._serialized_start = 2354
-    _globals["_HOLDRECORD"]._serialized_end = 2511
-    _globals["_LISTINDOUBTREQUEST"]._serialized_start = 2513
-    _globals["_LISTINDOUBTREQUEST"]._serialized_end = 2533
-    _globals["_LISTINDOUBTRESPONSE"]._serialized_start = 2535
-    _globals["_LISTINDOUBTRESPONSE"]._serialized_end = 2597
-    _globals["_ASKGATEWAYREQUEST"]._serialized_start = 2599
-    _globals["_ASKGATEWAYREQUEST"]._serialized_end = 2618
-    _globals["_ASKGATEWAYRESPONSE"]._serialized_start = 2620
-    _globals["_ASKGATEWAYRESPONSE"]._serialized_end = 2673
-    _globals["_GETTOTALSREQUEST"]._serialized_start = 2675
-    _globals["_GETTOTALSREQUEST"]._serialized_end = 2693
-    _globals["_GETTOTALSRESPONSE"]._serialized_start = 2695
-    _globals["_GETTOTALSRESPONSE"]._serialized_end = 2808
-    _globals["_CURRENCYTOTALS"]._serialized_start = 2811
-    _globals["_CURRENCYTOTALS"]._serialized_end = 3032
-    _globals["_CURRENCYTOTALS_DUETOMINORENTRY"]._serialized_start = 1308
-    _globals["_CURRENCYTOTALS_DUETOMINORENTRY"]._serialized_end = 1357
-    _globals["_BANKSERVICE"]._serialized_start = 3311
-    _globals["_BANKSERVICE"]._serialized_end = 3979
+  DESCRIPTOR._loaded_options = None
+  _globals['_PREPARES'].fields_by_name['logins']._loaded_options = None
+  _globals['_PREPARES'].fields_by_name['logins']._serialized_options = b'\260\273\030\001'
+  _globals['_CUTTOTALS_DUETOMINORENTRY']._loaded_options = None
+  _globals['_CUTTOTALS_DUETOMINORENTRY']._serialized_options = b'8\001'
+  _globals['_CURRENCYTOTALS_DUETOMINORENTRY']._loaded_options = None
+  _globals['_CURRENCYTOTALS_DUETOMINORENTRY']._serialized_options = b'8\001'
+  _globals['_BANKSERVICE'].methods_by_name['Transact']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['Transact']._serialized_options = b'\252\273\030\003\n\001\004'
+  _globals['_BANKSERVICE'].methods_by_name['CompareHeads']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['CompareHeads']._serialized_options = b'\252\273\030\003\n\001\004'
+  _globals['_BANKSERVICE'].methods_by_name['GetBalances']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['GetBalances']._serialized_options = b'\252\273\030\003\n\001\004'
+  _globals['_BANKSERVICE'].methods_by_name['GetTransactions']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['GetTransactions']._serialized_options = b'\252\273\030\004\n\002\004\002'
+  _globals['_BANKSERVICE'].methods_by_name['ListInDoubt']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['ListInDoubt']._serialized_options = b'\252\273\030\004\n\002\004\002'
+  _globals['_BANKSERVICE'].methods_by_name['AskGateway']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['AskGateway']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_BANKSERVICE'].methods_by_name['GetTotals']._loaded_options = None
+  _globals['_BANKSERVICE'].methods_by_name['GetTotals']._serialized_options = b'\252\273\030\004\n\002\004\002'
+  _globals['_VOTEKIND']._serialized_start=3034
+  _globals['_VOTEKIND']._serialized_end=3156
+  _globals['_TRANSACTIONSTATE']._serialized_start=3159
+  _globals['_TRANSACTIONSTATE']._serialized_end=3308
+  _globals['_TRANSACTIONKEY']._serialized_start=96
+  _globals['_TRANSACTIONKEY']._serialized_end=162
+  _globals['_TRANSACTREQUEST']._serialized_start=165
+  _globals['_TRANSACTREQUEST']._serialized_end=408
+  _globals['_CHAINHEAD']._serialized_start=410
+  _globals['_CHAINHEAD']._serialized_end=474
+  _globals['_PREPARES']._serialized_start=477
+  _globals['_PREPARES']._serialized_end=713
+  _globals['_DECIDES']._serialized_start=715
+  _globals['_DECIDES']._serialized_end=794
+  _globals['_TRANSACTRESPONSE']._serialized_start=797
+  _globals['_TRANSACTRESPONSE']._serialized_end=1048
+  _globals['_BANKCUT']._serialized_start=1051
+  _globals['_BANKCUT']._serialized_end=1188
+  _globals['_CUTTOTALS']._serialized_start=1191
+  _globals['_CUTTOTALS']._serialized_end=1357
+  _globals['_CUTTOTALS_DUETOMINORENTRY']._serialized_start=1308
+  _globals['_CUTTOTALS_DUETOMINORENTRY']._serialized_end=1357
+  _globals['_VOTES']._serialized_start=1360
+  _globals['_VOTES']._serialized_end=1505
+  _globals['_CONTRADICTION']._serialized_start=1507
+  _globals['_CONTRADICTION']._serialized_end=1605
+  _globals['_COMPAREHEADSREQUEST']._serialized_start=1607
+  _globals['_COMPAREHEADSREQUEST']._serialized_end=1693
+  _globals['_COMPAREHEADSRESPONSE']._serialized_start=1696
+  _globals['_COMPAREHEADSRESPONSE']._serialized_end=1868
+  _globals['_GETBALANCESREQUEST']._serialized_start=1870
+  _globals['_GETBALANCESREQUEST']._serialized_end=1904
+  _globals['_GETBALANCESRESPONSE']._serialized_start=1906
+  _globals['_GETBALANCESRESPONSE']._serialized_end=1968
+  _globals['_GETTRANSACTIONSREQUEST']._serialized_start=1970
+  _globals['_GETTRANSACTIONSREQUEST']._serialized_end=2014
+  _globals['_GETTRANSACTIONSRESPONSE']._serialized_start=2016
+  _globals['_GETTRANSACTIONSRESPONSE']._serialized_end=2094
+  _globals['_BANKTRANSACTION']._serialized_start=2097
+  _globals['_BANKTRANSACTION']._serialized_end=2351
+  _globals['_HOLDRECORD']._serialized_start=2354
+  _globals['_HOLDRECORD']._serialized_end=2511
+  _globals['_LISTINDOUBTREQUEST']._serialized_start=2513
+  _globals['_LISTINDOUBTREQUEST']._serialized_end=2533
+  _globals['_LISTINDOUBTRESPONSE']._serialized_start=2535
+  _globals['_LISTINDOUBTRESPONSE']._serialized_end=2597
+  _globals['_ASKGATEWAYREQUEST']._serialized_start=2599
+  _globals['_ASKGATEWAYREQUEST']._serialized_end=2618
+  _globals['_ASKGATEWAYRESPONSE']._serialized_start=2620
+  _globals['_ASKGATEWAYRESPONSE']._serialized_end=2673
+  _globals['_GETTOTALSREQUEST']._serialized_start=2675
+  _globals['_GETTOTALSREQUEST']._serialized_end=2693
+  _globals['_GETTOTALSRESPONSE']._serialized_start=2695
+  _globals['_GETTOTALSRESPONSE']._serialized_end=2808
+  _globals['_CURRENCYTOTALS']._serialized_start=2811
+  _globals['_CURRENCYTOTALS']._serialized_end=3032
+  _globals['_CURRENCYTOTALS_DUETOMINORENTRY']._serialized_start=1308
+  _globals['_CURRENCYTOTALS_DUETOMINORENTRY']._serialized_end=1357
+  _globals['_BANKSERVICE']._serialized_start=3311
+  _globals['_BANKSERVICE']._serialized_end=3979
 # @@protoc_insertion_point(module_scope)

@@ -3,15 +3,13 @@
 isort:skip_file
 The service that the gateway calls at each bank: the two phases, batched."""
 
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import bank_pb2 as _bank_pb2
 import abc as _abc_1
+import grpc as _grpc
 import sys
 import typing as _typing
-from collections import abc as _abc
-
-import grpc as _grpc
-from grpc import aio as _aio
-
-from interbank.v1 import bank_pb2 as _bank_pb2
 
 if sys.version_info >= (3, 11):
     from typing import Self as _Self
@@ -21,6 +19,7 @@ else:
 _T = _typing.TypeVar("_T")
 
 class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
 class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
@@ -43,9 +42,7 @@ class BankServiceStub:
     """
     GetBalances: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetBalancesRequest, _bank_pb2.GetBalancesResponse]
     """The accounts of one user, who has at most one at each bank."""
-    GetTransactions: _grpc.UnaryUnaryMultiCallable[
-        _bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse
-    ]
+    GetTransactions: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse]
     """Everything that this bank knows about a payment id, for every epoch and payer."""
     ListInDoubt: _grpc.UnaryUnaryMultiCallable[_bank_pb2.ListInDoubtRequest, _bank_pb2.ListInDoubtResponse]
     """All holds whose decision this bank does not know, oldest first."""
@@ -68,9 +65,7 @@ class BankServiceAsyncStub(BankServiceStub):
     """
     GetBalances: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetBalancesRequest, _bank_pb2.GetBalancesResponse]  # type: ignore[assignment]
     """The accounts of one user, who has at most one at each bank."""
-    GetTransactions: _aio.UnaryUnaryMultiCallable[
-        _bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse
-    ]  # type: ignore[assignment]
+    GetTransactions: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse]  # type: ignore[assignment]
     """Everything that this bank knows about a payment id, for every epoch and payer."""
     ListInDoubt: _aio.UnaryUnaryMultiCallable[_bank_pb2.ListInDoubtRequest, _bank_pb2.ListInDoubtResponse]  # type: ignore[assignment]
     """All holds whose decision this bank does not know, oldest first."""
@@ -141,6 +136,4 @@ class BankServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_bank_pb2.GetTotalsResponse, _abc.Awaitable[_bank_pb2.GetTotalsResponse]]:
         """Totals of the accounts, which are compared with the journal."""
 
-def add_BankServiceServicer_to_server(
-    servicer: BankServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]
-) -> None: ...
+def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -4,15 +4,18 @@
 # source: interbank/v1/operator.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "interbank/v1/operator.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'interbank/v1/operator.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -20,80 +23,72 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
-
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1binterbank/v1/operator.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\x1a\x1ainterbank/v1/payment.proto"\x12\n\x10GetStatusRequest"\xf8\x02\n\x11GetStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x0b\n\x03pid\x18\x04 \x01(\x05\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08is_ready\x18\x06 \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x07 \x01(\t\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\x07gateway\x18\t \x01(\x0b\x32\x1b.interbank.v1.GatewayStatusH\x00\x12(\n\x04\x62\x61nk\x18\n \x01(\x0b\x32\x18.interbank.v1.BankStatusH\x00\x12\x0f\n\x07\x63ommits\x18\x0b \x01(\x04\x12\x34\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x1f.interbank.v1.CertificateStatus\x12\x10\n\x08warnings\x18\r \x03(\tB\x08\n\x06\x64\x65tail"\x82\x02\n\x11\x43\x65rtificateStatus\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12-\n\tnot_after\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x61uthorities\x18\x03 \x03(\t\x12=\n\x07revoked\x18\x04 \x03(\x0b\x32,.interbank.v1.CertificateStatus.RevokedEntry\x12\x11\n\ttoken_key\x18\x05 \x01(\t\x12\x17\n\x0fhas_older_lines\x18\x06 \x01(\x08\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01"\x99\x02\n\rGatewayStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tcommitted\x18\x02 \x01(\x04\x12\x10\n\x08\x64\x65\x63lined\x18\x03 \x01(\x04\x12\x11\n\tunder_way\x18\x04 \x01(\x04\x12+\n\x05\x62\x61nks\x18\x05 \x03(\x0b\x32\x1c.interbank.v1.BankConnection\x12\r\n\x05money\x18\x06 \x01(\t\x12\x14\n\x0cmoney_failed\x18\x07 \x01(\x08\x12\x14\n\x0cmoney_age_ms\x18\x08 \x01(\x04\x12\x15\n\rmoney_unknown\x18\t \x01(\t\x12\x15\n\rrefused_banks\x18\n \x03(\t\x12\x11\n\tdurations\x18\x0b \x03(\x04\x12\x18\n\x10\x64urations_sum_us\x18\x0c \x01(\x04"E\n\x0e\x42\x61nkConnection\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08"\x94\x01\n\nBankStatus\x12\x10\n\x08in_doubt\x18\x01 \x01(\x04\x12\x1a\n\x12oldest_in_doubt_ms\x18\x02 \x01(\x04\x12\x1c\n\x14gateway_is_connected\x18\x03 \x01(\x08\x12\x11\n\tcustomers\x18\x04 \x01(\x04\x12\x15\n\rnet_due_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t"(\n\x12ShowPaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t"A\n\x13ShowPaymentResponse\x12*\n\x06traces\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.PaymentTrace"\x81\x01\n\x0cPaymentTrace\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x05\x62\x61nks\x18\x03 \x03(\x0b\x32\x17.interbank.v1.BankTrace\x12\x12\n\nresolution\x18\x04 \x01(\t"]\n\tBankTrace\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x33\n\x0ctransactions\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\r\n\x05\x65rror\x18\x03 \x01(\t"I\n\x13JudgeInDoubtRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey"$\n\x14JudgeInDoubtResponse\x12\x0c\n\x04said\x18\x01 \x03(\t"\x82\x01\n\x15ResolveInDoubtRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x31\n\x0btransaction\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t"\x18\n\x16ResolveInDoubtResponse":\n\x0eTakeCutRequest\x12\x12\n\nkeep_books\x18\x01 \x01(\x08\x12\x14\n\x0c\x66reeze_files\x18\x02 \x01(\x08"z\n\x0fTakeCutResponse\x12\x0b\n\x03\x63ut\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12$\n\x05\x62\x61nks\x18\x04 \x03(\x0b\x32\x15.interbank.v1.BankCut"\x16\n\x14\x43ollectTotalsRequest"b\n\x15\x43ollectTotalsResponse\x12.\n\x05\x62\x61nks\x18\x01 \x03(\x0b\x32\x1f.interbank.v1.GetTotalsResponse\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t2d\n\x0bNodeService\x12U\n\tGetStatus\x12\x1e.interbank.v1.GetStatusRequest\x1a\x1f.interbank.v1.GetStatusResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x32\xe8\x03\n\x0fOperatorService\x12[\n\x0bShowPayment\x12 .interbank.v1.ShowPaymentRequest\x1a!.interbank.v1.ShowPaymentResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x12O\n\x07TakeCut\x12\x1c.interbank.v1.TakeCutRequest\x1a\x1d.interbank.v1.TakeCutResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x12^\n\x0cJudgeInDoubt\x12!.interbank.v1.JudgeInDoubtRequest\x1a".interbank.v1.JudgeInDoubtResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0eResolveInDoubt\x12#.interbank.v1.ResolveInDoubtRequest\x1a$.interbank.v1.ResolveInDoubtResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x61\n\rCollectTotals\x12".interbank.v1.CollectTotalsRequest\x1a#.interbank.v1.CollectTotalsResponse"\x07\xaa\xbb\x18\x03\n\x01\x02\x62\x06proto3'
-)
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/operator.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\x1a\x1ainterbank/v1/payment.proto\"\x12\n\x10GetStatusRequest\"\xf8\x02\n\x11GetStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x0b\n\x03pid\x18\x04 \x01(\x05\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08is_ready\x18\x06 \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x07 \x01(\t\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\x07gateway\x18\t \x01(\x0b\x32\x1b.interbank.v1.GatewayStatusH\x00\x12(\n\x04\x62\x61nk\x18\n \x01(\x0b\x32\x18.interbank.v1.BankStatusH\x00\x12\x0f\n\x07\x63ommits\x18\x0b \x01(\x04\x12\x34\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x1f.interbank.v1.CertificateStatus\x12\x10\n\x08warnings\x18\r \x03(\tB\x08\n\x06\x64\x65tail\"\x82\x02\n\x11\x43\x65rtificateStatus\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12-\n\tnot_after\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x61uthorities\x18\x03 \x03(\t\x12=\n\x07revoked\x18\x04 \x03(\x0b\x32,.interbank.v1.CertificateStatus.RevokedEntry\x12\x11\n\ttoken_key\x18\x05 \x01(\t\x12\x17\n\x0fhas_older_lines\x18\x06 \x01(\x08\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\x99\x02\n\rGatewayStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tcommitted\x18\x02 \x01(\x04\x12\x10\n\x08\x64\x65\x63lined\x18\x03 \x01(\x04\x12\x11\n\tunder_way\x18\x04 \x01(\x04\x12+\n\x05\x62\x61nks\x18\x05 \x03(\x0b\x32\x1c.interbank.v1.BankConnection\x12\r\n\x05money\x18\x06 \x01(\t\x12\x14\n\x0cmoney_failed\x18\x07 \x01(\x08\x12\x14\n\x0cmoney_age_ms\x18\x08 \x01(\x04\x12\x15\n\rmoney_unknown\x18\t \x01(\t\x12\x15\n\rrefused_banks\x18\n \x03(\t\x12\x11\n\tdurations\x18\x0b \x03(\x04\x12\x18\n\x10\x64urations_sum_us\x18\x0c \x01(\x04\"E\n\x0e\x42\x61nkConnection\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\"\x94\x01\n\nBankStatus\x12\x10\n\x08in_doubt\x18\x01 \x01(\x04\x12\x1a\n\x12oldest_in_doubt_ms\x18\x02 \x01(\x04\x12\x1c\n\x14gateway_is_connected\x18\x03 \x01(\x08\x12\x11\n\tcustomers\x18\x04 \x01(\x04\x12\x15\n\rnet_due_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\"(\n\x12ShowPaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\"A\n\x13ShowPaymentResponse\x12*\n\x06traces\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.PaymentTrace\"\x81\x01\n\x0cPaymentTrace\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x05\x62\x61nks\x18\x03 \x03(\x0b\x32\x17.interbank.v1.BankTrace\x12\x12\n\nresolution\x18\x04 \x01(\t\"]\n\tBankTrace\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x33\n\x0ctransactions\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"I\n\x13JudgeInDoubtRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\"$\n\x14JudgeInDoubtResponse\x12\x0c\n\x04said\x18\x01 \x03(\t\"\x82\x01\n\x15ResolveInDoubtRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x31\n\x0btransaction\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\"\x18\n\x16ResolveInDoubtResponse\":\n\x0eTakeCutRequest\x12\x12\n\nkeep_books\x18\x01 \x01(\x08\x12\x14\n\x0c\x66reeze_files\x18\x02 \x01(\x08\"z\n\x0fTakeCutResponse\x12\x0b\n\x03\x63ut\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12$\n\x05\x62\x61nks\x18\x04 \x03(\x0b\x32\x15.interbank.v1.BankCut\"\x16\n\x14\x43ollectTotalsRequest\"b\n\x15\x43ollectTotalsResponse\x12.\n\x05\x62\x61nks\x18\x01 \x03(\x0b\x32\x1f.interbank.v1.GetTotalsResponse\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t2d\n\x0bNodeService\x12U\n\tGetStatus\x12\x1e.interbank.v1.GetStatusRequest\x1a\x1f.interbank.v1.GetStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x32\xe8\x03\n\x0fOperatorService\x12[\n\x0bShowPayment\x12 .interbank.v1.ShowPaymentRequest\x1a!.interbank.v1.ShowPaymentResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12O\n\x07TakeCut\x12\x1c.interbank.v1.TakeCutRequest\x1a\x1d.interbank.v1.TakeCutResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12^\n\x0cJudgeInDoubt\x12!.interbank.v1.JudgeInDoubtRequest\x1a\".interbank.v1.JudgeInDoubtResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0eResolveInDoubt\x12#.interbank.v1.ResolveInDoubtRequest\x1a$.interbank.v1.ResolveInDoubtResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x61\n\rCollectTotals\x12\".interbank.v1.CollectTotalsRequest\x1a#.interbank.v1.CollectTotalsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "interbank.v1.operator_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.operator_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    DESCRIPTOR._loaded_options = None
-    _globals["_CERTIFICATESTATUS_REVOKEDENTRY"]._loaded_options = None
-    _globals["_CERTIFICATESTATUS_REVOKEDENTRY"]._serialized_options = b"8\001"
-    _globals["_NODESERVICE"].methods_by_name["GetStatus"]._loaded_options = None
-    _globals["_NODESERVICE"].methods_by_name["GetStatus"]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_OPERATORSERVICE"].methods_by_name["ShowPayment"]._loaded_options = None
-    _globals["_OPERATORSERVICE"].methods_by_name["ShowPayment"]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_OPERATORSERVICE"].methods_by_name["TakeCut"]._loaded_options = None
-    _globals["_OPERATORSERVICE"].methods_by_name["TakeCut"]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_OPERATORSERVICE"].methods_by_name["JudgeInDoubt"]._loaded_options = None
-    _globals["_OPERATORSERVICE"].methods_by_name[
-        "JudgeInDoubt"
-    ]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_OPERATORSERVICE"].methods_by_name["ResolveInDoubt"]._loaded_options = None
-    _globals["_OPERATORSERVICE"].methods_by_name[
-        "ResolveInDoubt"
-    ]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_OPERATORSERVICE"].methods_by_name["CollectTotals"]._loaded_options = None
-    _globals["_OPERATORSERVICE"].methods_by_name[
-        "CollectTotals"
-    ]._serialized_options = b"\252\273\030\003\n\001\002"
-    _globals["_GETSTATUSREQUEST"]._serialized_start = 158
-    _globals["_GETSTATUSREQUEST"]._serialized_end = 176
-    _globals["_GETSTATUSRESPONSE"]._serialized_start = 179
-    _globals["_GETSTATUSRESPONSE"]._serialized_end = 555
-    _globals["_CERTIFICATESTATUS"]._serialized_start = 558
-    _globals["_CERTIFICATESTATUS"]._serialized_end = 816
-    _globals["_CERTIFICATESTATUS_REVOKEDENTRY"]._serialized_start = 770
-    _globals["_CERTIFICATESTATUS_REVOKEDENTRY"]._serialized_end = 816
-    _globals["_GATEWAYSTATUS"]._serialized_start = 819
-    _globals["_GATEWAYSTATUS"]._serialized_end = 1100
-    _globals["_BANKCONNECTION"]._serialized_start = 1102
-    _globals["_BANKCONNECTION"]._serialized_end = 1171
-    _globals["_BANKSTATUS"]._serialized_start = 1174
-    _globals["_BANKSTATUS"]._serialized_end = 1322
-    _globals["_SHOWPAYMENTREQUEST"]._serialized_start = 1324
-    _globals["_SHOWPAYMENTREQUEST"]._serialized_end = 1364
-    _globals["_SHOWPAYMENTRESPONSE"]._serialized_start = 1366
-    _globals["_SHOWPAYMENTRESPONSE"]._serialized_end = 1431
-    _globals["_PAYMENTTRACE"]._serialized_start = 1434
-    _globals["_PAYMENTTRACE"]._serialized_end = 1563
-    _globals["_BANKTRACE"]._serialized_start = 1565
-    _globals["_BANKTRACE"]._serialized_end = 1658
-    _globals["_JUDGEINDOUBTREQUEST"]._serialized_start = 1660
-    _globals["_JUDGEINDOUBTREQUEST"]._serialized_end = 1733
-    _globals["_JUDGEINDOUBTRESPONSE"]._serialized_start = 1735
-    _globals["_JUDGEINDOUBTRESPONSE"]._serialized_end = 1771
-    _globals["_RESOLVEINDOUBTREQUEST"]._serialized_start = 1774
-    _globals["_RESOLVEINDOUBTREQUEST"]._serialized_end = 1904
-    _globals["_RESOLVEINDOUBTRESPONSE"]._serialized_start = 1906
-    _globals["_RESOLVEINDOUBTRESPONSE"]._serialized_end = 1930
-    _globals["_TAKECUTREQUEST"]._serialized_start = 1932
-    _globals["_TAKECUTREQUEST"]._serialized_end = 1990
-    _globals["_TAKECUTRESPONSE"]._serialized_start = 1992
-    _globals["_TAKECUTRESPONSE"]._serialized_end = 2114
-    _globals["_COLLECTTOTALSREQUEST"]._serialized_start = 2116
-    _globals["_COLLECTTOTALSREQUEST"]._serialized_end = 2138
-    _globals["_COLLECTTOTALSRESPONSE"]._serialized_start = 2140
-    _globals["_COLLECTTOTALSRESPONSE"]._serialized_end = 2238
-    _globals["_NODESERVICE"]._serialized_start = 2240
-    _globals["_NODESERVICE"]._serialized_end = 2340
-    _globals["_OPERATORSERVICE"]._serialized_start = 2343
-    _globals["_OPERATORSERVICE"]._serialized_end = 2831
+  DESCRIPTOR._loaded_options = None
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._loaded_options = None
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_options = b'8\001'
+  _globals['_NODESERVICE'].methods_by_name['GetStatus']._loaded_options = None
+  _globals['_NODESERVICE'].methods_by_name['GetStatus']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_OPERATORSERVICE'].methods_by_name['ShowPayment']._loaded_options = None
+  _globals['_OPERATORSERVICE'].methods_by_name['ShowPayment']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_OPERATORSERVICE'].methods_by_name['TakeCut']._loaded_options = None
+  _globals['_OPERATORSERVICE'].methods_by_name['TakeCut']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_OPERATORSERVICE'].methods_by_name['JudgeInDoubt']._loaded_options = None
+  _globals['_OPERATORSERVICE'].methods_by_name['JudgeInDoubt']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_OPERATORSERVICE'].methods_by_name['ResolveInDoubt']._loaded_options = None
+  _globals['_OPERATORSERVICE'].methods_by_name['ResolveInDoubt']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_OPERATORSERVICE'].methods_by_name['CollectTotals']._loaded_options = None
+  _globals['_OPERATORSERVICE'].methods_by_name['CollectTotals']._serialized_options = b'\252\273\030\003\n\001\002'
+  _globals['_GETSTATUSREQUEST']._serialized_start=158
+  _globals['_GETSTATUSREQUEST']._serialized_end=176
+  _globals['_GETSTATUSRESPONSE']._serialized_start=179
+  _globals['_GETSTATUSRESPONSE']._serialized_end=555
+  _globals['_CERTIFICATESTATUS']._serialized_start=558
+  _globals['_CERTIFICATESTATUS']._serialized_end=816
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_start=770
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_end=816
+  _globals['_GATEWAYSTATUS']._serialized_start=819
+  _globals['_GATEWAYSTATUS']._serialized_end=1100
+  _globals['_BANKCONNECTION']._serialized_start=1102
+  _globals['_BANKCONNECTION']._serialized_end=1171
+  _globals['_BANKSTATUS']._serialized_start=1174
+  _globals['_BANKSTATUS']._serialized_end=1322
+  _globals['_SHOWPAYMENTREQUEST']._serialized_start=1324
+  _globals['_SHOWPAYMENTREQUEST']._serialized_end=1364
+  _globals['_SHOWPAYMENTRESPONSE']._serialized_start=1366
+  _globals['_SHOWPAYMENTRESPONSE']._serialized_end=1431
+  _globals['_PAYMENTTRACE']._serialized_start=1434
+  _globals['_PAYMENTTRACE']._serialized_end=1563
+  _globals['_BANKTRACE']._serialized_start=1565
+  _globals['_BANKTRACE']._serialized_end=1658
+  _globals['_JUDGEINDOUBTREQUEST']._serialized_start=1660
+  _globals['_JUDGEINDOUBTREQUEST']._serialized_end=1733
+  _globals['_JUDGEINDOUBTRESPONSE']._serialized_start=1735
+  _globals['_JUDGEINDOUBTRESPONSE']._serialized_end=1771
+  _globals['_RESOLVEINDOUBTREQUEST']._serialized_start=1774
+  _globals['_RESOLVEINDOUBTREQUEST']._serialized_end=1904
+  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_start=1906
+  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_end=1930
+  _globals['_TAKECUTREQUEST']._serialized_start=1932
+  _globals['_TAKECUTREQUEST']._serialized_end=1990
+  _globals['_TAKECUTRESPONSE']._serialized_start=1992
+  _globals['_TAKECUTRESPONSE']._serialized_end=2114
+  _globals['_COLLECTTOTALSREQUEST']._serialized_start=2116
+  _globals['_COLLECTTOTALSREQUEST']._serialized_end=2138
+  _globals['_COLLECTTOTALSRESPONSE']._serialized_start=2140
+  _globals['_COLLECTTOTALSRESPONSE']._serialized_end=2238
+  _globals['_NODESERVICE']._serialized_start=2240
+  _globals['_NODESERVICE']._serialized_end=2340
+  _globals['_OPERATORSERVICE']._serialized_start=2343
+  _globals['_OPERATORSERVICE']._serialized_end=2831
 # @@protoc_insertion_point(module_scope)

@@ -3,25 +3,21 @@
 isort:skip_file
 The services for holders of the operator's certificate. The orchestrator calls them."""
 
-import builtins as _builtins
-import sys
-import typing as _typing
 from collections import abc as _abc
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
-
 from interbank.v1 import bank_pb2 as _bank_pb2
 from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
 if sys.version_info >= (3, 11):
-    from typing import Never as _Never
-    from typing import TypeAlias as _TypeAlias
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    from typing_extensions import Never as _Never
-    from typing_extensions import TypeAlias as _TypeAlias
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -103,49 +99,9 @@ class GetStatusResponse(_message.Message):
         certificate: Global___CertificateStatus | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal[
-        "bank",
-        b"bank",
-        "certificate",
-        b"certificate",
-        "detail",
-        b"detail",
-        "gateway",
-        b"gateway",
-        "started_at",
-        b"started_at",
-    ]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "bank",
-        b"bank",
-        "certificate",
-        b"certificate",
-        "commits",
-        b"commits",
-        "detail",
-        b"detail",
-        "gateway",
-        b"gateway",
-        "instance",
-        b"instance",
-        "is_ready",
-        b"is_ready",
-        "name",
-        b"name",
-        "not_ready_reason",
-        b"not_ready_reason",
-        "pid",
-        b"pid",
-        "role",
-        b"role",
-        "started_at",
-        b"started_at",
-        "version",
-        b"version",
-        "warnings",
-        b"warnings",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_detail: _TypeAlias = _typing.Literal["gateway", "bank"]  # noqa: Y015
     _WhichOneofArgType_detail: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
@@ -217,20 +173,7 @@ class CertificateStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["not_after", b"not_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "authorities",
-        b"authorities",
-        "has_older_lines",
-        b"has_older_lines",
-        "not_after",
-        b"not_after",
-        "revoked",
-        b"revoked",
-        "serial",
-        b"serial",
-        "token_key",
-        b"token_key",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorities", b"authorities", "has_older_lines", b"has_older_lines", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -298,32 +241,7 @@ class GatewayStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "banks",
-        b"banks",
-        "committed",
-        b"committed",
-        "declined",
-        b"declined",
-        "durations",
-        b"durations",
-        "durations_sum_us",
-        b"durations_sum_us",
-        "epoch",
-        b"epoch",
-        "money",
-        b"money",
-        "money_age_ms",
-        b"money_age_ms",
-        "money_failed",
-        b"money_failed",
-        "money_unknown",
-        b"money_unknown",
-        "refused_banks",
-        b"refused_banks",
-        "under_way",
-        b"under_way",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "committed", b"committed", "declined", b"declined", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "money", b"money", "money_age_ms", b"money_age_ms", "money_failed", b"money_failed", "money_unknown", b"money_unknown", "refused_banks", b"refused_banks", "under_way", b"under_way"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -348,9 +266,7 @@ class BankConnection(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "address", b"address", "is_connected", b"is_connected", "name", b"name"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "is_connected", b"is_connected", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -387,20 +303,7 @@ class BankStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "currency",
-        b"currency",
-        "customers",
-        b"customers",
-        "gateway_is_connected",
-        b"gateway_is_connected",
-        "in_doubt",
-        b"in_doubt",
-        "net_due_minor",
-        b"net_due_minor",
-        "oldest_in_doubt_ms",
-        b"oldest_in_doubt_ms",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -472,9 +375,7 @@ class PaymentTrace(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "banks", b"banks", "epoch", b"epoch", "payment", b"payment", "resolution", b"resolution"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "epoch", b"epoch", "payment", b"payment", "resolution", b"resolution"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -502,9 +403,7 @@ class BankTrace(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "bank", b"bank", "error", b"error", "transactions", b"transactions"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "error", b"error", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -580,9 +479,7 @@ class ResolveInDoubtRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "bank", b"bank", "commit", b"commit", "transaction", b"transaction", "who", b"who", "why", b"why"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "commit", b"commit", "transaction", b"transaction", "who", b"who", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -655,9 +552,7 @@ class TakeCutResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "banks", b"banks", "cut", b"cut", "epoch", b"epoch", "head", b"head"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "cut", b"cut", "epoch", b"epoch", "head", b"head"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

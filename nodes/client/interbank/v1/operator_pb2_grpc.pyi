@@ -3,15 +3,13 @@
 isort:skip_file
 The services for holders of the operator's certificate. The orchestrator calls them."""
 
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import operator_pb2 as _operator_pb2
 import abc as _abc_1
+import grpc as _grpc
 import sys
 import typing as _typing
-from collections import abc as _abc
-
-import grpc as _grpc
-from grpc import aio as _aio
-
-from interbank.v1 import operator_pb2 as _operator_pb2
 
 if sys.version_info >= (3, 11):
     from typing import Self as _Self
@@ -21,6 +19,7 @@ else:
 _T = _typing.TypeVar("_T")
 
 class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
 class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
@@ -56,9 +55,7 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_operator_pb2.GetStatusResponse, _abc.Awaitable[_operator_pb2.GetStatusResponse]]:
         """Whether the node is ready, and a summary of what it is doing."""
 
-def add_NodeServiceServicer_to_server(
-    servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]
-) -> None: ...
+def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class OperatorServiceStub:
     """On the gateway."""
@@ -73,20 +70,14 @@ class OperatorServiceStub:
     """Takes a consistent cut: a moment at which every bank has carried out everything decided
     until then. Does not delay payments. UNAVAILABLE while a bank is away.
     """
-    JudgeInDoubt: _grpc.UnaryUnaryMultiCallable[
-        _operator_pb2.JudgeInDoubtRequest, _operator_pb2.JudgeInDoubtResponse
-    ]
+    JudgeInDoubt: _grpc.UnaryUnaryMultiCallable[_operator_pb2.JudgeInDoubtRequest, _operator_pb2.JudgeInDoubtResponse]
     """What the gateway would answer a bank that holds these transactions in doubt."""
-    ResolveInDoubt: _grpc.UnaryUnaryMultiCallable[
-        _operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse
-    ]
+    ResolveInDoubt: _grpc.UnaryUnaryMultiCallable[_operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse]
     """Settles by hand a transaction that no record settles: its epoch has not begun here, or its
     record was lost. From then on this is the payment's outcome, for its payer as well.
     FAILED_PRECONDITION if a record says the same or the opposite, or the payment is in flight.
     """
-    CollectTotals: _grpc.UnaryUnaryMultiCallable[
-        _operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse
-    ]
+    CollectTotals: _grpc.UnaryUnaryMultiCallable[_operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse]
     """The totals of every bank, to check that no money was created or lost."""
 
 @_typing.type_check_only
@@ -100,20 +91,14 @@ class OperatorServiceAsyncStub(OperatorServiceStub):
     """Takes a consistent cut: a moment at which every bank has carried out everything decided
     until then. Does not delay payments. UNAVAILABLE while a bank is away.
     """
-    JudgeInDoubt: _aio.UnaryUnaryMultiCallable[
-        _operator_pb2.JudgeInDoubtRequest, _operator_pb2.JudgeInDoubtResponse
-    ]  # type: ignore[assignment]
+    JudgeInDoubt: _aio.UnaryUnaryMultiCallable[_operator_pb2.JudgeInDoubtRequest, _operator_pb2.JudgeInDoubtResponse]  # type: ignore[assignment]
     """What the gateway would answer a bank that holds these transactions in doubt."""
-    ResolveInDoubt: _aio.UnaryUnaryMultiCallable[
-        _operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse
-    ]  # type: ignore[assignment]
+    ResolveInDoubt: _aio.UnaryUnaryMultiCallable[_operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse]  # type: ignore[assignment]
     """Settles by hand a transaction that no record settles: its epoch has not begun here, or its
     record was lost. From then on this is the payment's outcome, for its payer as well.
     FAILED_PRECONDITION if a record says the same or the opposite, or the payment is in flight.
     """
-    CollectTotals: _aio.UnaryUnaryMultiCallable[
-        _operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse
-    ]  # type: ignore[assignment]
+    CollectTotals: _aio.UnaryUnaryMultiCallable[_operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse]  # type: ignore[assignment]
     """The totals of every bank, to check that no money was created or lost."""
 
 class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -164,6 +149,4 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_operator_pb2.CollectTotalsResponse, _abc.Awaitable[_operator_pb2.CollectTotalsResponse]]:
         """The totals of every bank, to check that no money was created or lost."""
 
-def add_OperatorServiceServicer_to_server(
-    servicer: OperatorServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]
-) -> None: ...
+def add_OperatorServiceServicer_to_server(servicer: OperatorServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -37,15 +37,13 @@ GetPayment with the user as payer. Its NOT_FOUND is final only five minutes afte
 last send.
 """
 
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import payment_pb2 as _payment_pb2
 import abc as _abc_1
+import grpc as _grpc
 import sys
 import typing as _typing
-from collections import abc as _abc
-
-import grpc as _grpc
-from grpc import aio as _aio
-
-from interbank.v1 import payment_pb2 as _payment_pb2
 
 if sys.version_info >= (3, 11):
     from typing import Self as _Self
@@ -55,6 +53,7 @@ else:
 _T = _typing.TypeVar("_T")
 
 class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
 class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
@@ -92,9 +91,7 @@ class PaymentServiceStub:
     means that no such payment has arrived yet; one may still be on its way. The payee can
     ask too, and names the payer, because different payers may use the same id.
     """
-    ListPayments: _grpc.UnaryUnaryMultiCallable[
-        _payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse
-    ]
+    ListPayments: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]
     """Completed payments of the calling user, newest first; an auditor names the user."""
     GetBalance: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetBalanceRequest, _payment_pb2.GetBalanceResponse]
     """Balances of the calling user, at one bank or at all banks; an auditor names the user."""
@@ -178,9 +175,7 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request_iterator: _MaybeAsyncIterator[_payment_pb2.PayManyRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[
-        _abc.Iterator[_payment_pb2.PayManyResponse], _abc.AsyncIterator[_payment_pb2.PayManyResponse]
-    ]:
+    ) -> _typing.Union[_abc.Iterator[_payment_pb2.PayManyResponse], _abc.AsyncIterator[_payment_pb2.PayManyResponse]]:
         """The same for many payments per message. Each gets one result, in any order, and a
         bad item fails alone. The stream ends once the client has closed its side and every
         payment has its result. If it ends earlier, with any code, the payments without a
@@ -214,6 +209,4 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_payment_pb2.GetBalanceResponse, _abc.Awaitable[_payment_pb2.GetBalanceResponse]]:
         """Balances of the calling user, at one bank or at all banks; an auditor names the user."""
 
-def add_PaymentServiceServicer_to_server(
-    servicer: PaymentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]
-) -> None: ...
+def add_PaymentServiceServicer_to_server(servicer: PaymentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

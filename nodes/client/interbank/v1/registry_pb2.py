@@ -4,15 +4,18 @@
 # source: interbank/v1/registry.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "interbank/v1/registry.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'interbank/v1/registry.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -22,31 +25,26 @@ _sym_db = _symbol_database.Default()
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1binterbank/v1/registry.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto"4\n\x13RegisterBankRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t"%\n\x14RegisterBankResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04"I\n\x13GetDecisionsRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey"@\n\x14GetDecisionsResponse\x12(\n\tdecisions\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Decides2\xd1\x01\n\x0fRegistryService\x12^\n\x0cRegisterBank\x12!.interbank.v1.RegisterBankRequest\x1a".interbank.v1.RegisterBankResponse"\x07\xaa\xbb\x18\x03\n\x01\x03\x12^\n\x0cGetDecisions\x12!.interbank.v1.GetDecisionsRequest\x1a".interbank.v1.GetDecisionsResponse"\x07\xaa\xbb\x18\x03\n\x01\x03\x62\x06proto3'
-)
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/registry.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\"4\n\x13RegisterBankRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"%\n\x14RegisterBankResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\"I\n\x13GetDecisionsRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\"@\n\x14GetDecisionsResponse\x12(\n\tdecisions\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Decides2\xd1\x01\n\x0fRegistryService\x12^\n\x0cRegisterBank\x12!.interbank.v1.RegisterBankRequest\x1a\".interbank.v1.RegisterBankResponse\"\x07\xaa\xbb\x18\x03\n\x01\x03\x12^\n\x0cGetDecisions\x12!.interbank.v1.GetDecisionsRequest\x1a\".interbank.v1.GetDecisionsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "interbank.v1.registry_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.registry_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    DESCRIPTOR._loaded_options = None
-    _globals["_REGISTRYSERVICE"].methods_by_name["RegisterBank"]._loaded_options = None
-    _globals["_REGISTRYSERVICE"].methods_by_name[
-        "RegisterBank"
-    ]._serialized_options = b"\252\273\030\003\n\001\003"
-    _globals["_REGISTRYSERVICE"].methods_by_name["GetDecisions"]._loaded_options = None
-    _globals["_REGISTRYSERVICE"].methods_by_name[
-        "GetDecisions"
-    ]._serialized_options = b"\252\273\030\003\n\001\003"
-    _globals["_REGISTERBANKREQUEST"]._serialized_start = 97
-    _globals["_REGISTERBANKREQUEST"]._serialized_end = 149
-    _globals["_REGISTERBANKRESPONSE"]._serialized_start = 151
-    _globals["_REGISTERBANKRESPONSE"]._serialized_end = 188
-    _globals["_GETDECISIONSREQUEST"]._serialized_start = 190
-    _globals["_GETDECISIONSREQUEST"]._serialized_end = 263
-    _globals["_GETDECISIONSRESPONSE"]._serialized_start = 265
-    _globals["_GETDECISIONSRESPONSE"]._serialized_end = 329
-    _globals["_REGISTRYSERVICE"]._serialized_start = 332
-    _globals["_REGISTRYSERVICE"]._serialized_end = 541
+  DESCRIPTOR._loaded_options = None
+  _globals['_REGISTRYSERVICE'].methods_by_name['RegisterBank']._loaded_options = None
+  _globals['_REGISTRYSERVICE'].methods_by_name['RegisterBank']._serialized_options = b'\252\273\030\003\n\001\003'
+  _globals['_REGISTRYSERVICE'].methods_by_name['GetDecisions']._loaded_options = None
+  _globals['_REGISTRYSERVICE'].methods_by_name['GetDecisions']._serialized_options = b'\252\273\030\003\n\001\003'
+  _globals['_REGISTERBANKREQUEST']._serialized_start=97
+  _globals['_REGISTERBANKREQUEST']._serialized_end=149
+  _globals['_REGISTERBANKRESPONSE']._serialized_start=151
+  _globals['_REGISTERBANKRESPONSE']._serialized_end=188
+  _globals['_GETDECISIONSREQUEST']._serialized_start=190
+  _globals['_GETDECISIONSREQUEST']._serialized_end=263
+  _globals['_GETDECISIONSRESPONSE']._serialized_start=265
+  _globals['_GETDECISIONSRESPONSE']._serialized_end=329
+  _globals['_REGISTRYSERVICE']._serialized_start=332
+  _globals['_REGISTRYSERVICE']._serialized_end=541
 # @@protoc_insertion_point(module_scope)

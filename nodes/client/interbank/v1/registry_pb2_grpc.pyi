@@ -3,15 +3,13 @@
 isort:skip_file
 The service that banks call at the gateway."""
 
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import registry_pb2 as _registry_pb2
 import abc as _abc_1
+import grpc as _grpc
 import sys
 import typing as _typing
-from collections import abc as _abc
-
-import grpc as _grpc
-from grpc import aio as _aio
-
-from interbank.v1 import registry_pb2 as _registry_pb2
 
 if sys.version_info >= (3, 11):
     from typing import Self as _Self
@@ -21,6 +19,7 @@ else:
 _T = _typing.TypeVar("_T")
 
 class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
 class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
@@ -32,29 +31,21 @@ class RegistryServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RegistryServiceAsyncStub: ...
-    RegisterBank: _grpc.UnaryUnaryMultiCallable[
-        _registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse
-    ]
+    RegisterBank: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse]
     """Tells the gateway where this bank listens. A bank can register only under the name in
     its certificate. The gateway saves the address on disk and connects to it.
     """
-    GetDecisions: _grpc.UnaryUnaryMultiCallable[
-        _registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse
-    ]
+    GetDecisions: _grpc.UnaryUnaryMultiCallable[_registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse]
     """Returns the decisions on transactions that a bank holds in doubt."""
 
 @_typing.type_check_only
 class RegistryServiceAsyncStub(RegistryServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
-    RegisterBank: _aio.UnaryUnaryMultiCallable[
-        _registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse
-    ]  # type: ignore[assignment]
+    RegisterBank: _aio.UnaryUnaryMultiCallable[_registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse]  # type: ignore[assignment]
     """Tells the gateway where this bank listens. A bank can register only under the name in
     its certificate. The gateway saves the address on disk and connects to it.
     """
-    GetDecisions: _aio.UnaryUnaryMultiCallable[
-        _registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse
-    ]  # type: ignore[assignment]
+    GetDecisions: _aio.UnaryUnaryMultiCallable[_registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse]  # type: ignore[assignment]
     """Returns the decisions on transactions that a bank holds in doubt."""
 
 class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -76,6 +67,4 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_registry_pb2.GetDecisionsResponse, _abc.Awaitable[_registry_pb2.GetDecisionsResponse]]:
         """Returns the decisions on transactions that a bank holds in doubt."""
 
-def add_RegistryServiceServicer_to_server(
-    servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]
-) -> None: ...
+def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
