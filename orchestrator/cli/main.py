@@ -18,32 +18,32 @@ import click
 from orchestrator.output.exit_codes import CANNOT_TELL, FAILED, INTERRUPTED, OK
 
 COMMANDS = {
-    "init": "Write a cluster.yaml and a users.json to start with.",
-    "up": "Start the gateway and the banks, and wait until all serve.",
-    "status": "Show the state of every node, and any problem.",
-    "metrics": "Print or serve metrics for Prometheus.",
-    "shell": "Log in, pay, and see balances and history.",
-    "demo": "Kill a bank during a payment, and watch the payment complete.",
-    "logs": "Show the logs of the nodes, merged by time.",
-    "events": "Show when nodes started, exited, hung and were restarted.",
-    "ps": "Show the processes of the cluster.",
-    "restart": "Restart one node, or all of them one after another.",
-    "audit": "Check that all records agree and that no money was made or lost.",
-    "indoubt": "List and settle payments whose outcome a bank does not know.",
-    "backup": "Save the books, settings and keys, even while payments continue.",
-    "restore": "Replace the books with those of a backup.",
-    "recover": "Rebuild the records of a node whose file was lost.",
-    "settlement": "Show what the banks owe each other.",
-    "payment": "List payments, show the records of one, and explain its outcome.",
-    "chaos": "Break nodes, and the links between them, on purpose.",
-    "export": "Write the files that a bank on another host needs.",
-    "certs": "List, replace and revoke certificates.",
-    "user": "Hash passwords for users.json.",
-    "bench": "Measure payments a second, their latency and their cost.",
-    "doctor": "Check the machine, the configuration and the nodes for problems.",
-    "down": "Stop all nodes.",
+    "init": ("init:init", "Write a cluster.yaml and a users.json to start with."),
+    "up": ("up:up", "Start the gateway and the banks, and wait until all are ready."),
+    "status": ("status:status", "Show the state of every node, and any problem."),
+    "metrics": ("metrics:metrics", "Print or serve metrics for Prometheus."),
+    "shell": ("shell:shell", "Log in, pay, and see balances and history."),
+    "demo": ("demo:demo", "Kill a bank during a payment, and watch the payment complete."),
+    "logs": ("logs:logs", "Show the logs of the nodes, merged by time."),
+    "events": ("events:events", "Show when nodes started, exited, hung and were restarted."),
+    "ps": ("ps:ps", "Show the processes of the cluster."),
+    "restart": ("restart:restart", "Restart one node, or all of them one after another."),
+    "audit": ("audit:audit", "Check that all records agree and that no money was made or lost."),
+    "indoubt": ("indoubt:indoubt", "List and resolve payments whose outcome a bank does not know."),
+    "backup": ("backup:backup", "Back up the databases, configuration and keys."),
+    "restore": ("restore:restore", "Replace the databases with those of a backup."),
+    "recover": ("recover:recover", "Rebuild a lost database from the other nodes."),
+    "settlement": ("settlement:settlement", "Show what the banks owe each other."),
+    "payment": ("payment:payment", "List payments, show the records of one, and explain its outcome."),
+    "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
+    "export": ("export:export", "Write the files that a remote bank needs."),
+    "certs": ("certs:certs", "List, replace and revoke certificates."),
+    "user": ("user:user", "Hash passwords for users.json."),
+    "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
+    "doctor": ("doctor:doctor", "Check the machine, the configuration and the nodes for problems."),
+    "down": ("down:down", "Stop all nodes."),
 }
-"""Each command with its line in the help; the command is orchestrator.cli.<name>.<name>."""
+"""Maps each command to its ``module:function`` in `orchestrator.cli` and its line in ``--help``."""
 
 
 class _Commands(click.Group):
@@ -55,13 +55,14 @@ class _Commands(click.Group):
             if ctx.resilient_parsing:
                 return None
             raise click.NoSuchCommand(cmd_name, possibilities=COMMANDS, ctx=ctx)
-        command = getattr(importlib.import_module(f"orchestrator.cli.{cmd_name}"), cmd_name)
+        module, _, function = COMMANDS[cmd_name][0].partition(":")
+        command = getattr(importlib.import_module(f"orchestrator.cli.{module}"), function)
         assert isinstance(command, click.Command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+            formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items()])
 
 
 def _show_version(ctx: click.Context, _: click.Parameter, is_asked: bool) -> None:
@@ -151,7 +152,9 @@ def _end(said: str, code: int) -> NoReturn:
 def _explain(error: Exception) -> str | None:
     """Return the message for people, or None if the error is a bug."""
     # Our own errors have one, and system errors name their file.
-    if type(error).__module__.partition(".")[0] in ("orchestrator", "nodes") or isinstance(error, OSError):
+    if type(error).__module__.partition(".")[0] in ("orchestrator", "nodes", "interbank") or isinstance(
+        error, OSError
+    ):
         said = str(error)
         # What a client says of a node that it cannot reach.
         return f"{said}: `cluster status` shows why" if said.endswith(" is away") else said
