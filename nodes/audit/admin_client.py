@@ -9,12 +9,12 @@ import grpc
 from interbank.connection import Answer, Connection
 from interbank.errors import Broken
 from interbank.names import Identity, PeerKind
+from interbank.tls import Tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
 from nodes.core.records import RECORDS_PAGE
 from nodes.core.soundness import INQUIRY_MAX, Unsound
 from nodes.core.validation import parse_payment_id
 from nodes.rpc.bank_responses import require_own_holds, require_own_transactions
-from nodes.security.tls import Tls
 
 _BOOKS_TIMEOUT_S = 60.0
 """For calls that make a node go through its books."""

@@ -25,7 +25,7 @@ from nodes.common.tasks import cancel_all
 from nodes.rpc.failed_handshakes import FailedHandshakes
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
-from nodes.security.tls import load_tls
+from nodes.security.tls import load_server_tls
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.failpoint_vfs import obey_at_files
 from nodes.storage.sqlite.swap import keep_in_place
@@ -87,7 +87,7 @@ def _parse_name(text: str) -> str:
 
 
 async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
-    tls = load_tls(tls_files(flags), kind=PeerKind.BANK, name=flags.name)
+    tls = load_server_tls(tls_files(flags), kind=PeerKind.BANK, name=flags.name)
     parts = split_accounts(flags.accounts)
     currency = parse_part(flags.accounts, parts[0]).currency
     log = open_event_log(flags.log, flags.name)

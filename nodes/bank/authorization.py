@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodes.core.authorization import Grant
 from nodes.core.soundness import Unsound
-from nodes.security.signing_keys import name_key, read_public_key
-from nodes.security.tokens import LEEWAY_S, read_token
+from nodes.security.signing_keys import key_id, public_key_from_pem
+from nodes.security.tokens import LEEWAY_S, decode_token
 from nodes.security.users import Role
 
 _REMEMBERED_MAX = 10_000
@@ -37,7 +37,7 @@ class Grants:
         if tuple(pems) == self._pems:
             return
         try:
-            self._keys = {name_key(key): key for key in map(read_public_key, pems)}
+            self._keys = {key_id(key): key for key in map(public_key_from_pem, pems)}
         except ValueError as error:
             raise Unsound("token_keys: must be public keys on the curve P-256") from error
         self._pems = tuple(pems)
@@ -49,7 +49,7 @@ class Grants:
 
     def _read(self, login: str) -> Grant | None:
         try:
-            claims = read_token(login, self._cluster, self._keys)
+            claims = decode_token(login, self._cluster, self._keys)
         except jwt.PyJWTError:
             return None
         if claims.role != Role.CUSTOMER:

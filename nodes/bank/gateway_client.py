@@ -14,6 +14,7 @@ from itertools import takewhile
 import grpc
 
 from interbank.names import Identity, PeerKind
+from interbank.tls import Tls, dial
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.bank.engine import BankEngine
@@ -25,7 +26,6 @@ from nodes.core.soundness import INQUIRY_MAX
 from nodes.rpc.client_calls import log_calls
 from nodes.rpc.codec import write_key
 from nodes.rpc.server import NodeServer
-from nodes.security.tls import Tls, dial
 from nodes.telemetry.logs import EventLog
 
 _WAIT_MIN_S = 0.1

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import NoReturn
 
 from interbank.names import is_address
+from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, TransientError, complain
 from nodes.common.gc_tuning import spare_the_collector
 from nodes.common.parent_watch import parse_descriptor
-from nodes.security.tls import TlsFiles
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseInUse, DatabaseUnusable, is_of_the_disk
 
 EXIT_UNUSABLE = 78

@@ -13,6 +13,7 @@ from pathlib import Path
 import grpc
 
 from interbank.names import Identity, PeerKind
+from interbank.tls import Tls, dial, expected_server_name
 from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
 from nodes.audit.service import AuditService
 from nodes.common.failpoints import failpoint
@@ -25,7 +26,7 @@ from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.audit_log import PaymentAudit
-from nodes.gateway.auth.sessions import Logins
+from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.gateway.auth.users import AccountHolders, Users, load_in_steps, load_users
 from nodes.gateway.balance_monitor import MoneyCheck
@@ -38,9 +39,8 @@ from nodes.rpc.failed_handshakes import FailedHandshakes
 from nodes.rpc.floods.right_of_way import CROWD_BATCH
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
-from nodes.security.revocation import demanded_name
-from nodes.security.signing_keys import find_retired, load_token_keys
-from nodes.security.tls import Tls, dial, load_tls
+from nodes.security.signing_keys import load_token_keys, retired_keys_path
+from nodes.security.tls import load_server_tls
 from nodes.storage.sqlite.failpoint_vfs import obey_at_files
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.swap import keep_in_place
@@ -98,7 +98,7 @@ def _parse_flags() -> argparse.Namespace:
 
 
 async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
-    tls = load_tls(tls_files(flags), kind=PeerKind.GATEWAY)
+    tls = load_server_tls(tls_files(flags), kind=PeerKind.GATEWAY)
     users_read, users = stamp_files(flags.users), load_users(flags.users)
     issuer = TokenIssuer(load_token_keys(flags.token_key), tls.identity.cluster)
     log = open_event_log(flags.log, "gateway")
@@ -120,7 +120,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
         crowd_batch=flags.crowd_batch,
     )
     loop.right_of_way.on_giving_way = lambda crowd: log.info("giving_way", details=_GIVES_WAY, **crowd._asdict())
-    logins = Logins(users, issuer, store.logins)
+    logins = SessionManager(users, issuer, store.logins)
     server = NodeServer(
         flags.listen, tls, log, authenticate=logins.authenticate, denied=audit.deny, right_of_way=loop.right_of_way
     )
@@ -211,7 +211,7 @@ def _watch_files(
         log.info("token_key_taken", key_id=issuer.key_id)
 
     watch.add(reread_users, flags.users, read=users_read)
-    watch.add(reread_token_keys, flags.token_key, find_retired(flags.token_key))
+    watch.add(reread_token_keys, flags.token_key, retired_keys_path(flags.token_key))
 
 
 async def _stop(
@@ -251,7 +251,7 @@ class Banks:
         """Replace all links, using the current certificate; links to a revoked one are cut after a moment."""
         for link in self._loop.links.values():
             bank = Identity(tls.identity.cluster, PeerKind.BANK, link.name)
-            is_revoked = demanded_name(bank, tls.revoked) != demanded_name(bank, before.revoked)
+            is_revoked = expected_server_name(bank, tls.revoked) != expected_server_name(bank, before.revoked)
             link.renew(within_s=_REVOKED_WITHIN_S if is_revoked else None)
 
     async def settle(self) -> None:

@@ -27,12 +27,12 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 
 from interbank.names import Identity, PeerKind
+from interbank.tls import NO_REVOCATIONS
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
 from nodes.rpc.errors import CERTIFICATE, RpcError
 from nodes.rpc.floods.right_of_way import Requester
 from nodes.rpc.types import Metadata
-from nodes.security.revocation import NOBODY
 from nodes.security.tls import Peer
 
 
@@ -140,7 +140,7 @@ class Gatekeeper:
         self._cluster = cluster
         self._rules = rules
         self._authenticate = authenticate
-        self.revoked = NOBODY
+        self.revoked = NO_REVOCATIONS
         """Identities whose certificates are revoked; replaced when the file of revocations changes."""
         self.authorities_pem = b""
         """The trusted authorities, once they have changed: open connections may rely on a former one."""

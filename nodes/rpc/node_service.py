@@ -8,11 +8,11 @@ from importlib.metadata import PackageNotFoundError, version
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from interbank.tls import Tls
 from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
 from nodes.rpc.server import NodeServer
 from nodes.rpc.types import Context
-from nodes.security.tls import Tls
 
 _AUTHORITY_TOLD_BEFORE = timedelta(weeks=4)
 """It is not renewed automatically, since banks and clients on other hosts have to be given the new one."""
@@ -54,9 +54,9 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         fault = _find_fault(tls)
         if fault:
             status.warnings.append(f"its certificate {fault}: `cluster certs rotate {self._known.name}`")
-        if self._known.role == "gateway" and tls.authority_ends < datetime.now(UTC) + _AUTHORITY_TOLD_BEFORE:
+        if self._known.role == "gateway" and tls.ca_not_after < datetime.now(UTC) + _AUTHORITY_TOLD_BEFORE:
             status.warnings.append(
-                f"the authority expires at {tls.authority_ends:%Y-%m-%d}, and all certificates with it:"
+                f"the authority expires at {tls.ca_not_after:%Y-%m-%d}, and all certificates with it:"
                 " `cluster certs rotate --ca`"
             )
         self._describe(status)

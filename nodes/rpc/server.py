@@ -13,7 +13,8 @@ from typing import Any, cast
 import grpc
 from grpc_health.v1 import health_pb2_grpc
 
-from nodes.common.errors import TransientError
+from interbank.tls import CONNECTION_OPTIONS, Tls, reload_revocations
+from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.fd_limit import count_connection_places
 from nodes.common.file_watch import FileWatch
@@ -25,9 +26,7 @@ from nodes.rpc.floods.right_of_way import RightOfWay
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.methods import METADATA_BYTES_MAX, Methods
 from nodes.rpc.server_calls import ServerCalls
-from nodes.security.cert_reload import ServedCertificate
-from nodes.security.revocation import CertificateUnusable
-from nodes.security.tls import CONNECTION_OPTIONS, Tls, load_again, load_revoked
+from nodes.security.tls import ServerCertificate, reload_server_tls
 from nodes.telemetry.logs import EventLog
 
 _OPTIONS: list[tuple[str, Any]] = [
@@ -80,7 +79,7 @@ class NodeServer:
         right_of_way: RightOfWay | None = None,
     ) -> None:
         self.port = 0
-        self.certificate = ServedCertificate(tls, log)
+        self.certificate = ServerCertificate(tls, log)
         self.tls = tls
         self.watch = FileWatch(lambda fault: log.warning("file_unusable", fault=fault))
         self.watch.add(self._reread_certificate, *tls.files.paths)
@@ -142,10 +141,10 @@ class NodeServer:
 
     def _reread_certificate(self) -> None:
         try:
-            self._take(load_again(self.tls))
-        except CertificateUnusable:
+            self._take(reload_server_tls(self.tls))
+        except ConfigError:
             # A fault in the node's own certificate must not keep in whoever was revoked.
-            self._take(load_revoked(self.tls))
+            self._take(reload_revocations(self.tls))
             raise
 
     def _take(self, tls: Tls) -> None:

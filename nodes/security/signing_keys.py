@@ -49,14 +49,14 @@ class TokenKeys(NamedTuple):
     retired: tuple[RetiredKey, ...] = ()
 
 
-def find_retired(path: Path) -> Path:
+def retired_keys_path(path: Path) -> Path:
     """Return the path of the retired keys that belong to the key at ``path``."""
     return path.with_suffix(".retired.json")
 
 
 def load_token_keys(path: Path) -> TokenKeys:
     """Read the key at ``path``, then the retired ones beside it; raises `ConfigError`."""
-    return TokenKeys(load_token_key(path), load_retired(find_retired(path)))
+    return TokenKeys(load_token_key(path), load_retired(retired_keys_path(path)))
 
 
 def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
@@ -96,16 +96,16 @@ def load_retired(path: Path) -> tuple[RetiredKey, ...]:
 
 def write_retired(retired: Sequence[RetiredKey]) -> bytes:
     """Return the contents of the file of retired keys."""
-    rows = [{"public_key": write_public_key(key), "until": until} for key, until in retired]
+    rows = [{"public_key": public_key_to_pem(key), "until": until} for key, until in retired]
     return (json.dumps({"retired": rows}, indent=2) + "\n").encode()
 
 
-def write_public_key(key: ec.EllipticCurvePublicKey) -> str:
+def public_key_to_pem(key: ec.EllipticCurvePublicKey) -> str:
     """Return a public key as PEM."""
     return key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 
 
-def read_public_key(pem: str) -> ec.EllipticCurvePublicKey:
+def public_key_from_pem(pem: str) -> ec.EllipticCurvePublicKey:
     """Return the P-256 key of a PEM; raises ValueError."""
     try:
         key = load_pem_public_key(pem.encode())
@@ -116,7 +116,7 @@ def read_public_key(pem: str) -> ec.EllipticCurvePublicKey:
     return key
 
 
-def name_key(key: ec.EllipticCurvePublicKey) -> str:
+def key_id(key: ec.EllipticCurvePublicKey) -> str:
     """Return a key's name, which is derived from the key alone (RFC 7638)."""
     numbers = key.public_numbers()
     x, y = (_encode(number.to_bytes(32)) for number in (numbers.x, numbers.y))
@@ -125,7 +125,7 @@ def name_key(key: ec.EllipticCurvePublicKey) -> str:
 
 
 def _read_row(row: Any) -> RetiredKey:
-    return RetiredKey(read_public_key(require_text(row["public_key"])), require_seconds(row["until"]))
+    return RetiredKey(public_key_from_pem(require_text(row["public_key"])), require_seconds(row["until"]))
 
 
 def _encode(content: bytes) -> str:

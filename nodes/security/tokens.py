@@ -43,7 +43,7 @@ class Claims(NamedTuple):
     """The name of the key."""
 
 
-def read_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePublicKey]) -> Claims:
+def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePublicKey]) -> Claims:
     """Return the claims of a token of ``cluster`` signed by one of the named ``keys``; raises `jwt.PyJWTError`.
 
     The caller must check whether the token is valid now, and for whom.

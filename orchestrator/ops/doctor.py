@@ -118,7 +118,7 @@ def _check_users(config: ClusterConfig) -> Iterator[Finding]:
 
 
 def _check_certificates(config: ClusterConfig) -> Iterator[Finding]:
-    from nodes.security.revocation import CertificateUnusable
+    from interbank.tls import CertificateError
     from orchestrator.pki.certificates import RENEWED_BEFORE, REVOKED, list_certificates
 
     if not config.folder.certs.exists():
@@ -126,7 +126,7 @@ def _check_certificates(config: ClusterConfig) -> Iterator[Finding]:
         return
     try:
         listed = list_certificates(config)
-    except CertificateUnusable as error:
+    except CertificateError as error:
         yield Finding("revocations", "fail", str(error), "until this is fixed, no node starts")
         return
     for row in listed:

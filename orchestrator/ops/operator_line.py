@@ -6,8 +6,8 @@ from typing import TypeVar
 
 from interbank import ClientError, OutcomeUnknown, Unavailable
 from interbank.names import PeerKind
+from interbank.tls import Tls, TlsFiles, load_tls
 from nodes.audit.admin_client import BankInspector, OperatorClient
-from nodes.security.tls import Tls, TlsFiles, load_tls
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.folder import ClusterFolder, require_certificates
 
@@ -18,7 +18,7 @@ SILENT = "it does not answer"
 def call_gateway(config: ClusterConfig) -> OperatorClient:
     """Return a connection to the gateway.
 
-    Raises `nodes.security.tls.CertificateUnusable`, and `CommandError`.
+    Raises `interbank.tls.CertificateError`, and `CommandError`.
     """
     return OperatorClient(config.gateway.address, _load(config.folder))
 

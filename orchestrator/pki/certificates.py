@@ -23,8 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from interbank.names import Identity, PeerKind
-from nodes.security.revocation import NOBODY, successor_name
-from nodes.security.x509 import has_signed
+from interbank.tls import NO_REVOCATIONS, is_issued_by, reissued_name
 from orchestrator.config.config import ClusterConfig, advise_export
 from orchestrator.config.files import atomic_write
 from orchestrator.config.folder import ClusterFolder
@@ -114,7 +113,7 @@ class Listed(NamedTuple):
 def list_leaves(config: ClusterConfig) -> list[Leaf]:
     """Return every certificate that the cluster should have, except the authority's.
 
-    Raises `nodes.security.revocation.CertificateUnusable`.
+    Raises `interbank.tls.CertificateError`.
     """
     kinds = {
         GATEWAY: PeerKind.GATEWAY,
@@ -169,7 +168,7 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[Change]:
         trust_next(folder)
         promote_next(folder)
     if not folder.revoked.exists():
-        write_revoked(folder, NOBODY)
+        write_revoked(folder, NO_REVOCATIONS)
         if not fault:  # a new authority has revoked nothing yet
             yield Change(
                 folder.revoked,
@@ -215,7 +214,7 @@ def _tell_of_left(config: ClusterConfig, signer: x509.Certificate | None) -> Ite
     known, revoked = {leaf.certificate for leaf in list_leaves(config)}, read_revoked(config.folder)
     for path in sorted(config.folder.certs.glob("client/*.crt")):
         certificate = load_certificate(path)
-        if path in known or certificate is None or signer is None or not has_signed(signer, certificate):
+        if path in known or certificate is None or signer is None or not is_issued_by(certificate, signer):
             continue
         if _begins(certificate) >= revoked.get(Identity(config.name, PeerKind.CLIENT, path.stem), 0):
             advice = f"`cluster certs revoke client/{path.stem}` cuts it off"
@@ -281,11 +280,11 @@ def _begins(certificate: x509.Certificate) -> int:
 def _names(leaf: Leaf, *since: int) -> x509.SubjectAlternativeName:
     """Return the names that a certificate is valid for, with one more for each time in ``since``.
 
-    Callers demand the name of the last revocation (`successor_name`). The certificate's own start time gives
+    Callers demand the name of the last revocation (`reissued_name`). The certificate's own start time gives
     another name, which they will demand once everything older is revoked.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(leaf.identity.uri)]
-    own = leaf.identity.tls_name, *(successor_name(leaf.identity, moment) for moment in since if moment)
+    own = leaf.identity.tls_name, *(reissued_name(leaf.identity, moment) for moment in since if moment)
     for host in dict.fromkeys((*own, *leaf.hosts)):
         try:
             names.append(x509.IPAddress(ip_address(host)))
@@ -334,7 +333,7 @@ def find_fault(leaf: Leaf, authority: x509.Certificate | None, *, renewed_before
     fault = _find_file_fault(leaf)
     if fault or certificate is None:
         return fault
-    if authority is None or not has_signed(authority, certificate):
+    if authority is None or not is_issued_by(certificate, authority):
         return "was not signed by this cluster's authority"
     needed = set(_names(leaf, leaf.revoked_before or _begins(certificate)))
     names = set(find_extension(certificate, x509.SubjectAlternativeName) or ())

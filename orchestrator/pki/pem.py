@@ -15,8 +15,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.failpoints import failpoint
-from nodes.security.x509 import KEY_BLOCK
 from orchestrator.config.files import atomic_write
 
 Key = ec.EllipticCurvePrivateKey
@@ -41,7 +41,8 @@ def load_keys(path: Path) -> list[Key]:
     try:
         text = path.read_bytes()
         keys = [
-            serialization.load_pem_private_key(pem, password=None) for pem in KEY_BLOCK.findall(text) or [text]
+            serialization.load_pem_private_key(pem, password=None)
+            for pem in PRIVATE_KEY_BLOCK.findall(text) or [text]
         ]
     except (FileNotFoundError, ValueError, TypeError):
         return []

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 
 from interbank.names import Identity, PeerKind, parse_identity
-from nodes.security.revocation import NOBODY, Revoked, load_revocations
+from interbank.tls import NO_REVOCATIONS, RevocationList, load_revocations
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.folder import ClusterFolder
@@ -18,9 +18,9 @@ from orchestrator.output.errors import CommandError
 from orchestrator.pki.pem import find_uri, load_certificates
 
 
-def read_revoked(folder: ClusterFolder) -> Revoked:
-    """Return the recorded revocations; raises `nodes.security.revocation.CertificateUnusable` if broken."""
-    return load_revocations(folder.revoked) if folder.revoked.exists() else NOBODY
+def read_revoked(folder: ClusterFolder) -> RevocationList:
+    """Return the recorded revocations; raises `interbank.tls.CertificateError` if broken."""
+    return load_revocations(folder.revoked) if folder.revoked.exists() else NO_REVOCATIONS
 
 
 def find_identity(config: ClusterConfig, name: str) -> Identity:
@@ -57,7 +57,7 @@ def revoke(folder: ClusterFolder, identity: Identity) -> int:
 def record_revocation(folder: ClusterFolder, identity: Identity, since: int) -> None:
     """Record certificates of ``identity`` from before ``since`` as revoked; never weaken an earlier record.
 
-    Raises `nodes.security.revocation.CertificateUnusable`, even if the file is missing: a new one would readmit
+    Raises `interbank.tls.CertificateError`, even if the file is missing: a new one would readmit
     everybody else.
     """
     known = dict(load_revocations(folder.revoked))
@@ -65,7 +65,7 @@ def record_revocation(folder: ClusterFolder, identity: Identity, since: int) -> 
     write_revoked(folder, known)
 
 
-def write_revoked(folder: ClusterFolder, revoked: Revoked) -> None:
+def write_revoked(folder: ClusterFolder, revoked: RevocationList) -> None:
     """Write the file that the nodes read."""
     rows = [{"identity": identity.uri, "before": since} for identity, since in revoked.items()]
     atomic_write(folder.revoked, (json.dumps({"revoked": rows}, indent=2) + "\n").encode(), mode=0o644)

@@ -2,8 +2,8 @@
 
 from interbank import Client
 from interbank.names import Identity, PeerKind
+from interbank.tls import TlsFiles, load_tls
 from nodes.rpc.client_calls import BlockingClientCalls
-from nodes.security.tls import TlsFiles, load_tls
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.folder import require_certificates
@@ -13,7 +13,7 @@ from orchestrator.proxy.addresses import CLIENT, GATEWAY
 def connect(config: ClusterConfig) -> Client:
     """Return a client; it connects on first use.
 
-    Raises `nodes.security.tls.CertificateUnusable`, and `CommandError`.
+    Raises `interbank.tls.CertificateError`, and `CommandError`.
     """
     folder = config.folder
     require_certificates(folder)

@@ -15,10 +15,10 @@ import grpc
 from interbank.money import EXPONENTS
 from interbank.names import PeerKind
 from interbank.sanitize import make_visible
+from interbank.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_tls, reload_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import complain
 from nodes.common.file_watch import FileWatch
-from nodes.security.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_again, load_tls
 from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.probing import Unreachable, run_prober
 
@@ -46,7 +46,7 @@ class OperatorCertificate:
         return self._tls
 
     def _reread(self) -> None:
-        tls = load_again(self._tls)
+        tls = reload_tls(self._tls)
         if tls != self._tls:
             self._tls = tls
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import grpc
 
 from interbank.names import PeerKind
+from interbank.tls import TlsFiles, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.rpc.types import REQUEST_ID_KEY, Context
-from nodes.security.tls import TlsFiles, load_tls
 from orchestrator.chaos.bench.generator_process import GeneratorProcess
 from orchestrator.chaos.bench.loads import NAMES_HERE, Load, Sizes, choose_loads
 from orchestrator.chaos.bench.orders import MEASURED, MEASURING, READY, Order

@@ -12,8 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from interbank.names import Identity, PeerKind
-from nodes.security.revocation import successor_name
-from nodes.security.tls import Tls, TlsFiles, load_tls
+from interbank.tls import Tls, TlsFiles, load_tls, reissued_name
 from orchestrator.pki.authority import key_usage
 
 CLUSTER = "payments.test"
@@ -74,7 +73,7 @@ class Authority:
             x509.DNSName(identity.tls_name),
             x509.DNSName("localhost"),
             x509.IPAddress(ip_address("127.0.0.1")),
-            *([x509.DNSName(successor_name(identity, since))] if since is not None else []),
+            *([x509.DNSName(reissued_name(identity, since))] if since is not None else []),
         ]
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
         builder = (

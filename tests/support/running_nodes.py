@@ -15,12 +15,12 @@ import grpc
 import uuid_utils
 
 from interbank.names import PeerKind
+from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.audit.admin_client import BankInspector, OperatorClient
 from nodes.audit.checks import Report, audit
 from nodes.audit.remote import read_books
 from nodes.security.passwords import hash_password
-from nodes.security.tls import TlsFiles, dial_blocking, load_tls
 from orchestrator.config.ports import reserve_port
 from tests.support.authority import Authority, make_token_key
 from tests.support.watching import wait_until

@@ -89,8 +89,7 @@ if TYPE_CHECKING:
         new_payment_id,
     )
     from interbank.shared_client import SharedClient
-    from nodes.security.revocation import CertificateUnusable
-    from nodes.security.tls import TlsFiles, load_tls
+    from interbank.tls import CertificateError, TlsFiles, load_tls
 
 _MODULES = (
     "interbank.async_client",
@@ -101,8 +100,7 @@ _MODULES = (
     "interbank.payments",
     "interbank.shared_client",
     "interbank.names",
-    "nodes.security.revocation",
-    "nodes.security.tls",
+    "interbank.tls",
 )
 
 __all__ = [
@@ -112,7 +110,7 @@ __all__ = [
     "Balances",
     "Broken",
     "CannotCancel",
-    "CertificateUnusable",
+    "CertificateError",
     "Client",
     "ClientError",
     "Closed",

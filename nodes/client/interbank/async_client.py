@@ -47,11 +47,11 @@ from interbank.payments import (
     read_session,
     write_payment,
 )
+from interbank.tls import Tls, dial, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.tasks import cancel_all, is_cancelled
 from nodes.rpc.types import PAYMENT_ID_ECHOED_MAX, REQUEST_ID_KEY
-from nodes.security.tls import Tls, dial, heed_revocation, load_other
 
 _CALL_TIMEOUT_S = 5.0
 _MESSAGE_ITEMS_MAX = 1024
@@ -372,7 +372,7 @@ class AsyncClient:
 
         The gateway itself has moved on to its next certificate, and answers what is in flight before that.
         """
-        tls = heed_revocation(self._tls, Identity(self._tls.identity.cluster, PeerKind.GATEWAY))
+        tls = refresh_for_peer(self._tls, Identity(self._tls.identity.cluster, PeerKind.GATEWAY))
         if tls is not self._tls:
             self._open(tls)
             if self._stream is not None:
@@ -381,7 +381,7 @@ class AsyncClient:
     def _take_certificate(self, failed: Tls) -> bool:
         """Switch to the certificate and authorities on disk; tell whether they differ from those that failed."""
         if self._tls is failed:
-            tls = load_other(failed)
+            tls = reload_if_changed(failed)
             if tls is None:
                 return False
             self._open(tls)

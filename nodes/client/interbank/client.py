@@ -21,10 +21,10 @@ from interbank.payments import (
     read_session,
     write_payment,
 )
+from interbank.tls import Tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.failpoints import failpoint, takes_orders
-from nodes.security.tls import Tls
 
 PAY_TIMEOUT_S = 10.0
 _TIMEOUT_MAX_S = 1e9

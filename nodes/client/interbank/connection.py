@@ -9,7 +9,7 @@ import grpc
 from interbank.errors import GATEWAY, Closed, NotStarted, Unavailable, explain
 from interbank.fork_guard import require_unforked
 from interbank.names import Identity, PeerKind, is_address
-from nodes.security.tls import Tls, dial_blocking, heed_revocation, load_other
+from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
 _CALL_TIMEOUT_S = 5.0
 _MENDED_BY_RENEWAL = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
@@ -102,10 +102,10 @@ class Connection:
 
     def _leave_revoked(self) -> None:
         """Switch to a new channel if the node's certificate was revoked: its holder cannot answer on that."""
-        if heed_revocation(self._tls, self._peer) is self._tls:
+        if refresh_for_peer(self._tls, self._peer) is self._tls:
             return  # without the lock, which another thread may hold when this process forks
         with self._renewing:
-            tls = heed_revocation(self._tls, self._peer)
+            tls = refresh_for_peer(self._tls, self._peer)
             if tls is not self._tls:
                 self._tls = tls
                 self._open()
@@ -114,7 +114,7 @@ class Connection:
         """Switch to the certificate on disk; tell whether it differs from the one that failed."""
         with self._renewing:
             if self._tls is failed:
-                tls = load_other(failed)
+                tls = reload_if_changed(failed)
                 if tls is None:
                     return False
                 # Not closed: other threads may have calls in flight. The old channel ends with the last of them.

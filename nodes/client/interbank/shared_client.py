@@ -12,8 +12,8 @@ from interbank.client import PAY_TIMEOUT_S
 from interbank.errors import Closed, OutcomeUnknown
 from interbank.fork_guard import require_unforked
 from interbank.payments import Balances, Page, PaymentRequest, PaymentResult, PaymentView, Session
+from interbank.tls import Tls
 from nodes.common.tasks import cancel_all
-from nodes.security.tls import Tls
 
 Answer = TypeVar("Answer")
 

@@ -26,7 +26,7 @@ from nodes.gateway.api.errors import RETRY_AFTER_S, explain, note_authority, rea
 from nodes.gateway.api.payment_stream import PaymentStreams
 from nodes.gateway.asking import ask_all
 from nodes.gateway.audit_log import PaymentAudit
-from nodes.gateway.auth.sessions import Logins
+from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.connection import BankLink
 from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment, write_time
 from nodes.gateway.engine import PaymentEngine
@@ -58,7 +58,9 @@ _NEWEST = 2**63 - 1
 class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     """The gateway's interface for clients."""
 
-    def __init__(self, logins: Logins, loop: PaymentEngine, store: GatewayStore, audit: PaymentAudit) -> None:
+    def __init__(
+        self, logins: SessionManager, loop: PaymentEngine, store: GatewayStore, audit: PaymentAudit
+    ) -> None:
         self._logins = logins
         self._loop = loop
         self._store = store

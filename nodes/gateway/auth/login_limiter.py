@@ -39,7 +39,7 @@ _DEBTS_MAX = 10_000
 push out a debt before it has expired."""
 
 
-class Throttle:
+class LoginLimiter:
     """The debts, in seconds that have to pass. ``clock`` returns seconds and never goes back."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -30,7 +30,7 @@ from typing import Any, TypeVar
 import grpc
 
 from interbank.names import USER_NAME_RULE, is_user_name
-from nodes.gateway.auth.login_limiter import Throttle
+from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.tokens import TokenIssuer, refuse_token
 from nodes.gateway.auth.users import Users
 from nodes.rpc.access import Caller, Login
@@ -47,7 +47,7 @@ from nodes.security.passwords import (
 )
 from nodes.security.tokens import LIFETIME_S_MAX
 from nodes.security.users import User
-from nodes.storage.sqlite.sessions import HeldLogin, LoginTable, NewPassword, OwnPassword
+from nodes.storage.sqlite.sessions import NewPassword, PasswordOverride, Session, SessionStore
 
 Answer = TypeVar("Answer")
 
@@ -60,7 +60,7 @@ _NICER_BY = 5
 
 
 @dataclass(frozen=True, slots=True)
-class LoggedIn:
+class LoginResult:
     """The answer to a login; ``expires_at`` is in seconds since 1970."""
 
     token: str = field(repr=False)
@@ -70,7 +70,7 @@ class LoggedIn:
     token_id: str
 
 
-class Logins:
+class SessionManager:
     """All logins of the gateway. For one event loop; `close` ends its threads.
 
     ``clock`` returns seconds since 1970; ``steady_clock`` returns seconds that never go back.
@@ -80,7 +80,7 @@ class Logins:
         self,
         users: Users,
         tokens: TokenIssuer,
-        records: LoginTable,
+        records: SessionStore,
         *,
         clock: Callable[[], float] = time.time,
         steady_clock: Callable[[], float] = time.monotonic,
@@ -88,10 +88,10 @@ class Logins:
         self._tokens = tokens
         self._clock = clock
         self._steady_clock = steady_clock
-        self._throttle = Throttle(steady_clock)
+        self._throttle = LoginLimiter(steady_clock)
         self._records = records
         self._own_passwords = records.own_passwords()
-        self._held: dict[str, dict[str, HeldLogin]] = {}
+        self._held: dict[str, dict[str, Session]] = {}
         """The logins of each user by token id, oldest first; some may have expired."""
         self._ends_s: dict[str, float] = {}
         """When each of them ends, by the steady clock: setting the other one back must not revive any."""
@@ -139,7 +139,7 @@ class Logins:
                 void.append(name)
         return void
 
-    async def log_in(self, user: str, password: str, caller: Caller, new_password: str = "") -> LoggedIn:
+    async def log_in(self, user: str, password: str, caller: Caller, new_password: str = "") -> LoginResult:
         """Return a token for the certificate of ``caller``; raises `RpcError`.
 
         A ``new_password`` replaces the present one, and ends all other logins of the user.
@@ -162,10 +162,10 @@ class Logins:
             return self._replace_password(known, new_hash, caller)
         return self._begin(known, caller, self._find_surplus(user))
 
-    def _replace_password(self, user: User, new_hash: str, caller: Caller) -> LoggedIn:
+    def _replace_password(self, user: User, new_hash: str, caller: Caller) -> LoginResult:
         """Record a new password with its first login, which ends all others."""
         before = self._own_passwords.get(user.name)
-        own = OwnPassword(new_hash, before.instead_of if before else user.password_hash)
+        own = PasswordOverride(new_hash, before.instead_of if before else user.password_hash)
         changed = replace(user, password_hash=new_hash)
         logged_in = self._begin(changed, caller, [*self._held.get(user.name, {}).values()], [(user.name, own)])
         self._users[user.name] = changed
@@ -196,25 +196,25 @@ class Logins:
     def _work(self, work: Callable[..., Answer], *given: Any) -> "asyncio.Future[Answer]":
         return asyncio.wrap_future(self._threads.submit(work, *given))
 
-    def _find_surplus(self, user: str) -> list[HeldLogin]:
+    def _find_surplus(self, user: str) -> list[Session]:
         """Return the expired logins of ``user``, or the oldest ones if there are too many."""
         held = [*self._held.get(user, {}).values()]
         now, too_many = self._clock(), max(0, len(held) + 1 - _LOGINS_OF_USER_MAX)
         return [each for each in held if each.expires_at <= now] or held[:too_many]
 
     def _begin(
-        self, user: User, caller: Caller, ended: Collection[HeldLogin], passwords: Collection[NewPassword] = ()
-    ) -> LoggedIn:
+        self, user: User, caller: Caller, ended: Collection[Session], passwords: Collection[NewPassword] = ()
+    ) -> LoginResult:
         now, token_id = self._clock(), secrets.token_hex(16)
         token, expires_at = self._tokens.issue(
             user.name, user.role, token_id=token_id, thumbprint=caller.thumbprint, now=now
         )
         certificate = caller.identity.path, caller.thumbprint
-        login = HeldLogin(token_id, user.name, _stamp(user), *certificate, now, expires_at)
+        login = Session(token_id, user.name, _stamp(user), *certificate, now, expires_at)
         self._write(ended, [login], passwords)
-        return LoggedIn(token, expires_at, user.name, user.role, token_id)
+        return LoginResult(token, expires_at, user.name, user.role, token_id)
 
-    def held(self, user: str) -> list[HeldLogin]:
+    def held(self, user: str) -> list[Session]:
         """Return the valid logins of ``user``, newest first."""
         now = self._clock()
         return [login for login in self._held.get(user, {}).values() if login.expires_at > now][::-1]
@@ -226,8 +226,8 @@ class Logins:
 
     def _write(
         self,
-        ended: Collection[HeldLogin],
-        begun: Collection[HeldLogin] = (),
+        ended: Collection[Session],
+        begun: Collection[Session] = (),
         passwords: Collection[NewPassword] = (),
     ) -> None:
         """Change the records, then the copy in memory."""
@@ -241,7 +241,7 @@ class Logins:
             if own is not None:
                 self._own_passwords[name] = own
 
-    def _hold(self, login: HeldLogin) -> None:
+    def _hold(self, login: Session) -> None:
         self._held.setdefault(login.user, {})[login.token_id] = login
         left_s = min(login.expires_at - self._clock(), LIFETIME_S_MAX)
         self._ends_s[login.token_id] = self._steady_clock() + left_s

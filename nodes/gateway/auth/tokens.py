@@ -29,8 +29,8 @@ import jwt
 from interbank.names import Identity, PeerKind
 from nodes.rpc.access import Login
 from nodes.rpc.errors import RpcError
-from nodes.security.signing_keys import TokenKeys, name_key, write_public_key
-from nodes.security.tokens import ALGORITHM, LEEWAY_S, LIFETIME_S_MAX, TYPE, read_token
+from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
+from nodes.security.tokens import ALGORITHM, LEEWAY_S, LIFETIME_S_MAX, TYPE, decode_token
 
 _REMEMBERED_MAX = 4096
 _UNDER_WAY_S = 60
@@ -52,12 +52,12 @@ class TokenIssuer:
     def use_keys(self, keys: TokenKeys) -> None:
         """Sign with another key from now on; tokens signed with a retired key stay valid until its end."""
         self._key = keys.signs
-        self.key_id = name_key(keys.signs.public_key())
-        self._known_keys = {name_key(key): (key, float(until)) for key, until in keys.retired}
+        self.key_id = key_id(keys.signs.public_key())
+        self._known_keys = {key_id(key): (key, float(until)) for key, until in keys.retired}
         self._known_keys[self.key_id] = keys.signs.public_key(), math.inf
         # A key that is simply gone ends now, but payments that were accepted with it are still on their way.
         self._public_pems = {pem: min(self._public_pems[pem], time.time()) for pem in self.public_keys()}
-        self._public_pems |= {write_public_key(key): until for key, until in self._known_keys.values()}
+        self._public_pems |= {public_key_to_pem(key): until for key, until in self._known_keys.values()}
         # The cache does not record which key signed a token, so every token is verified again.
         self._remembered: OrderedDict[str, _Known] = OrderedDict()
 
@@ -105,7 +105,7 @@ class TokenIssuer:
     def _read(self, token: str, now: float) -> _Known:
         keys = {name: key for name, (key, until) in self._known_keys.items() if until > now}
         try:
-            claims = read_token(token, self._cluster, keys)
+            claims = decode_token(token, self._cluster, keys)
         except jwt.PyJWTError:
             _refuse_invalid()
         # Capped at the end of the key: a login is cached, and stays valid while a stream does.

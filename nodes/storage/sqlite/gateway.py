@@ -42,7 +42,7 @@ from nodes.storage.sqlite.database import (
 )
 from nodes.storage.sqlite.history_index import HISTORY_SCHEMA, HistoryIndex
 from nodes.storage.sqlite.integrity import find_damage, find_lost_counters
-from nodes.storage.sqlite.sessions import LOGIN_SCHEMA, LoginTable
+from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
 
 SCHEMA_VERSION = 9
 _RECOVERY_TABLE = """
@@ -63,7 +63,7 @@ BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
 SCHEMA = (
     CHAIN_SCHEMA
     + HISTORY_SCHEMA
-    + LOGIN_SCHEMA
+    + SESSION_SCHEMA
     + """
 CREATE TABLE epoch (
     number INTEGER NOT NULL
@@ -137,7 +137,7 @@ ALTER TABLE recovery RENAME TO recovery_7;
 INSERT INTO recovery SELECT *, 'gateway' FROM recovery_7;
 DROP TABLE recovery_7;
 """,  # noqa: S608 - our own text
-    8: f"DROP TABLE revoked_token; {LOGIN_SCHEMA}",
+    8: f"DROP TABLE revoked_token; {SESSION_SCHEMA}",
 }
 
 _OUTCOME = attrgetter("outcome")
@@ -171,7 +171,7 @@ class GatewayStore:
         self._commits = CommitCount(connection)
         self.chain = ChainTable(connection, "gateway", table="decision", columns="*", acts=self._acts)
         self._index = HistoryIndex(connection)
-        self.logins = LoginTable(connection)
+        self.logins = SessionStore(connection)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
 
     @property

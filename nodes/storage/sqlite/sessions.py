@@ -7,7 +7,7 @@ import apsw
 
 from nodes.common.failpoints import failpoint
 
-LOGIN_SCHEMA = """
+SESSION_SCHEMA = """
 CREATE TABLE login (
     token_id TEXT PRIMARY KEY,
     user TEXT NOT NULL,
@@ -25,7 +25,7 @@ CREATE TABLE own_password (
 """
 
 
-class HeldLogin(NamedTuple):
+class Session(NamedTuple):
     """A login that has not ended; times are in seconds since 1970."""
 
     token_id: str
@@ -40,34 +40,34 @@ class HeldLogin(NamedTuple):
     expires_at: float
 
 
-class OwnPassword(NamedTuple):
+class PasswordOverride(NamedTuple):
     """Valid while the users file has the hash ``instead_of``: a later change by the operator takes precedence."""
 
     password_hash: str
     instead_of: str
 
 
-NewPassword = tuple[str, OwnPassword | None]
+NewPassword = tuple[str, PasswordOverride | None]
 """(user, the chosen password; None if it is no longer valid)."""
 
 
-class LoginTable:
+class SessionStore:
     """Both tables of one database."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
 
-    def logins(self) -> list[HeldLogin]:
+    def logins(self) -> list[Session]:
         """Return all logins on record, oldest first."""
         rows: Any = self._connection.execute("SELECT * FROM login ORDER BY since")
-        return [HeldLogin(*row) for row in rows]
+        return [Session(*row) for row in rows]
 
-    def own_passwords(self) -> dict[str, OwnPassword]:
+    def own_passwords(self) -> dict[str, PasswordOverride]:
         """Return the chosen passwords, by user."""
         rows: Any = self._connection.execute("SELECT * FROM own_password")
-        return {user: OwnPassword(*password) for user, *password in rows}
+        return {user: PasswordOverride(*password) for user, *password in rows}
 
-    def write(self, ended: Iterable[str], begun: Iterable[HeldLogin], passwords: Iterable[NewPassword]) -> None:
+    def write(self, ended: Iterable[str], begun: Iterable[Session], passwords: Iterable[NewPassword]) -> None:
         """Record ended logins (by token id), new logins and new passwords, durably and in one transaction."""
         failpoint("gateway.login.unsaved")
         with self._connection:

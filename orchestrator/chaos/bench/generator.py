@@ -21,10 +21,10 @@ from uuid_utils import uuid7
 
 from interbank import AsyncClient, ClientError, PaymentRequest
 from interbank.names import Identity, PeerKind
+from interbank.tls import Tls, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.parent_watch import end_with_parent
-from nodes.security.tls import Tls, dial, load_tls
 from orchestrator.chaos.bench.callers import (
     Metadata,
     Recorder,

@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from nodes.security.tls import TlsFiles
+from interbank.tls import TlsFiles
 from orchestrator.chaos.bench.latencies import Latencies
 from orchestrator.chaos.bench.loads import Load
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from interbank import Client
 from interbank.names import PeerKind
-from nodes.security.tls import Tls, TlsFiles, load_tls
+from interbank.tls import Tls, TlsFiles, load_tls
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.proxy.addresses import CLIENT, GATEWAY

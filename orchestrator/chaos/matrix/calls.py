@@ -10,9 +10,9 @@ from contextlib import suppress
 import grpc
 
 from interbank import PaymentRequest, new_payment_id
+from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, payment_pb2_grpc, registry_pb2, registry_pb2_grpc
 from nodes.core.validation import parse_payment_id
-from nodes.security.tls import TlsFiles, dial_blocking, load_tls
 from orchestrator.chaos.matrix.ground import PAYERS, Ground
 from orchestrator.pki.certificates import list_leaves
 from orchestrator.proxy.addresses import GATEWAY

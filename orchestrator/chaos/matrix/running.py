@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from interbank import ClientError, PaymentRequest, new_payment_id
+from interbank.tls import CertificateError
 from nodes.common.failpoints import struck_at_s
-from nodes.security.revocation import CertificateUnusable
 from nodes.storage.sqlite.database import DatabaseUnusable
 from orchestrator.chaos.crash_registry import Provocation
 from orchestrator.chaos.crashing import Crash, Crashing
@@ -35,7 +35,7 @@ _FAILURES = (
     ClientError,
     SupervisorNotRunning,
     SupervisorTimeout,
-    CertificateUnusable,
+    CertificateError,
     DatabaseUnusable,
 )
 """Errors that count against the cell: its row reports them, and the next cell is tried."""

@@ -15,7 +15,7 @@ from random import Random
 
 from interbank import Client, ClientError, Delivery, Outbox, PaymentRequest, Undelivered, new_payment_id
 from interbank.names import PeerKind
-from nodes.security.tls import TlsFiles, load_tls
+from interbank.tls import TlsFiles, load_tls
 
 _SAVES_A_S = 8.0
 _WAITING_MAX = 100

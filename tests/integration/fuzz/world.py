@@ -45,8 +45,8 @@ from nodes.gateway.api.payment_stream import PaymentStreams
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.auth import sessions as logins
-from nodes.gateway.auth.login_limiter import Throttle
-from nodes.gateway.auth.sessions import Logins
+from nodes.gateway.auth.login_limiter import LoginLimiter
+from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.gateway.auth.users import AccountHolders
 from nodes.gateway.balance_monitor import MoneyCheck
@@ -325,8 +325,8 @@ class World:
         self._haste.enter_context(patch.object(refusals, "_WAITING_MAX", 0))
         self._haste.enter_context(patch.object(heads, "_AWAITED_S", 0))
         self._haste.enter_context(patch.object(pace, "_REST_MAX_S", 0))
-        self.logins = Logins(users, issuer, self.store.logins)
-        self.logins._throttle = Throttle(count().__next__)
+        self.logins = SessionManager(users, issuer, self.store.logins)
+        self.logins._throttle = LoginLimiter(count().__next__)
         self._coordinator = _HastyCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         self.gateway = PaymentEngine(self._coordinator, self.store, record=lambda _: None, report=lambda _: None)
         self.banks = {name: BankBeside(name, self.gateway, issuer) for name in BANKS}
@@ -494,7 +494,7 @@ _STEPS = 4
 
 def _add_watched(registered: Any, describe: Any) -> None:
     """Add the services that monitoring calls constantly."""
-    dates = dict.fromkeys(("not_before", "not_after", "authority_ends"), datetime.now(UTC))
+    dates = dict.fromkeys(("not_before", "not_after", "ca_not_after"), datetime.now(UTC))
     tls = SimpleNamespace(serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
     server = SimpleNamespace(tls=tls, watch=SimpleNamespace(faults=[]))
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]

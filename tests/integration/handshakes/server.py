@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 
 from interbank.names import PeerKind
+from interbank.tls import TlsFiles, load_tls
 from nodes.rpc.server import NodeServer
-from nodes.security.tls import TlsFiles, load_tls
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
 

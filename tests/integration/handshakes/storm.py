@@ -13,7 +13,7 @@ from pathlib import Path
 from cryptography import x509
 
 from interbank.names import PeerKind
-from nodes.security.tls import TlsFiles
+from interbank.tls import TlsFiles
 from tests.support.authority import Authority
 
 _CALLERS = 4

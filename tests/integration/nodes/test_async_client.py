@@ -28,8 +28,8 @@ from interbank import (
     new_payment_id,
 )
 from interbank.names import PeerKind
+from interbank.tls import load_tls
 from nodes.rpc.types import REQUEST_ID_KEY
-from nodes.security.tls import load_tls
 from tests.support.forged_tokens import read_token, sign_token
 from tests.support.running_nodes import read_lines
 from tests.support.watching import until, wait_until

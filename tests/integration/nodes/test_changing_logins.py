@@ -8,7 +8,7 @@ import pytest
 
 from interbank.v1 import payment_pb2 as pb
 from nodes.security.passwords import hash_password
-from nodes.security.signing_keys import RetiredKey, find_retired, load_token_key, write_retired
+from nodes.security.signing_keys import RetiredKey, load_token_key, retired_keys_path, write_retired
 from tests.support.authority import make_token_key, put_in_place
 from tests.support.watching import wait_until
 
@@ -119,13 +119,13 @@ def test_token_keys_roll_over_with_an_overlap_and_an_expired_key_is_refused(node
     old_key = load_token_key(nodes.token_key).public_key()
     old_name = nodes.status("gateway").certificate.token_key
     with nodes.client("alice") as before:
-        put_in_place(find_retired(nodes.token_key), write_retired([RetiredKey(old_key, FAR_OFF)]))
+        put_in_place(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, FAR_OFF)]))
         make_token_key(nodes.token_key)
         wait_until(lambda: nodes.status("gateway").certificate.token_key != old_name, "another key signs")
         with nodes.client("alice") as after:
             assert is_logged_in(before)
             assert is_logged_in(after)
-            put_in_place(find_retired(nodes.token_key), write_retired([RetiredKey(old_key, 1)]))
+            put_in_place(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, 1)]))
             wait_until(lambda: not is_logged_in(before), "the old key is past its time")
             assert is_logged_in(after)
 

@@ -12,8 +12,8 @@ import pytest
 
 from interbank import AsyncClient, OutcomeUnknown, PaymentRequest, PaymentResult, Unavailable, new_payment_id
 from interbank.names import PeerKind
+from interbank.tls import load_tls
 from interbank.v1 import payment_pb2 as pb
-from nodes.security.tls import load_tls
 from tests.support.running_nodes import RunningNodes
 from tests.support.watching import wait_until
 

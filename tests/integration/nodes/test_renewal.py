@@ -9,9 +9,9 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import PeerKind
+from interbank.tls import load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from nodes.security.tls import load_tls
 from tests.integration.handshakes.storm import shake_hands
 from tests.support.authority import Authority, put_in_place
 from tests.support.load import ROUTES, Load

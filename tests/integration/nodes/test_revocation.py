@@ -20,9 +20,9 @@ from interbank import (
     new_payment_id,
 )
 from interbank.names import PeerKind
+from interbank.tls import load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from nodes.security.tls import load_tls
 from tests.support.authority import put_in_place
 from tests.support.running_nodes import Caller
 from tests.support.watching import until, wait_until

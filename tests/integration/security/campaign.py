@@ -28,8 +28,8 @@ import psutil
 import uuid_utils
 
 from interbank.names import PeerKind
+from interbank.tls import dial, load_tls
 from interbank.v1 import payment_pb2, payment_pb2_grpc
-from nodes.security.tls import dial, load_tls
 from tests.integration.security.floods import FLOODS, Target, burning, command
 from tests.integration.security.site import Site
 from tests.support.running_nodes import RunningNodes

@@ -14,9 +14,9 @@ from pathlib import Path
 from statistics import median
 
 from interbank.names import PeerKind
+from interbank.tls import TlsFiles
 from interbank.v1 import payment_pb2
 from nodes.gateway.auth.login_limiter import USER
-from nodes.security.tls import TlsFiles
 from tests.integration.security.site import CODE, Site
 from tests.support.running_nodes import RunningNodes
 

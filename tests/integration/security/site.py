@@ -18,13 +18,13 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from google.protobuf.message import Message
 
 from interbank.names import Identity, PeerKind, parse_identity
+from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.authorization import Authority, fingerprint
 from nodes.core.models import Decide, Prepare
 from nodes.gateway.codec import write_prepares
 from nodes.rpc.columns import write_columns
-from nodes.security.signing_keys import write_public_key
-from nodes.security.tls import TlsFiles
+from nodes.security.signing_keys import public_key_to_pem
 from tests.support.running_nodes import RunningNodes
 
 CODE = grpc.StatusCode
@@ -219,7 +219,7 @@ def write_transact(
         prepares=write_prepares(prepares),
         decides=write_columns(bank_pb2.Decides, decides),
         number=number,
-        token_keys=[write_public_key(key.public_key()) for key in keys],
+        token_keys=[public_key_to_pem(key.public_key()) for key in keys],
     )
 
 

@@ -13,8 +13,8 @@ import grpc
 import pytest
 
 from interbank.names import PeerKind
+from interbank.tls import dial, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
-from nodes.security.tls import dial, load_tls
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.site import CODE, run_site
 from tests.support.running_nodes import read_lines

@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 from interbank.names import PeerKind
+from interbank.tls import TlsFiles
 from interbank.v1 import payment_pb2, payment_pb2_grpc
-from nodes.security.tls import TlsFiles
 from tests.integration.security.floods import FLOODS, Target, single_payments
 from tests.integration.security.raw_http2 import TAKE_NOTHING, RawConnection, call_headers, make_calls
 from tests.integration.security.site import CODE, Site, run_site

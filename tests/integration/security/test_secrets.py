@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from interbank.names import Identity, PeerKind
+from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import payment_pb2, payment_pb2_grpc
-from nodes.security.tls import TlsFiles, dial_blocking, load_tls
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = pytest.mark.cluster

@@ -18,7 +18,7 @@ from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_turn
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import HeldLogin, OwnPassword
+from nodes.storage.sqlite.sessions import PasswordOverride, Session
 
 USERS = ("alice", "bob", "carol")
 
@@ -115,8 +115,8 @@ class GatewaySubject(_Stored):
             return
         if random.random() < 0.1:
             held = [login.token_id for login in self._store.logins.logins()]
-            begun = HeldLogin(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            self._store.logins.write(held[:3], [begun], [("alice", OwnPassword(begun.token_id, ""))])
+            begun = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
+            self._store.logins.write(held[:3], [begun], [("alice", PasswordOverride(begun.token_id, ""))])
             return
         events: list[gateway_turn.Event] = [
             gateway_turn.Voted(bank, [self._draw_vote(random, opened.payment)], [])

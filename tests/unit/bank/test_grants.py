@@ -11,7 +11,7 @@ from nodes.bank.authorization import Grants
 from nodes.core.authorization import Grant
 from nodes.core.soundness import Unsound
 from nodes.gateway.auth.tokens import TokenIssuer
-from nodes.security.signing_keys import RetiredKey, TokenKeys, write_public_key
+from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.users import Role
 
 NOW = 1_800_000_000
@@ -24,7 +24,7 @@ def give(key=KEY, cluster="payments.test", role=Role.CUSTOMER):
 
 def knowing(*keys):
     grants = Grants("payments.test")
-    grants.use_keys([write_public_key(key.public_key()) for key in keys])
+    grants.use_keys([public_key_to_pem(key.public_key()) for key in keys])
     return grants
 
 
@@ -65,9 +65,9 @@ def test_no_login_is_accepted_before_a_key_is_known():
 def test_after_a_key_rollover_the_logins_of_a_forgotten_key_are_refused():
     grants, old, new = knowing(KEY), give(), give(OTHER)
     assert (grants.find(old) is None, grants.find(new) is None) == (False, True)
-    grants.use_keys([write_public_key(key.public_key()) for key in (KEY, OTHER)])
+    grants.use_keys([public_key_to_pem(key.public_key()) for key in (KEY, OTHER)])
     assert None not in (grants.find(old), grants.find(new))
-    grants.use_keys([write_public_key(OTHER.public_key())])
+    grants.use_keys([public_key_to_pem(OTHER.public_key())])
     assert (grants.find(old) is None, grants.find(new) is None) == (True, False)
 
 
@@ -80,15 +80,15 @@ def test_a_gateway_lists_the_keys_of_all_valid_logins():
     issuer = TokenIssuer(TokenKeys(KEY), "payments.test")
     far_off, past = 2**35, 5
     issuer.use_keys(TokenKeys(OTHER, (RetiredKey(KEY.public_key(), far_off),)))
-    assert set(issuer.public_keys()) == {write_public_key(key.public_key()) for key in (KEY, OTHER)}
+    assert set(issuer.public_keys()) == {public_key_to_pem(key.public_key()) for key in (KEY, OTHER)}
     issuer.use_keys(TokenKeys(OTHER, (RetiredKey(KEY.public_key(), past),)))
-    assert issuer.public_keys() == [write_public_key(OTHER.public_key())]
+    assert issuer.public_keys() == [public_key_to_pem(OTHER.public_key())]
 
 
 def test_a_payment_taken_just_before_a_key_expired_is_not_declined_for_that():
     issuer = TokenIssuer(TokenKeys(KEY), "payments.test")
     issuer.use_keys(TokenKeys(OTHER, (RetiredKey(KEY.public_key(), int(time.time()) - 1),)))
-    assert write_public_key(KEY.public_key()) in issuer.public_keys()
+    assert public_key_to_pem(KEY.public_key()) in issuer.public_keys()
 
 
 def on_an_unknown_curve():

@@ -593,7 +593,7 @@ async def test_a_refused_password_is_not_tried_again(client, gateway):
 
 async def test_payments_wait_while_the_client_switches_to_replaced_authorities(client, gateway, monkeypatch):
     replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
-    monkeypatch.setattr(async_client, "load_other", lambda _: replaced)
+    monkeypatch.setattr(async_client, "reload_if_changed", lambda _: replaced)
     gateway.is_reachable = False
     paying = begin(client, request(1))
     await until(lambda: gateway.streams)
@@ -611,7 +611,7 @@ async def test_payments_wait_while_the_client_switches_to_replaced_authorities(c
 async def test_payments_sent_before_the_certificate_was_refused_are_unknown_at_once(
     client, gateway, monkeypatch, on_disk
 ):
-    monkeypatch.setattr(async_client, "load_other", lambda _: on_disk)
+    monkeypatch.setattr(async_client, "reload_if_changed", lambda _: on_disk)
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
     with pytest.raises(OutcomeUnknown, match="the stream broke"):
@@ -637,7 +637,7 @@ def logins(gateway):
 
 async def test_switching_to_another_certificate_interrupts_no_other_login(gateway, logins, monkeypatch):
     replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
-    monkeypatch.setattr(async_client, "load_other", lambda _: replaced)
+    monkeypatch.setattr(async_client, "reload_if_changed", lambda _: replaced)
     client = AsyncClient("nowhere:1", TLS)
     logging_in = [asyncio.create_task(client.log_in("alice", "pw")) for _ in range(3)]
     await until(lambda: len(logins) == 3)

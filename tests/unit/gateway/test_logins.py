@@ -18,7 +18,7 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.auth import sessions as module
 from nodes.gateway.auth.login_limiter import PAIR
-from nodes.gateway.auth.sessions import Logins
+from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.rpc.access import Caller, Login, set_caller
 from nodes.rpc.errors import RpcError
@@ -26,7 +26,7 @@ from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.users import Role, User
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import LOGIN_SCHEMA, HeldLogin, LoginTable
+from nodes.storage.sqlite.sessions import SESSION_SCHEMA, Session, SessionStore
 from tests.support.clock import Clock
 
 ENDED = "this login has ended: log in again"
@@ -56,18 +56,18 @@ class Gateway:
     def __init__(self) -> None:
         self.clock = Clock()
         self.database = apsw.Connection(":memory:")
-        self.database.execute(LOGIN_SCHEMA)
-        self.started: list[Logins] = []
+        self.database.execute(SESSION_SCHEMA)
+        self.started: list[SessionManager] = []
 
     def start(
         self,
         users: Mapping[str, User] = USERS,
         key: ec.EllipticCurvePrivateKey = KEY,
         steady_clock: Clock | None = None,
-    ) -> Logins:
-        tokens, records = TokenIssuer(TokenKeys(key), "payments.local"), LoginTable(self.database)
+    ) -> SessionManager:
+        tokens, records = TokenIssuer(TokenKeys(key), "payments.local"), SessionStore(self.database)
         clocks = {"clock": self.clock, "steady_clock": steady_clock or self.clock}
-        self.started.append(Logins(users, tokens, records, **clocks))
+        self.started.append(SessionManager(users, tokens, records, **clocks))
         return self.started[-1]
 
 
@@ -80,7 +80,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 @pytest.fixture
-def logins(gateway: Gateway) -> Logins:
+def logins(gateway: Gateway) -> SessionManager:
     return gateway.start()
 
 
@@ -114,14 +114,14 @@ async def hashing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SlowHashing]
 
 
 async def refusal_of_login(
-    logins: Logins, user: str, password: str, thumbprint: str = SHELL, new: str = ""
+    logins: SessionManager, user: str, password: str, thumbprint: str = SHELL, new: str = ""
 ) -> RpcError:
     with pytest.raises(RpcError) as caught:
         await logins.log_in(user, password, caller(thumbprint), new)
     return caught.value
 
 
-def refusal_of_token(logins: Logins, token: str, thumbprint: str = SHELL) -> str:
+def refusal_of_token(logins: SessionManager, token: str, thumbprint: str = SHELL) -> str:
     with pytest.raises(RpcError) as caught:
         logins.authenticate(token, thumbprint)
     assert caught.value.code == grpc.StatusCode.UNAUTHENTICATED
@@ -131,7 +131,7 @@ def refusal_of_token(logins: Logins, token: str, thumbprint: str = SHELL) -> str
 # -- logging in ---------------------------------------------------------------
 
 
-async def test_the_right_password_gives_a_valid_token(gateway: Gateway, logins: Logins) -> None:
+async def test_the_right_password_gives_a_valid_token(gateway: Gateway, logins: SessionManager) -> None:
     logged_in = await logins.log_in("eve", "eve123", caller())
     assert (logged_in.user, logged_in.role) == ("eve", 3)
     assert logged_in.expires_at == gateway.clock.now_s + 3600
@@ -139,12 +139,12 @@ async def test_the_right_password_gives_a_valid_token(gateway: Gateway, logins: 
     assert (login.user, login.role, login.expires_at) == ("eve", 3, logged_in.expires_at)
 
 
-async def test_the_repr_of_a_login_hides_its_token(logins: Logins) -> None:
+async def test_the_repr_of_a_login_hides_its_token(logins: SessionManager) -> None:
     logged_in = await logins.log_in("alice", "alice123", caller())
     assert logged_in.token not in repr(logged_in)
 
 
-async def test_a_wrong_password_and_an_unknown_user_get_the_same_answer(logins: Logins) -> None:
+async def test_a_wrong_password_and_an_unknown_user_get_the_same_answer(logins: SessionManager) -> None:
     wrong = await refusal_of_login(logins, "alice", "eve123")
     unknown = await refusal_of_login(logins, "mallory", "eve123")
     assert wrong.code == unknown.code == grpc.StatusCode.UNAUTHENTICATED
@@ -189,34 +189,36 @@ async def test_nobody_can_log_in_if_there_are_no_users(gateway: Gateway) -> None
 @pytest.mark.parametrize(
     "user", ["", "Alice", "alice ", "alice@HDFC", "a\0", "' OR 1=1 --", "x" * 33, "x" * 2**20, "аlice"]
 )
-async def test_an_invalid_user_name_is_refused_and_the_field_named(logins: Logins, user: str) -> None:
+async def test_an_invalid_user_name_is_refused_and_the_field_named(logins: SessionManager, user: str) -> None:
     refused = await refusal_of_login(logins, user, "alice123")
     assert refused.code == grpc.StatusCode.INVALID_ARGUMENT
     assert [field for field, _ in refused.violations] == ["user"]
 
 
 @pytest.mark.parametrize("password", ["", "alice123\0", "x" * 129, "x" * 2**20])
-async def test_an_invalid_password_is_refused_and_not_repeated(logins: Logins, password: str) -> None:
+async def test_an_invalid_password_is_refused_and_not_repeated(logins: SessionManager, password: str) -> None:
     refused = await refusal_of_login(logins, "alice", password)
     assert refused.code == grpc.StatusCode.INVALID_ARGUMENT
     assert refused.message == "password: must be 1 to 128 characters, none of them NUL"
     assert [field for field, _ in refused.violations] == ["password"]
 
 
-async def test_a_password_of_128_characters_is_checked(logins: Logins) -> None:
+async def test_a_password_of_128_characters_is_checked(logins: SessionManager) -> None:
     assert (await refusal_of_login(logins, "alice", "é" * 128)).code == grpc.StatusCode.UNAUTHENTICATED
 
 
 # -- guessing and flooding ----------------------------------------------------
 
 
-async def test_concurrent_right_passwords_do_not_count_as_wrong(logins: Logins) -> None:
+async def test_concurrent_right_passwords_do_not_count_as_wrong(logins: SessionManager) -> None:
     count = PAIR.failures_max * 3
     logged_in = await asyncio.gather(*(logins.log_in("alice", "alice123", caller()) for _ in range(count)))
     assert len({each.token for each in logged_in}) == count
 
 
-async def test_a_flood_of_logins_is_shed_and_checked_one_at_a_time(logins: Logins, hashing: SlowHashing) -> None:
+async def test_a_flood_of_logins_is_shed_and_checked_one_at_a_time(
+    logins: SessionManager, hashing: SlowHashing
+) -> None:
     flood = [
         asyncio.create_task(logins.log_in(f"user-{number % 7}", "wrong", caller(f"thumbprint-{number}")))
         for number in range(1000)
@@ -232,7 +234,7 @@ async def test_a_flood_of_logins_is_shed_and_checked_one_at_a_time(logins: Login
 
 
 async def test_a_user_who_logs_in_again_and_again_delays_others_by_one_login_only(
-    logins: Logins, hashing: SlowHashing
+    logins: SessionManager, hashing: SlowHashing
 ) -> None:
     ended: list[str] = []
 
@@ -250,7 +252,7 @@ async def test_a_user_who_logs_in_again_and_again_delays_others_by_one_login_onl
 
 
 async def test_a_throttled_guesser_is_refused_at_once_and_takes_nobodys_turn(
-    logins: Logins, hashing: SlowHashing
+    logins: SessionManager, hashing: SlowHashing
 ) -> None:
     hashing.go.set()
     for _ in range(PAIR.failures_max):
@@ -264,7 +266,7 @@ async def test_a_throttled_guesser_is_refused_at_once_and_takes_nobodys_turn(
     await other
 
 
-async def test_a_shed_login_does_not_count_as_wrong(logins: Logins, hashing: SlowHashing) -> None:
+async def test_a_shed_login_does_not_count_as_wrong(logins: SessionManager, hashing: SlowHashing) -> None:
     flood = [
         asyncio.create_task(logins.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}"))) for n in range(64)
     ]
@@ -277,7 +279,7 @@ async def test_a_shed_login_does_not_count_as_wrong(logins: Logins, hashing: Slo
     assert (await logins.log_in("alice", "right", caller())).user == "alice"
 
 
-async def test_a_caller_that_leaves_frees_its_place(logins: Logins, hashing: SlowHashing) -> None:
+async def test_a_caller_that_leaves_frees_its_place(logins: SessionManager, hashing: SlowHashing) -> None:
     flood = [
         asyncio.create_task(logins.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}"))) for n in range(64)
     ]
@@ -292,7 +294,9 @@ async def test_a_caller_that_leaves_frees_its_place(logins: Logins, hashing: Slo
 # -- the end of a login (A17, A21) --------------------------------------------
 
 
-async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(gateway: Gateway, logins: Logins) -> None:
+async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(
+    gateway: Gateway, logins: SessionManager
+) -> None:
     token = (await logins.log_in("alice", "alice123", caller())).token
     other = (await logins.log_in("alice", "alice123", caller())).token
     logins.log_out(logins.authenticate(token, SHELL))
@@ -301,7 +305,7 @@ async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(gateway: 
         assert later.authenticate(other, SHELL).user == "alice"
 
 
-async def test_a_logout_that_cannot_be_recorded_fails(gateway: Gateway, logins: Logins) -> None:
+async def test_a_logout_that_cannot_be_recorded_fails(gateway: Gateway, logins: SessionManager) -> None:
     token = (await logins.log_in("alice", "alice123", caller())).token
     login = logins.authenticate(token, SHELL)
     gateway.database.pragma("query_only", True)
@@ -310,7 +314,9 @@ async def test_a_logout_that_cannot_be_recorded_fails(gateway: Gateway, logins: 
     assert logins.authenticate(token, SHELL) == login
 
 
-async def test_logging_out_everywhere_ends_all_logins_of_that_user_only(gateway: Gateway, logins: Logins) -> None:
+async def test_logging_out_everywhere_ends_all_logins_of_that_user_only(
+    gateway: Gateway, logins: SessionManager
+) -> None:
     tokens = [(await logins.log_in("alice", "alice123", caller())).token for _ in range(3)]
     eve = (await logins.log_in("eve", "eve123", caller())).token
     logins.log_out(logins.authenticate(tokens[1], SHELL), everywhere=True)
@@ -319,7 +325,7 @@ async def test_logging_out_everywhere_ends_all_logins_of_that_user_only(gateway:
         assert later.authenticate(eve, SHELL).user == "eve"
 
 
-async def test_users_see_their_valid_logins_newest_first(gateway: Gateway, logins: Logins) -> None:
+async def test_users_see_their_valid_logins_newest_first(gateway: Gateway, logins: SessionManager) -> None:
     began = gateway.clock.now_s
     for _ in range(3):
         await logins.log_in("alice", "alice123", caller())
@@ -333,11 +339,9 @@ async def test_users_see_their_valid_logins_newest_first(gateway: Gateway, login
 
 
 async def test_long_lists_of_logins_let_other_work_run_in_between(gateway: Gateway) -> None:
-    records, ends = LoginTable(gateway.database), gateway.clock.now_s + 3600
+    records, ends = SessionStore(gateway.database), gateway.clock.now_s + 3600
     stamp = module._stamp(USERS["alice"])
-    records.write(
-        [], [HeldLogin(str(n), "alice", stamp, "client/shell", SHELL, 0.0, ends) for n in range(1000)], []
-    )
+    records.write([], [Session(str(n), "alice", stamp, "client/shell", SHELL, 0.0, ends) for n in range(1000)], [])
     loop: Any = SimpleNamespace(right_of_way=None)
     service: Any = PaymentService(gateway.start(), loop, *[cast("Any", None)] * 2)
     set_caller(caller()._replace(login=Login("alice", Role.CUSTOMER, "1", ends)))
@@ -352,7 +356,7 @@ async def test_long_lists_of_logins_let_other_work_run_in_between(gateway: Gatew
 
 
 async def test_a_login_beyond_the_limit_ends_the_oldest(
-    gateway: Gateway, logins: Logins, monkeypatch: pytest.MonkeyPatch
+    gateway: Gateway, logins: SessionManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_LOGINS_OF_USER_MAX", 3)
     tokens = [(await logins.log_in("alice", "alice123", caller())).token for _ in range(5)]
@@ -360,7 +364,9 @@ async def test_a_login_beyond_the_limit_ends_the_oldest(
     assert [logins.authenticate(token, SHELL).user for token in tokens[2:]] == ["alice"] * 3
 
 
-async def test_expired_logins_are_deleted_at_the_users_next_login(gateway: Gateway, logins: Logins) -> None:
+async def test_expired_logins_are_deleted_at_the_users_next_login(
+    gateway: Gateway, logins: SessionManager
+) -> None:
     for _ in range(3):
         await logins.log_in("alice", "alice123", caller())
     gateway.clock.now_s += 3600
@@ -383,7 +389,7 @@ async def test_no_login_lasts_longer_because_a_clock_is_set_back(gateway: Gatewa
     assert refusal_of_token(logins, token) == ENDED
 
 
-async def test_a_stolen_key_and_a_known_login_id_do_not_give_anothers_login(logins: Logins) -> None:
+async def test_a_stolen_key_and_a_known_login_id_do_not_give_anothers_login(logins: SessionManager) -> None:
     """Login ids are written to the audit log."""
     login = logins.authenticate((await logins.log_in("alice", "alice123", caller())).token, SHELL)
     forger, now = TokenIssuer(TokenKeys(KEY), "payments.local"), Clock.now_s
@@ -396,7 +402,9 @@ async def test_a_stolen_key_and_a_known_login_id_do_not_give_anothers_login(logi
 NEW = "violet ladder tuesday"
 
 
-async def test_a_new_password_ends_all_logins_but_the_one_that_chose_it(gateway: Gateway, logins: Logins) -> None:
+async def test_a_new_password_ends_all_logins_but_the_one_that_chose_it(
+    gateway: Gateway, logins: SessionManager
+) -> None:
     old = (await logins.log_in("alice", "alice123", caller())).token
     eve = (await logins.log_in("eve", "eve123", caller())).token
     new = (await logins.log_in("alice", "alice123", caller(), NEW)).token
@@ -408,14 +416,14 @@ async def test_a_new_password_ends_all_logins_but_the_one_that_chose_it(gateway:
         assert (await later.log_in("alice", NEW, caller())).user == "alice"
 
 
-async def test_a_new_password_needs_the_current_one(logins: Logins) -> None:
+async def test_a_new_password_needs_the_current_one(logins: SessionManager) -> None:
     refused = await refusal_of_login(logins, "alice", "guess", new=NEW)
     assert (refused.code, refused.message) == (grpc.StatusCode.UNAUTHENTICATED, "user or password is wrong")
     assert (await logins.log_in("alice", "alice123", caller())).user == "alice"
 
 
 @pytest.mark.parametrize("weak", ["short", "alice2026!", "ICICI-1234", "password1", "x" * 129])
-async def test_a_guessable_new_password_is_refused_and_changes_nothing(logins: Logins, weak: str) -> None:
+async def test_a_guessable_new_password_is_refused_and_changes_nothing(logins: SessionManager, weak: str) -> None:
     token = (await logins.log_in("alice", "alice123", caller())).token
     refused = await refusal_of_login(logins, "alice", "alice123", new=weak)
     assert refused.code is grpc.StatusCode.INVALID_ARGUMENT
@@ -424,7 +432,7 @@ async def test_a_guessable_new_password_is_refused_and_changes_nothing(logins: L
     assert logins.authenticate(token, SHELL).user == "alice"
 
 
-async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(logins: Logins) -> None:
+async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(logins: SessionManager) -> None:
     """Otherwise a right guess would be confirmed unseen: the audit log has only logins and denials."""
     for user, password in (("alice", "alice123"), ("alice", "guess"), ("mallory", "guess")):
         refused = await refusal_of_login(logins, user, password, new="ICICI-1234")
@@ -432,7 +440,7 @@ async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(l
 
 
 async def test_a_password_set_later_by_the_operator_replaces_the_users_own_for_good(
-    gateway: Gateway, logins: Logins
+    gateway: Gateway, logins: SessionManager
 ) -> None:
     await logins.log_in("alice", "alice123", caller(), "first of two choices")
     token = (await logins.log_in("alice", "first of two choices", caller(), NEW)).token
@@ -450,7 +458,7 @@ async def test_a_password_set_later_by_the_operator_replaces_the_users_own_for_g
 
 @pytest.mark.parametrize("changed", [{}, {"alice": replace(USERS["alice"], is_disabled=True)}])
 async def test_a_user_who_was_removed_or_disabled_returns_with_the_password_they_chose(
-    logins: Logins, changed: dict[str, User]
+    logins: SessionManager, changed: dict[str, User]
 ) -> None:
     await logins.log_in("alice", "alice123", caller(), NEW)
     logins.use_users({"eve": USERS["eve"], **changed})
@@ -470,7 +478,7 @@ async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(
 async def test_logins_and_passwords_are_stored_in_the_gateways_file(tmp_path: Path) -> None:
     for password, new in (("alice123", NEW), (NEW, "")):
         store = GatewayStore.open(tmp_path / "gateway.db")
-        logins = Logins(USERS, TokenIssuer(TokenKeys(KEY), "payments.local"), store.logins)
+        logins = SessionManager(USERS, TokenIssuer(TokenKeys(KEY), "payments.local"), store.logins)
         await logins.log_in("alice", password, caller(), new)
         assert len(logins.held("alice")) == (1 if new else 2)
         logins.close()
@@ -493,7 +501,7 @@ async def test_logins_and_passwords_are_stored_in_the_gateways_file(tmp_path: Pa
     ids=["removed", "another role", "another password", "hashed again", "disabled"],
 )
 async def test_a_changed_user_has_no_login_any_more(
-    gateway: Gateway, logins: Logins, changed: dict[str, User], is_restarted: bool
+    gateway: Gateway, logins: SessionManager, changed: dict[str, User], is_restarted: bool
 ) -> None:
     alice = (await logins.log_in("alice", "alice123", caller())).token
     eve = (await logins.log_in("eve", "eve123", caller())).token
@@ -509,7 +517,7 @@ async def test_a_changed_user_has_no_login_any_more(
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("changed", [{}, {"alice": replace(USERS["alice"], is_disabled=True)}])
 async def test_reverting_a_change_does_not_revive_the_logins_it_ended(
-    gateway: Gateway, logins: Logins, changed: dict[str, User], is_restarted: bool
+    gateway: Gateway, logins: SessionManager, changed: dict[str, User], is_restarted: bool
 ) -> None:
     """Disabling a user for a moment is meant to end the login of a thief."""
     stolen = (await logins.log_in("alice", "alice123", caller())).token
@@ -527,7 +535,7 @@ async def test_reverting_a_change_does_not_revive_the_logins_it_ended(
         assert now_or_later.authenticate(new, SHELL).user == "alice"
 
 
-async def test_a_disabled_user_is_answered_like_an_unknown_one(logins: Logins) -> None:
+async def test_a_disabled_user_is_answered_like_an_unknown_one(logins: SessionManager) -> None:
     logins.use_users({"alice": replace(USERS["alice"], is_disabled=True)})
     with pytest.raises(RpcError, match="user or password is wrong"):
         await logins.log_in("alice", "alice123", caller())

@@ -18,7 +18,7 @@ from nodes.recovery.rebuilding import Unrecoverable
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseUnusable, TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import HeldLogin, OwnPassword
+from nodes.storage.sqlite.sessions import PasswordOverride, Session
 from tests.support.altered_books import alter, make_chain_anew
 from tests.support.paper_cluster import BANKS, PaperCluster
 
@@ -366,8 +366,8 @@ def test_the_logins_in_an_old_copy_end(cluster):
     """They may have been ended since the copy was made."""
     restore(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
-    own = OwnPassword("another", "first")
-    store.logins.write([], [HeldLogin("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)], [("alice", own)])
+    own = PasswordOverride("another", "first")
+    store.logins.write([], [Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)], [("alice", own)])
     store.close()
     run(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])

@@ -26,9 +26,9 @@ from nodes.rpc.errors import RpcError
 from nodes.security.signing_keys import (
     RetiredKey,
     TokenKeys,
-    find_retired,
     load_token_key,
     load_token_keys,
+    retired_keys_path,
     write_retired,
 )
 from tests.support.forged_tokens import encode_part as encode
@@ -428,7 +428,7 @@ def test_a_retired_key_does_not_replace_the_signing_key(issuer: TokenIssuer) -> 
 def test_retired_keys_are_read_from_the_file_beside_the_key(tmp_path: Path) -> None:
     path = save(tmp_path / "token.key", NEXT_KEY)
     assert load_token_keys(path).retired == ()
-    find_retired(path).write_bytes(write_retired(ROLLED.retired))
+    retired_keys_path(path).write_bytes(write_retired(ROLLED.retired))
     keys = load_token_keys(path)
     assert keys.signs.private_numbers() == NEXT_KEY.private_numbers()
     assert keys.retired == ROLLED.retired
@@ -447,7 +447,7 @@ def test_retired_keys_are_read_from_the_file_beside_the_key(tmp_path: Path) -> N
 )
 def test_an_invalid_file_of_retired_keys_is_refused(tmp_path: Path, text: str) -> None:
     path = save(tmp_path / "token.key", NEXT_KEY)
-    find_retired(path).write_text(text)
+    retired_keys_path(path).write_text(text)
     with pytest.raises(ConfigError, match="is not a list of retired token keys"):
         load_token_keys(path)
 

@@ -7,11 +7,11 @@ import grpc
 import pytest
 
 from interbank.names import PeerKind
+from interbank.tls import dial
 from interbank.v1 import access_pb2, bank_pb2, bank_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.rpc.access import Login, current_caller
 from nodes.rpc.errors import RpcError
 from nodes.rpc.server import NodeServer
-from nodes.security.tls import dial
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.floods import Target

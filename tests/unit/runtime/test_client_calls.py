@@ -9,9 +9,9 @@ import grpc
 import pytest
 
 from interbank.names import PeerKind
+from interbank.tls import dial, dial_blocking
 from interbank.v1 import payment_pb2, payment_pb2_grpc
 from nodes.rpc.client_calls import BlockingClientCalls, log_calls
-from nodes.security.tls import dial, dial_blocking
 from nodes.telemetry.logs import open_event_log, use_context
 from tests.support.authority import CLUSTER
 from tests.unit.runtime.served import LOGGED_IN, fails, login, pay

@@ -16,7 +16,6 @@ import pytest
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.parent_watch import parse_descriptor
 from nodes.common.process import EXIT_CRASHED, EXIT_LATER, EXIT_UNUSABLE, add_node_flags, parse_duration, run_node
-from nodes.security.tls import CertificateOutOfTime, CertificateUnusable
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseInUse, DatabaseUnusable
 
 
@@ -55,8 +54,6 @@ def test_a_wrong_flag_is_named_on_one_line(capsys):
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (CertificateUnusable, EXIT_UNUSABLE),
-        (CertificateOutOfTime, EXIT_LATER),
         (DatabaseUnusable, EXIT_UNUSABLE),
         (ConfigError, EXIT_UNUSABLE),
         (TransientError, EXIT_LATER),

@@ -17,7 +17,7 @@ from pathlib import Path
 from interbank.names import PeerKind
 from nodes.telemetry.logs import open_event_log
 from nodes.rpc.server import NodeServer
-from nodes.security.tls import dial
+from interbank.tls import dial
 from tests.support.authority import Authority
 
 async def main():

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from interbank.names import PeerKind
+from interbank.tls import load_tls
 from nodes.common.file_watch import FileWatch
 from nodes.rpc.node_service import NodeService
-from nodes.security.tls import load_tls
 from tests.support.authority import Authority
 
 
@@ -30,7 +30,7 @@ def tls(tmp_path):
 )
 async def test_the_gateway_warns_weeks_before_the_authority_expires(tls, role, days, is_told):
     """An authority lives for ten years, and after its end no node would accept another."""
-    warnings = await ask(replace(tls, authority_ends=datetime.now(UTC) + timedelta(days=days)), role)
+    warnings = await ask(replace(tls, ca_not_after=datetime.now(UTC) + timedelta(days=days)), role)
     assert [said for said in warnings if "`cluster certs rotate --ca`" in said] == warnings
     assert bool(warnings) == is_told
 

@@ -15,6 +15,7 @@ from grpc._cython import cygrpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import Identity, PeerKind
+from interbank.tls import dial
 from interbank.v1 import access_pb2, payment_pb2, payment_pb2_grpc
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.ports import find_free_address
@@ -23,7 +24,7 @@ from nodes.rpc.access import Gatekeeper
 from nodes.rpc.errors import RpcError
 from nodes.rpc.server import NodeServer
 from nodes.security import tls
-from nodes.security.tls import dial, read_peer
+from nodes.security.tls import read_peer
 from nodes.telemetry.logs import open_event_log
 from tests.integration.security.raw_http2 import (
     DATA,

@@ -9,7 +9,7 @@ import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import PeerKind
-from nodes.security.tls import CertificateUnusable, dial, load_tls
+from interbank.tls import CertificateError, dial, load_tls
 from tests.support.authority import Authority
 
 ON_A_CURVE_OF_112_BITS = (
@@ -39,7 +39,7 @@ def test_a_valid_certificate_names_its_holder(files, authority):
 def test_a_missing_file_is_reported_with_the_node_that_needs_it(files, missing):
     path = getattr(files, missing)
     path.unlink()
-    with pytest.raises(CertificateUnusable, match=rf"there is no file .*{path.name}: the bank HDFC needs its"):
+    with pytest.raises(CertificateError, match=rf"there is no file .*{path.name}: the bank HDFC needs its"):
         load(files)
 
 
@@ -48,47 +48,47 @@ def test_a_missing_file_is_reported_with_the_node_that_needs_it(files, missing):
 def test_a_malformed_file_is_named(files, broken, content):
     path = getattr(files, broken)
     path.write_bytes(content)
-    with pytest.raises(CertificateUnusable, match=path.name):
+    with pytest.raises(CertificateError, match=path.name):
         load(files)
 
 
 def test_a_key_that_others_can_read_is_refused(files):
     files.key.chmod(0o640)
-    with pytest.raises(CertificateUnusable, match=r"can be read by others: chmod 600"):
+    with pytest.raises(CertificateError, match=r"can be read by others: chmod 600"):
         load(files)
 
 
 def test_a_key_of_an_unknown_type_is_refused(files):
     files.key.write_text(f"-----BEGIN PRIVATE KEY-----\n{ON_A_CURVE_OF_112_BITS}\n-----END PRIVATE KEY-----\n")
-    with pytest.raises(CertificateUnusable, match="not an unencrypted PEM private key"):
+    with pytest.raises(CertificateError, match="not an unencrypted PEM private key"):
         load(files)
 
 
 def test_a_key_of_another_certificate_is_refused(files, authority):
     other = authority.leaf(authority.identity(PeerKind.BANK, "SBI"))
     files.key.write_bytes(other.key.read_bytes())
-    with pytest.raises(CertificateUnusable, match="is not the key of"):
+    with pytest.raises(CertificateError, match="is not the key of"):
         load(files)
 
 
 def test_a_certificate_of_another_authority_is_refused(files, tmp_path):
     other = Authority(tmp_path / "other")
     files.ca.write_bytes(other.ca.read_bytes())
-    with pytest.raises(CertificateUnusable, match="is not signed by"):
+    with pytest.raises(CertificateError, match="is not signed by"):
         load(files)
 
 
 @pytest.mark.parametrize(("days", "said"), [((-9, -2), "expired at"), ((2, 9), "is not valid before")])
 def test_an_expired_or_not_yet_valid_certificate_is_refused_with_the_date(authority, days, said):
     files = authority.leaf(authority.identity(PeerKind.BANK, "HDFC"), days=days)
-    with pytest.raises(CertificateUnusable, match=said):
+    with pytest.raises(CertificateError, match=said):
         load(files)
 
 
 @pytest.mark.parametrize(("kind", "name"), [(PeerKind.BANK, "SBI"), (PeerKind.CLIENT, "shell")])
 def test_the_certificate_of_somebody_else_is_refused(authority, kind, name):
     with pytest.raises(
-        CertificateUnusable, match=rf"is the certificate of {kind.name.lower()}/{name}, not of bank HDFC"
+        CertificateError, match=rf"is the certificate of {kind.name.lower()}/{name}, not of bank HDFC"
     ):
         load(authority.leaf(authority.identity(kind, name)))
 
@@ -98,7 +98,7 @@ def test_the_certificate_of_somebody_else_is_refused(authority, kind, name):
 )
 def test_a_certificate_without_exactly_one_identity_is_refused(authority, uris):
     files = authority.leaf(authority.identity(PeerKind.BANK, "HDFC"), uris=uris)
-    with pytest.raises(CertificateUnusable, match="does not have exactly one SPIFFE ID"):
+    with pytest.raises(CertificateError, match="does not have exactly one SPIFFE ID"):
         load(files)
 
 
@@ -112,7 +112,7 @@ def test_a_certificate_without_exactly_one_identity_is_refused(authority, uris):
 )
 def test_a_certificate_for_another_use_is_refused(authority, usage, kind, name):
     files = authority.leaf(authority.identity(kind, name), usages=[usage])
-    with pytest.raises(CertificateUnusable, match="may not be used to"):
+    with pytest.raises(CertificateError, match="needs the extended key usage"):
         load_tls(files, kind=kind, name=name)
 
 

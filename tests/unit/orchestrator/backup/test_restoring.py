@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from interbank import Outbox, PaymentRequest, State, Unavailable, new_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import HeldLogin, LoginTable, OwnPassword
+from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 from orchestrator.cli.restore import restore
 from orchestrator.config.accounts import AccountsMistaken
 from orchestrator.config.config import load
@@ -86,19 +86,19 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
 @pytest.mark.parametrize("is_here", [True, False])
 def test_a_restore_revives_no_ended_login_and_no_replaced_password(folder, is_here):
     """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
-    login = HeldLogin("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
-    then, now = OwnPassword("of then", "first"), OwnPassword("of now", "first")
+    login = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
+    then, now = PasswordOverride("of then", "first"), PasswordOverride("of now", "first")
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        LoginTable(file).write([], [login], [("alice", then), ("bob", then)])
+        SessionStore(file).write([], [login], [("alice", then), ("bob", then)])
     backup, _ = save(folder)
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        LoginTable(file).write(["stolen"], [], [("alice", now), ("bob", None)])
+        SessionStore(file).write(["stolen"], [], [("alice", now), ("bob", None)])
     if not is_here:
         folder.database("gateway").unlink()
     restore_backup(folder, backup)
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        assert LoginTable(file).logins() == []
-        assert LoginTable(file).own_passwords() == ({"alice": now} if is_here else {"alice": then, "bob": then})
+        assert SessionStore(file).logins() == []
+        assert SessionStore(file).own_passwords() == ({"alice": now} if is_here else {"alice": then, "bob": then})
 
 
 @pytest.mark.parametrize("is_in_backup", [True, False])

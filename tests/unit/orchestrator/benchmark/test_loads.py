@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.security.tls import TlsFiles
+from interbank.tls import TlsFiles
 from orchestrator.chaos.bench.loads import NAMES, Sizes, choose_loads
 from orchestrator.chaos.bench.orders import Order
 from orchestrator.chaos.bench.routes import circle, draw_routes

@@ -8,7 +8,7 @@ import pytest
 from cryptography import x509
 
 from interbank.names import PeerKind
-from nodes.security.tls import TlsFiles, load_tls
+from interbank.tls import TlsFiles, load_tls
 from orchestrator.config.config import load
 from orchestrator.config.files import atomic_write
 from orchestrator.output.errors import CommandError

@@ -7,8 +7,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from interbank.names import Identity, PeerKind
-from nodes.security.revocation import CertificateUnusable, load_revocations
-from nodes.security.tls import TlsFiles, load_tls
+from interbank.tls import CertificateError, TlsFiles, load_revocations, load_tls
 from orchestrator.config.config import load
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority, revocation
@@ -89,7 +88,7 @@ def test_a_lost_revocation_list_is_reported(folder):
 
 def test_a_revocation_without_the_earlier_ones_is_refused_since_it_would_undo_them(folder):
     folder.revoked.unlink()
-    with pytest.raises(CertificateUnusable, match="copy it from a backup"):
+    with pytest.raises(CertificateError, match="copy it from a backup"):
         revoke_hdfc(folder)
     assert not folder.revoked.exists()
 
@@ -157,7 +156,7 @@ def test_other_names_cannot_be_revoked(folder, name, said):
 )
 def test_an_invalid_revocation_list_is_refused_and_not_overwritten(folder, text):
     folder.revoked.write_text(text)
-    with pytest.raises(CertificateUnusable, match=r"revoked.json is not a list of revocations"):
+    with pytest.raises(CertificateError, match=r"revoked.json is not a list of revocations"):
         ensure(folder)
     assert folder.revoked.read_text() == text
 

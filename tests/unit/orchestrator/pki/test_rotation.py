@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from nodes.security.signing_keys import load_token_keys, name_key
-from nodes.security.tls import TlsFiles, load_tls
+from interbank.tls import TlsFiles, load_tls
+from nodes.security.signing_keys import key_id, load_token_keys
 from orchestrator.config.config import load
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import is_changing, load_authority, load_trusted
@@ -36,7 +36,7 @@ class Nodes:
         self._wait(f"{len(serials)} elsewhere" if elsewhere else len(serials))
 
     def wait_token_key(self, name):
-        self._wait(name_key(load_token_keys(self.folder.token_key).signs.public_key()) == name)
+        self._wait(key_id(load_token_keys(self.folder.token_key).signs.public_key()) == name)
 
     def wait_revoked(self, identity, since):
         self._wait(f"{identity.path} revoked")

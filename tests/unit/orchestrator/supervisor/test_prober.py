@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from interbank.names import PeerKind
+from interbank.tls import TlsFiles
 from interbank.v1 import operator_pb2 as pb
-from nodes.security.tls import TlsFiles
 from orchestrator.supervisor import probing
 from tests.support.authority import Authority, put_in_place
 from tests.support.dead_line import way_to

@@ -1,0 +1,407 @@
+"""Mutual TLS for clients: certificates, the revocation list, and channels.
+
+A client verifies that the server's certificate has the DNS name of the expected identity (`interbank.names`), so
+no node can answer for another.
+
+The files may change at any time. The CA file holds two CAs during a CA rotation. A key file holds two keys while a
+certificate is replaced, and `load_tls` picks the one that matches, so a crash never leaves a mismatched pair.
+
+The revocation list is a JSON file::
+
+    {"revoked": [{"identity": "spiffe://payments.local/bank/HDFC", "before": 1764030000}]}
+
+It revokes every certificate of that identity whose validity starts before that Unix time. It is not an RFC 5280
+CRL, because gRPC for Python cannot load one. Servers check the list on each call. A client learns from gRPC only
+that the server's name matched, so a certificate issued after a revocation has a second DNS name that contains the
+revocation time (`reissued_name`). Clients require that name, and a revoked certificate fails the handshake.
+
+gRPC is imported on first use, so that commands that only handle certificates start quickly.
+"""
+
+import json
+import re
+from base64 import urlsafe_b64encode
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from functools import lru_cache
+from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from interbank.names import Identity, PeerKind, parse_identity
+
+if TYPE_CHECKING:
+    import grpc
+
+MESSAGE_BYTES_MAX = 16 * 1024 * 1024
+
+PING_OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.keepalive_time_ms", 10_000),
+    # In gRPC 1.85 this overrides keepalive_timeout_ms, and defaults to a minute.
+    ("grpc.http2.ping_timeout_ms", 10_000),
+    ("grpc.http2.max_pings_without_data", 0),
+]
+"""Keepalive: a dead connection is closed after 10 to 20 s."""
+DNS_OPTION = ("grpc.dns_ares_query_timeout", 500)
+"""gRPC queries DNS for IPv6 even if /etc/hosts has the name. Without a limit, a DNS outage delays it by 13 s."""
+CONNECTION_OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    *PING_OPTIONS,
+]
+_CHANNEL_OPTIONS: list[tuple[str, Any]] = [
+    *CONNECTION_OPTIONS,
+    DNS_OPTION,
+    ("grpc.enable_retries", 0),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    # Despite its name, this is the time allowed for a handshake. A busy machine needs far more than 100 ms.
+    ("grpc.min_reconnect_backoff_ms", 3_000),
+    # A node restarts within 0.3 s, and a refused connection costs nothing.
+    ("grpc.max_reconnect_backoff_ms", 100),
+    ("grpc.use_local_subchannel_pool", 1),
+    # A web proxy from the environment would see who is called, and could drop every connection.
+    ("grpc.enable_http_proxy", 0),
+]
+
+PRIVATE_KEY_BLOCK = re.compile(
+    rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----\n?", re.DOTALL
+)
+
+RevocationList = Mapping[Identity, int]
+"""For each identity, the Unix time before which a certificate's validity must not start."""
+NO_REVOCATIONS: RevocationList = MappingProxyType({})
+
+_LOAD_ATTEMPTS = 5
+_UNIX_TIME_MAX = 2**40
+_RESTORE_REVOCATIONS = (
+    "copy it from the cluster's own machine, or copy it from a backup and repeat each later `cluster certs"
+    " revoke`; if there is no copy, run `cluster down` and `cluster up` without it, which accepts the revoked"
+    " certificates again"
+)
+
+
+class CertificateError(Exception):
+    """A certificate, its key or the revocation list cannot be used. The message names the file and the remedy."""
+
+
+class CertificateValidityError(CertificateError):
+    """A certificate has expired or is not valid yet. A renewal or a corrected clock resolves this."""
+
+
+class TlsFiles(NamedTuple):
+    """The paths of the PEM files of a CA, a certificate and its key, and of an optional revocation list."""
+
+    ca: Path
+    certificate: Path
+    key: Path
+    revoked: Path | None = None
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        """All files that must exist."""
+        return tuple(path for path in self if path is not None)
+
+
+@dataclass(frozen=True, slots=True)
+class Tls:
+    """The validated certificate and key of ``identity``, with the trusted CAs. `load_tls` creates it."""
+
+    files: TlsFiles
+    identity: Identity
+    serial: str
+    """Hexadecimal."""
+    not_before: datetime
+    not_after: datetime
+    thumbprint: str
+    authorities: tuple[str, ...]
+    """The serial numbers of the trusted CAs, hexadecimal."""
+    ca_not_after: datetime
+    """When the last trusted CA expires."""
+    ca_pem: bytes
+    certificate_pem: bytes
+    key_pem: bytes = field(repr=False)
+    revoked: RevocationList
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether this certificate is on the revocation list."""
+        return is_revoked(self.revoked, self.identity, self.not_before.timestamp())
+
+    def channel_credentials(self) -> "grpc.ChannelCredentials":
+        """Return the credentials for a channel that presents this certificate."""
+        import grpc
+
+        return grpc.ssl_channel_credentials(self.ca_pem, self.key_pem, self.certificate_pem)
+
+
+# Channels
+
+
+def dial(address: str, tls: Tls, peer: Identity) -> "grpc.aio.Channel":
+    """Open a channel to ``peer`` at ``address`` (host:port). Any other certificate fails the handshake."""
+    import grpc
+
+    return grpc.aio.secure_channel(_target(address), tls.channel_credentials(), options=_options(peer, tls))
+
+
+def dial_blocking(address: str, tls: Tls, peer: Identity, *, interceptors: Sequence[Any] = ()) -> "grpc.Channel":
+    """Like `dial`, for callers without an event loop."""
+    import grpc
+
+    channel = grpc.secure_channel(_target(address), tls.channel_credentials(), options=_options(peer, tls))
+    return grpc.intercept_channel(channel, *interceptors) if interceptors else channel
+
+
+def _target(address: str) -> str:
+    # Without a scheme, gRPC takes ``unix:1`` for a socket file and ``xds:1`` for a service to query.
+    return f"dns:///{address}"
+
+
+def _options(peer: Identity, tls: Tls) -> list[tuple[str, Any]]:
+    return [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", expected_server_name(peer, tls.revoked))]
+
+
+# Certificates
+
+
+def load_tls(files: TlsFiles, *, kind: PeerKind, name: str | None = None) -> Tls:
+    """Load a certificate, and check everything that could fail a handshake.
+
+    Raises `CertificateError` unless it is valid now and its identity has this ``kind`` (and ``name``, if given).
+    """
+    for _ in range(_LOAD_ATTEMPTS - 1):
+        versions = [*map(_file_version, files.paths)]
+        try:
+            return _load_tls(files, kind, name)
+        except CertificateError:
+            # Try again only if a rotation replaced the files while they were read.
+            if versions == [*map(_file_version, files.paths)]:
+                raise
+    return _load_tls(files, kind, name)
+
+
+def reload_tls(tls: Tls) -> Tls:
+    """Load the files of ``tls`` again; raises `CertificateError`."""
+    return load_tls(tls.files, kind=tls.identity.kind, name=tls.identity.name or None)
+
+
+def reload_if_changed(tls: Tls) -> Tls | None:
+    """Load the files of ``tls`` again; return None if they are unchanged or invalid."""
+    try:
+        current = reload_tls(tls)
+    except CertificateError:
+        return None
+    return None if current == tls else current
+
+
+def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Return whether ``authority`` signed ``certificate``."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def certificate_thumbprint(certificate: x509.Certificate) -> str:
+    """Return the SHA-256 thumbprint in base64url, as in the ``x5t#S256`` claim of RFC 8705."""
+    return urlsafe_b64encode(certificate.fingerprint(hashes.SHA256())).rstrip(b"=").decode()
+
+
+def certificate_identity(certificate: x509.Certificate) -> Identity | None:
+    """Return the identity in a certificate; None unless it has exactly one URI, the SPIFFE ID of a cluster."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        [uri] = names.get_values_for_type(x509.UniformResourceIdentifier)
+        return parse_identity(uri)
+    except (x509.ExtensionNotFound, ValueError):
+        return None
+
+
+def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None) -> Tls:
+    owner = f"{kind.name.lower()} {name}" if name else kind.name.lower()
+    authorities = _valid_authorities(files.ca, _read(files.ca, f"the {owner} needs its authority"))
+    pem = _read(files.certificate, f"the {owner} needs its own certificate")
+    leaf = _parse_certificates(files.certificate, pem)[0]
+    key_pem = _matching_key(files, _read(files.key, f"the {owner} needs its own key", is_secret=True), leaf)
+    if not any(is_issued_by(leaf, authority) for authority in authorities):
+        raise CertificateError(f"{files.certificate} is not signed by {files.ca}: replace it")
+    _require_valid_now(files.certificate, leaf)
+    _require_key_usage(files.certificate, leaf, kind)
+    identity = certificate_identity(leaf)
+    if identity is None:
+        raise CertificateError(f"{files.certificate} does not have exactly one SPIFFE ID of a cluster: replace it")
+    if identity.kind is not kind or (name is not None and identity.name != name):
+        raise CertificateError(f"{files.certificate} is the certificate of {identity.path}, not of {owner}")
+    return Tls(
+        files=files,
+        identity=identity,
+        serial=f"{leaf.serial_number:x}",
+        not_before=leaf.not_valid_before_utc,
+        not_after=leaf.not_valid_after_utc,
+        thumbprint=certificate_thumbprint(leaf),
+        authorities=tuple(f"{authority.serial_number:x}" for authority in authorities),
+        ca_not_after=max(authority.not_valid_after_utc for authority in authorities),
+        ca_pem=b"".join(authority.public_bytes(serialization.Encoding.PEM) for authority in authorities),
+        certificate_pem=pem,
+        key_pem=key_pem,
+        revoked=load_revocations(files.revoked) if files.revoked else NO_REVOCATIONS,
+    )
+
+
+def _read(path: Path, purpose: str, *, is_secret: bool = False) -> bytes:
+    try:
+        content, mode = path.read_bytes(), path.stat().st_mode
+    except FileNotFoundError as error:
+        raise CertificateError(f"there is no file {path}: {purpose}") from error
+    except OSError as error:
+        raise CertificateError(f"cannot read {path} ({error.strerror}): {purpose}") from error
+    if is_secret and mode & 0o077:
+        raise CertificateError(f"{path} can be read by others: chmod 600 {path}")
+    return content
+
+
+def _file_version(path: Path) -> tuple[int, int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_ctime_ns, status.st_size
+
+
+def _parse_certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
+    try:
+        certificates = x509.load_pem_x509_certificates(pem)
+        certificates[0].public_key()  # raises for an unsupported key type
+    except (ValueError, UnsupportedAlgorithm) as error:
+        raise CertificateError(f"{path} is not a PEM certificate: replace it") from error
+    return certificates
+
+
+def _valid_authorities(path: Path, pem: bytes) -> list[x509.Certificate]:
+    """Return the CAs in a file that are valid now; there is at least one."""
+    authorities, now = _parse_certificates(path, pem), datetime.now(UTC)
+    valid = [each for each in authorities if each.not_valid_before_utc <= now <= each.not_valid_after_utc]
+    if not valid:
+        _require_valid_now(path, authorities[0])
+    return valid or authorities[:1]
+
+
+def _matching_key(files: TlsFiles, pem: bytes, leaf: x509.Certificate) -> bytes:
+    for block in PRIVATE_KEY_BLOCK.findall(pem) or [pem]:
+        try:
+            key = serialization.load_pem_private_key(block, password=None)
+        except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+            raise CertificateError(f"{files.key} is not an unencrypted PEM private key: replace it") from error
+        if key.public_key() == leaf.public_key():
+            return bytes(block)
+    raise CertificateError(f"{files.key} is not the key of {files.certificate}: replace both")
+
+
+def _require_valid_now(path: Path, certificate: x509.Certificate) -> None:
+    now, start, end = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    if now > end:
+        raise CertificateValidityError(f"{path} expired at {end:%Y-%m-%d %H:%M} UTC: replace it")
+    if now < start:
+        raise CertificateValidityError(
+            f"{path} is not valid before {start:%Y-%m-%d %H:%M} UTC: check this machine's clock"
+        )
+
+
+def _require_key_usage(path: Path, leaf: x509.Certificate, kind: PeerKind) -> None:
+    is_server = kind in (PeerKind.BANK, PeerKind.GATEWAY)
+    required = {ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if is_server else [])}
+    try:
+        allowed = set(leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
+    except x509.ExtensionNotFound:
+        return  # without the extension, every usage is allowed
+    if not required <= allowed:
+        usage = "serverAuth and clientAuth" if is_server else "clientAuth"
+        raise CertificateError(f"{path} needs the extended key usage {usage}: replace it")
+
+
+# Revocation
+
+
+def load_revocations(path: Path) -> RevocationList:
+    """Read a revocation list.
+
+    Raises `CertificateError`, also if the file is missing: losing it must not undo a revocation.
+    """
+    try:
+        return _parse_revocations(path.read_text(encoding="utf-8"))
+    except FileNotFoundError as error:
+        raise CertificateError(f"there is no file {path}: {_RESTORE_REVOCATIONS}") from error
+    except OSError as error:
+        raise CertificateError(f"cannot read {path}: {error.strerror}") from error
+    except (ValueError, RecursionError) as error:
+        raise CertificateError(f"{path} is not a list of revocations: {error}; {_RESTORE_REVOCATIONS}") from error
+
+
+def reload_revocations(tls: Tls) -> Tls:
+    """Return ``tls`` with the current revocation list. A missing or invalid file leaves the list as it was."""
+    path = tls.files.revoked
+    revoked = _cached_revocations(path, _file_version(path)) if path else None
+    return tls if revoked is None or revoked == tls.revoked else replace(tls, revoked=revoked)
+
+
+def refresh_for_peer(tls: Tls, peer: Identity) -> Tls:
+    """Return ``tls`` itself, unless ``peer`` was revoked since it was loaded and needs a new channel.
+
+    Costs one system call, so it can precede every RPC.
+    """
+    current = reload_revocations(tls)
+    return tls if current is tls or current.revoked.get(peer) == tls.revoked.get(peer) else current
+
+
+def is_revoked(revoked: RevocationList, identity: Identity, not_before: float) -> bool:
+    """Return whether a certificate of ``identity`` that is valid from the Unix time ``not_before`` is revoked."""
+    return identity in revoked and not_before < revoked[identity]
+
+
+def reissued_name(identity: Identity, revoked_at: int) -> str:
+    """Return the DNS name that only certificates issued after the revocation at ``revoked_at`` have."""
+    return f"r{revoked_at}.{identity.tls_name}"
+
+
+def expected_server_name(identity: Identity, revoked: RevocationList) -> str:
+    """Return the DNS name that a client requires in the certificate of ``identity``."""
+    return reissued_name(identity, revoked[identity]) if identity in revoked else identity.tls_name
+
+
+@lru_cache(maxsize=16)
+def _cached_revocations(path: Path, _version: object) -> RevocationList | None:
+    try:
+        return load_revocations(path)
+    except CertificateError:
+        return None
+
+
+def _parse_revocations(text: str) -> RevocationList:
+    document = json.loads(text, object_pairs_hook=_unique_keys)
+    rows = document.get("revoked") if isinstance(document, dict) else None
+    if not isinstance(rows, list):
+        raise ValueError("'revoked' must be a list")
+    revoked: dict[Identity, int] = {}
+    for index, row in enumerate(rows):
+        match row:
+            case {"identity": str(uri), "before": before} if type(before) is int and 0 < before < _UNIX_TIME_MAX:
+                identity = parse_identity(uri)
+                # A file merged by hand may list an identity twice. The later time revokes more.
+                revoked[identity] = max(before, revoked.get(identity, 0))
+            case _:
+                raise ValueError(f"revoked[{index}] must have an 'identity', and a Unix time in 'before'")
+    return MappingProxyType(revoked)
+
+
+def _unique_keys(members: list[tuple[str, object]]) -> dict[str, object]:
+    unique = dict(members)
+    if len(unique) < len(members):
+        raise ValueError("a key appears twice")
+    return unique
