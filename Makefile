@@ -7,7 +7,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling matrix coverage proto lock wheel clean floods login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -68,9 +68,6 @@ bench-peers: .venv-bench/.stamp ## the same loads on this project and on two Pos
 
 bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC for Python allows on this machine
 	$(PY) -m tests.benchmarks.ceiling $(OPTIONS)
-
-floods: setup ## measure how much each flood slows a well-behaved client; FOR=seconds each, NEWCOMER=1, SHARED=1
-	$(PY) -m tests.integration.security.campaign --for $(or $(FOR),20) $(if $(NEWCOMER),--newcomer) $(if $(SHARED),--shared)
 
 torture: setup ## 500 kills under load, judged by the files; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m orchestrator.chaos.run.torture --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)

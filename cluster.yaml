@@ -18,9 +18,6 @@ gateway:
   address: localhost:50052
   # A payment is declined if its banks have not voted within this time.
   # payment_timeout: 2s
-  # While a client with few requests is at work, those with many give way: so many of their calls begin together,
-  # or six times as many payments in bulk. More (up to 500) is faster for them, and slower for it. See SECURITY.md.
-  # crowd_batch: 2
 
 # Any number of banks, each with its own books in state/. A name has 2 to 16 characters from A-Z and 0-9, and starts
 # with a letter.

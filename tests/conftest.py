@@ -2,7 +2,6 @@
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -28,17 +27,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture
 def clock() -> Clock:
     return Clock()
-
-
-@pytest.fixture
-def written_back(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Path, int, int]]:
-    """Collect what the kernel is asked to write to the disk: the file, from which byte, and its size then."""
-    asked, advise = [], os.posix_fadvise
-
-    def note(descriptor: int, start: int, length: int, advice: int) -> None:
-        advise(descriptor, start, length, advice)
-        assert (length, advice) == (0, os.POSIX_FADV_DONTNEED)
-        asked.append((Path(f"/proc/self/fd/{descriptor}").resolve(), start, os.fstat(descriptor).st_size))
-
-    monkeypatch.setattr(os, "posix_fadvise", note)
-    return asked

@@ -19,16 +19,12 @@ from nodes.core.records import RECORDS_PAGE
 from nodes.core.recovery import Recovery
 from nodes.core.soundness import EPOCH_MAX
 from nodes.rpc.codec import write_contradiction, write_head, write_hold_record, write_key
+from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError
-from nodes.rpc.floods.pace import Pace
-from nodes.rpc.types import Context
 from nodes.storage.sqlite.chain_table import ChainTable
 
 _CUTS_KEPT = 3
 """How many audits can read at their own pace. For each, the node keeps the old state of accounts changed since."""
-
-_AUDITORS = "auditors"
-"""The name under which all auditors wait for a page: they share the operator's certificate."""
 
 
 class NotKept(Exception):
@@ -91,12 +87,9 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         self._standing = standing
         self._read = read
         self._thaw = thaw
-        self._pace = Pace(1)
-        """However many pages are requested, payments wait for one, some 10 ms, then run alone for as long."""
 
     async def ReadStanding(self, request: pb.ReadStandingRequest, context: Context) -> pb.ReadStandingResponse:
         """Return a page of accounts and holds as of the cut."""
-        await self._pace.begin(1, _AUDITORS)
         try:
             standing = self._standing(request.cut)
             accounts, has_more = standing.read_accounts(request.start, RECORDS_PAGE)
@@ -118,12 +111,10 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of records."""
-        await self._pace.begin(1, _AUDITORS)
         return self._read(*_page(request))
 
     async def ReadLinks(self, request: pb.ReadLinksRequest, context: Context) -> pb.ReadLinksResponse:
         """Return a page of the chain."""
-        await self._pace.begin(1, _AUDITORS)
         after, until = _page(request)
         heard = [
             pb.HeardHead(link=link, node=told.node, number=told.number, hash=told.hash)

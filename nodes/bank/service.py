@@ -16,8 +16,8 @@ from nodes.core.ledger import Account
 from nodes.core.soundness import EPOCH_MAX, Unsound
 from nodes.rpc.codec import read_key, write_head, write_hold_record, write_key
 from nodes.rpc.columns import write_columns
-from nodes.rpc.errors import RpcError, refuse_fields
-from nodes.rpc.types import Context
+from nodes.rpc.context import Context
+from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.sqlite.bank import BankStore
 
 _ID_BYTES = 16
@@ -156,7 +156,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     ) -> pb.GetTransactionsResponse:
         """Return what the books contain about a payment id."""
         if len(request.payment_id) != _ID_BYTES:
-            raise refuse_fields(("payment_id", f"must have {_ID_BYTES} bytes"))
+            raise invalid_fields(("payment_id", f"must have {_ID_BYTES} bytes"))
         holds = [hold for hold in self._loop.ledger.holds.values() if hold.payment_id == request.payment_id]
         entries = self._store.entries_of(request.payment_id)
         return pb.GetTransactionsResponse(transactions=[*map(write_entry, entries), *map(write_hold, holds)])

@@ -9,7 +9,6 @@ connections, and one for all other lanes. New connections change lanes only whil
 """
 
 import resource
-from pathlib import Path
 
 from nodes.common.errors import ConfigError
 
@@ -36,16 +35,3 @@ def count_connection_places() -> int:
             f"a node needs more than the {soft} open files that its limit allows: `ulimit -n {wanted}`"
         )
     return min(_CONNECTIONS_MAX, (soft - _OWN_FILES) // _SHARES)
-
-
-def list_descriptors() -> list[int]:
-    """Return the open descriptors of this process; OSError if none is left to look with."""
-    return [int(entry.name) for entry in Path("/proc/self/fd").iterdir()]
-
-
-def has_room_for_a_lane() -> bool:
-    """Return whether a lane could be filled with connections, on top of all that is open now."""
-    try:
-        return len(list_descriptors()) <= count_connection_places() + _OWN_FILES // 2
-    except (OSError, ConfigError):
-        return False

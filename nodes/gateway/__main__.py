@@ -36,7 +36,6 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.transaction_log import TransactionsFile
 from nodes.rpc.client_calls import log_calls
 from nodes.rpc.failed_handshakes import FailedHandshakes
-from nodes.rpc.floods.right_of_way import CROWD_BATCH
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
@@ -51,7 +50,6 @@ _LAST_DECISIONS_WITHIN_S = 0.5
 _SETTLE_WITHIN_S = 2.0
 _REVOKED_WITHIN_S = 0.4
 """How long a bank whose certificate was revoked has to show the next one before its link is cut."""
-_GIVES_WAY = "this client is slowed for others with fewer requests; a higher crowd_batch slows it less"
 
 
 def main() -> int:
@@ -61,12 +59,6 @@ def main() -> int:
     failpoint("gateway.start.untied")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
-
-
-def _parse_count(text: str) -> int:
-    if not (text.isdecimal() and int(text) > 0):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number above 0")
-    return int(text)
 
 
 def _parse_flags() -> argparse.Namespace:
@@ -80,12 +72,6 @@ def _parse_flags() -> argparse.Namespace:
     parser.add_argument("--transactions", type=Path, required=True, help="file for one JSON line per payment")
     parser.add_argument(
         "--payment-timeout", type=parse_duration, default=2.0, help="how long banks may take to vote (2s)"
-    )
-    parser.add_argument(
-        "--crowd-batch",
-        type=_parse_count,
-        default=CROWD_BATCH,
-        help=f"calls of busy clients that begin together while another client has few ({CROWD_BATCH})",
     )
     parser.add_argument(
         "--banks",
@@ -117,13 +103,9 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
         store,
         record=transactions.append,
         report=lambda found: log_contradiction(log, found),
-        crowd_batch=flags.crowd_batch,
     )
-    loop.right_of_way.on_giving_way = lambda crowd: log.info("giving_way", details=_GIVES_WAY, **crowd._asdict())
     logins = SessionManager(users, issuer, store.logins)
-    server = NodeServer(
-        flags.listen, tls, log, authenticate=logins.authenticate, denied=audit.deny, right_of_way=loop.right_of_way
-    )
+    server = NodeServer(flags.listen, tls, log, authenticate=logins.authenticate, denied=audit.deny)
     banks = Banks(loop, server, log, issuer)
     server.on_renewal = banks.renew
     payments = PaymentService(logins, loop, store, audit)

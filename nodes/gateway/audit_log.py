@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Payment
 from nodes.core.validation import format_payment_id
-from nodes.rpc.access import Caller, Denial
+from nodes.rpc.access import Denial
+from nodes.rpc.context import Caller
 from nodes.telemetry.audit_log import AuditLog, describe_caller
 from nodes.telemetry.call_log import name_peer
 from nodes.telemetry.logs import shorten
@@ -31,8 +32,8 @@ class PaymentAudit(AuditLog):
 
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Log that one payment of a batch was denied."""
-        assert caller.login is not None
-        about = {"payment_id": shorten(payment_id), "user": caller.login.user}
+        assert caller.principal is not None
+        about = {"payment_id": shorten(payment_id), "user": caller.principal.user}
         peer = name_peer(caller.identity)
         self.deny(Denial("PayMany", peer, caller.thumbprint, "PERMISSION_DENIED", shorten(details), about))
 

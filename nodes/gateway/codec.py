@@ -20,7 +20,7 @@ from nodes.core.models import (
 )
 from nodes.core.validation import Malformed, format_payment_id, parse_payment, parse_payment_id
 from nodes.rpc.columns import read_columns
-from nodes.rpc.errors import refuse_fields
+from nodes.rpc.errors import invalid_fields
 
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
 _NONE = Authority("", 0, 0)
@@ -43,7 +43,7 @@ def read_payment_id(text: str) -> bytes:
     try:
         return parse_payment_id(text)
     except Malformed as error:
-        raise refuse_fields(*error.violations) from error
+        raise invalid_fields(*error.violations) from error
 
 
 def read_votes(votes: bank_pb2.Votes) -> list[Vote]:

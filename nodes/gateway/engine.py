@@ -36,7 +36,6 @@ from nodes.gateway.batch import (
 from nodes.gateway.codec import read_votes
 from nodes.gateway.snapshots import Cuts
 from nodes.rpc.codec import read_head, read_keys
-from nodes.rpc.floods.right_of_way import CROWD_BATCH, RightOfWay
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.metrics import Durations
 
@@ -55,8 +54,7 @@ _SAID_MAX = 200
 class PaymentEngine:
     """The coordinator, its store and the links to the banks, driven in turns.
 
-    ``record`` is called with each turn's decisions, ``report`` with each contradiction. ``crowd_batch`` is the
-    ``batch`` of `RightOfWay`.
+    ``record`` is called with each turn's decisions, ``report`` with each contradiction.
     """
 
     def __init__(
@@ -66,7 +64,6 @@ class PaymentEngine:
         *,
         record: Callable[[Iterable[Decision]], None],
         report: Callable[[Contradiction], None],
-        crowd_batch: int = CROWD_BATCH,
     ) -> None:
         self.coordinator = coordinator
         recall(coordinator, store)
@@ -80,7 +77,6 @@ class PaymentEngine:
         self.durations = Durations()
         self._report = report
         self._inbox: Inbox[Event] = Inbox()
-        self.right_of_way = RightOfWay(crowd_batch, lambda: bool(coordinator.open or self._inbox))
         self._single_callers = 0
         """Calls in flight that brought one payment each."""
         self._most_callers = _Peak()
@@ -110,9 +106,6 @@ class PaymentEngine:
         lately = self._most_callers.lately(began)
         voters = self.coordinator.count_voters()
         several = max(lately, self._single_callers, voters)
-        if self.right_of_way.is_in_force():
-            # No more than a batch can come, and whoever has the right of way would wait here for nothing.
-            several = min(several, self.right_of_way.batch)
         if several < _SEVERAL:
             return
         until, gathered = began + min(_GATHERING_S_MAX, _GATHERING_S_EACH * several), 0

@@ -22,7 +22,6 @@ from nodes.core.validation import Malformed, format_payment_id, parse_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.logs import format_time
 from nodes.telemetry.rotating_file import is_in_place
-from nodes.telemetry.writeback import Writeback
 
 _OUTCOMES = {outcome: json.dumps(outcome.name.lower()) for outcome in Outcome}
 _REASONS = {reason: json.dumps(reason.name.lower() if reason else None) for reason in Reason}
@@ -41,7 +40,6 @@ class TransactionsFile:
         self._path = path
         self._store = store
         self._file: FileIO | None = None
-        self._writeback = Writeback()
         self.fault = ""
         """Why no lines can be written at present."""
         self._look_at_s = 0.0
@@ -93,7 +91,6 @@ class TransactionsFile:
         lines = "".join(map(_line, decisions)).encode()
         while lines:
             written = self._file.write(lines)
-            self._writeback.appended(self._file.fileno(), written)
             lines = lines[written:]
 
     def _write_missing(self) -> None:

@@ -19,7 +19,6 @@ whenever revocations or trusted authorities change (`nodes.rpc.live_streams`).
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import grpc
@@ -30,39 +29,9 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import NO_REVOCATIONS
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
+from nodes.rpc.context import Caller, Metadata, Principal
 from nodes.rpc.errors import CERTIFICATE, RpcError
-from nodes.rpc.floods.right_of_way import Requester
-from nodes.rpc.types import Metadata
 from nodes.security.tls import Peer
-
-
-class Login(NamedTuple):
-    """A user's login. ``role`` is an interbank.v1.Role, ``expires_at`` in seconds since 1970."""
-
-    user: str
-    role: int
-    token_id: str
-    expires_at: float
-
-
-class Caller(NamedTuple):
-    """The client: its certificate's identity and thumbprint, and the login if the RPC requires one."""
-
-    identity: Identity
-    thumbprint: str
-    login: Login | None
-    token: str = ""
-    """The token that proved the login."""
-
-    @property
-    def holder(self) -> str:
-        """Whom limits apply to, as in `Peer`."""
-        return self.identity.uri
-
-    @property
-    def requester(self) -> Requester:
-        """Who has the right of way, or gives way."""
-        return Requester(self.holder, self.login.user if self.login else "")
 
 
 class Denial(NamedTuple):
@@ -83,31 +52,14 @@ class Rule(NamedTuple):
     roles: frozenset[int]
 
 
-Authenticate = Callable[[str, str], Login]
+Authenticate = Callable[[str, str], Principal]
 """(token, thumbprint of the caller's certificate) -> login; raises `RpcError`."""
 
-_caller: ContextVar[Caller] = ContextVar("caller")
 _HEALTH = "grpc.health.v1.Health"
 _NOT_OFFERED = frozenset({f"/{_HEALTH}/List"})
 """A node has a single health status, so there is no list of them."""
 _ANY_CERTIFICATE = Rule(frozenset(PeerKind), frozenset())
 _NOBODY = Rule(frozenset(), frozenset())
-
-
-def current_caller() -> Caller:
-    """Return the caller of the method that runs now."""
-    return _caller.get()
-
-
-def current_user() -> str:
-    """Return the user behind the current call; empty if it was not admitted or requires no login."""
-    caller = _caller.get(None)
-    return caller.login.user if caller and caller.login else ""
-
-
-def set_caller(caller: Caller) -> None:
-    """Make `current_caller` return ``caller`` for the rest of this call."""
-    _caller.set(caller)
 
 
 def collect_rules(services: Iterable[str]) -> dict[str, Rule]:
@@ -201,7 +153,7 @@ class Gatekeeper:
         if rule.roles:
             self._check_login(method, rule, caller.token, caller.thumbprint)
 
-    def _check_login(self, method: str, rule: Rule, token: str, thumbprint: str) -> Login:
+    def _check_login(self, method: str, rule: Rule, token: str, thumbprint: str) -> Principal:
         assert self._authenticate is not None
         login = self._authenticate(token, thumbprint)
         if login.role not in rule.roles:

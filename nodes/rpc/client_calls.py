@@ -16,8 +16,8 @@ from google.protobuf.message import Message
 
 from interbank.names import Identity
 from nodes.common.tasks import is_cancelled
+from nodes.rpc.context import REQUEST_ID_KEY, Metadata
 from nodes.rpc.decoding import STREAM_ANSWER, UNARY_ANSWER, Bounds, guard_answer
-from nodes.rpc.types import REQUEST_ID_KEY, Metadata
 from nodes.telemetry.call_log import CALLED, CallLog, name_peer
 from nodes.telemetry.logs import EventLog, current_context
 

@@ -13,7 +13,7 @@ from grpc_status import rpc_status
 
 from nodes.common.tasks import this_task
 from nodes.core.validation import Violation
-from nodes.rpc.types import Context
+from nodes.rpc.context import Context
 
 CERTIFICATE = "certificate"
 """The field named as wrong when the caller's certificate is at fault."""
@@ -61,10 +61,77 @@ class RpcError(Exception):
         return rpc_status.to_status(status).trailing_metadata or ()
 
 
-def refuse_fields(*violations: Violation) -> RpcError:
-    """Return a refusal because of invalid fields."""
-    said = "; ".join(f"{field}: {description}" for field, description in violations)
-    return RpcError(grpc.StatusCode.INVALID_ARGUMENT, said, violations)
+class _StandardError(RpcError):
+    """An error whose class determines its status code."""
+
+    def __init__(
+        self,
+        message: str,
+        violations: Sequence[Violation] = (),
+        retry_after_s: float | None = None,
+        *,
+        about: str = "",
+    ) -> None:
+        super().__init__(self.code, message, violations, retry_after_s, about=about)
+
+
+class InvalidArgument(_StandardError):
+    """The request is invalid, whatever the state of the node."""
+
+    code = grpc.StatusCode.INVALID_ARGUMENT
+
+
+class Unauthenticated(_StandardError):
+    """The call has no valid token or password."""
+
+    code = grpc.StatusCode.UNAUTHENTICATED
+
+
+class PermissionDenied(_StandardError):
+    """The caller may not do this."""
+
+    code = grpc.StatusCode.PERMISSION_DENIED
+
+
+class NotFound(_StandardError):
+    """The requested item does not exist, or the caller may not know that it does."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+
+class FailedPrecondition(_StandardError):
+    """The request conflicts with the node's state. A retry fails in the same way."""
+
+    code = grpc.StatusCode.FAILED_PRECONDITION
+
+
+class Aborted(_StandardError):
+    """The caller must restart the sequence of calls that this one belongs to."""
+
+    code = grpc.StatusCode.ABORTED
+
+
+class ResourceExhausted(_StandardError):
+    """A limit is reached. The caller may retry if ``retry_after_s`` is set."""
+
+    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+class Unavailable(_StandardError):
+    """The node cannot serve the request now. The caller may retry."""
+
+    code = grpc.StatusCode.UNAVAILABLE
+
+
+class DataLoss(_StandardError):
+    """Records are lost or contradict each other. An operator must intervene."""
+
+    code = grpc.StatusCode.DATA_LOSS
+
+
+def invalid_fields(*violations: Violation) -> InvalidArgument:
+    """Return the error for a request with invalid fields, each given as (field, description)."""
+    return InvalidArgument("; ".join(f"{field}: {description}" for field, description in violations), violations)
 
 
 async def tell_refusal(context: Context, refusal: RpcError) -> NoReturn:

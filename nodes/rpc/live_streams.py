@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from nodes.common.tasks import this_task
+from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError
-from nodes.rpc.types import Context
 
 
 @dataclass(eq=False, slots=True)

@@ -11,8 +11,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank.tls import Tls
 from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
+from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
-from nodes.rpc.types import Context
 
 _AUTHORITY_TOLD_BEFORE = timedelta(weeks=4)
 """It is not renewed automatically, since banks and clients on other hosts have to be given the new one."""

@@ -21,10 +21,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.common.ports import find_free_address
 from nodes.rpc.access import Authenticate, Denial, Gatekeeper, collect_rules
 from nodes.rpc.decoding import STREAM_BYTES_MAX
-from nodes.rpc.floods.guard import FloodGuard
-from nodes.rpc.floods.right_of_way import RightOfWay
 from nodes.rpc.health_service import HealthService
-from nodes.rpc.methods import METADATA_BYTES_MAX, Methods
 from nodes.rpc.server_calls import ServerCalls
 from nodes.security.tls import ServerCertificate, reload_server_tls
 from nodes.telemetry.logs import EventLog
@@ -33,7 +30,7 @@ _OPTIONS: list[tuple[str, Any]] = [
     *(option for option in CONNECTION_OPTIONS if option[0] != "grpc.max_receive_message_length"),
     ("grpc.max_receive_message_length", STREAM_BYTES_MAX),
     # gRPC applies this limit to each frame only; `Methods` checks the total.
-    ("grpc.max_metadata_size", METADATA_BYTES_MAX),
+    ("grpc.max_metadata_size", 16 * 1024),
     # Nothing here is worth compressing, and 4 KB of zeros would become 4 MB in memory. Such calls get
     # UNIMPLEMENTED.
     ("grpc.compression_enabled_algorithms_bitset", 1),
@@ -76,7 +73,6 @@ class NodeServer:
         *,
         authenticate: Authenticate | None = None,
         denied: Callable[[Denial], None] = lambda _: None,
-        right_of_way: RightOfWay | None = None,
     ) -> None:
         self.port = 0
         self.certificate = ServerCertificate(tls, log)
@@ -89,12 +85,10 @@ class NodeServer:
         self._log = log
         self._authenticate = authenticate
         self._denied = denied
-        self._right_of_way = right_of_way or RightOfWay()
         self._handlers: dict[str, Any] = {}
         """By ``/package.Service/Method``."""
         self._health = HealthService()
         self._servers: list[grpc.aio.Server] = []
-        """One for each lane."""
         self.add(health_pb2_grpc.add_HealthServicer_to_server, self._health)
 
     def add(self, add_to_server: Callable[[Any, grpc.aio.Server], None], servicer: Any) -> None:
@@ -116,21 +110,19 @@ class NodeServer:
         gatekeeper = Gatekeeper(self.tls.identity.cluster, rules, self._authenticate)
         gatekeeper.revoked = self.tls.revoked
         options = [*_OPTIONS, ("grpc.max_allowed_incoming_connections", count_connection_places())]
-        floods = FloodGuard(self._log, self._denied, self._right_of_way)
-        calls = ServerCalls(gatekeeper, self._log, floods, self._denied)
-        methods = {method: calls.wrap(method, self._handlers[method]) for method in rules}
-        handlers = [Methods(methods, floods, self._log)]
-        # Without this the first could join a server of another process, and each would get half of the calls.
-        servers = [self._bind(address, handlers, [*options, ("grpc.so_reuseport", 0)])]
-        address = f"{address.rpartition(':')[0]}:{self.port}"
-        floods.lanes.share(self.port)
-        servers += [self._bind(address, handlers, options) for _ in range(1, floods.lanes.count)]
-        floods.listen_on(self.port)
-        self._servers, self._gatekeeper, self._calls, self._floods = servers, gatekeeper, calls, floods
-        await floods.lanes.start(servers)
+        calls = ServerCalls(gatekeeper, self._log, self._denied)
+        handlers = [
+            grpc.method_handlers_generic_handler(service, {name: calls.wrap(method, self._handlers[method])})
+            for method in rules
+            for _, service, name in [method.split("/")]
+        ]
+        # Without this the server could share its port with another process, and each would get half of the calls.
+        server = self._bind(address, handlers, [*options, ("grpc.so_reuseport", 0)])
+        self._servers, self._gatekeeper, self._calls = [server], gatekeeper, calls
+        await server.start()
         self._log.info("listening", address=self._listen, port=self.port, serial=self.certificate.serial)
 
-    def _bind(self, address: str, handlers: list[Methods], options: list[tuple[str, Any]]) -> grpc.aio.Server:
+    def _bind(self, address: str, handlers: list[Any], options: list[tuple[str, Any]]) -> grpc.aio.Server:
         server = grpc.aio.server(handlers=handlers, options=options)
         try:
             self.port = server.add_secure_port(address, self.certificate.credentials())
@@ -179,6 +171,4 @@ class NodeServer:
         """Report NOT_SERVING, give calls in flight up to ``grace_s`` to end, then stop."""
         self._health.end()
         if self._servers:
-            self._floods.lanes.close()
             await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
-            self._floods.close()

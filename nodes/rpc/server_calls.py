@@ -10,9 +10,8 @@ clients that flood it are turned away (`nodes.rpc.floods`).
 
 import asyncio
 import re
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from os import urandom
 from typing import Any, NamedTuple, NoReturn
 
@@ -20,15 +19,11 @@ import grpc
 from google.protobuf.message import Message
 
 from nodes.common.process import die_of
-from nodes.rpc.access import Caller, Denial, Gatekeeper, current_user, set_caller
-from nodes.rpc.decoding import STREAM, UNARY, Request, Unreadable, guard, require_message
+from nodes.rpc.access import Denial, Gatekeeper
+from nodes.rpc.context import REQUEST_ID_KEY, Caller, Context, Metadata, current_user, peer_host, set_caller
+from nodes.rpc.decoding import STREAM, UNARY, Request, guard, require_message
 from nodes.rpc.errors import RpcError, tell_refusal
-from nodes.rpc.floods.capacity import STREAMS_MAX, UNARY_CALLS_MAX, Capacity
-from nodes.rpc.floods.connections import read_host
-from nodes.rpc.floods.guard import FloodGuard
-from nodes.rpc.floods.refusals import Refusals
 from nodes.rpc.live_streams import LiveStreams
-from nodes.rpc.types import REQUEST_ID_KEY, Context, Metadata
 from nodes.security.tls import Peer, read_peer
 from nodes.storage.sqlite.database import DISK_FAILURES
 from nodes.telemetry.call_log import SERVED, CallLog, name_caller
@@ -75,19 +70,10 @@ class ServerCalls:
     ``denied`` is called for each call that its caller is not allowed to make.
     """
 
-    def __init__(
-        self, gatekeeper: Gatekeeper, log: EventLog, floods: FloodGuard, denied: Callable[[Denial], None]
-    ) -> None:
+    def __init__(self, gatekeeper: Gatekeeper, log: EventLog, denied: Callable[[Denial], None]) -> None:
         self._gatekeeper = gatekeeper
         self._log = log
-        self._floods = floods
         self._denied = denied
-        self._unary_calls = Capacity("calls", UNARY_CALLS_MAX)
-        self._looks = Capacity("monitoring calls", UNARY_CALLS_MAX)
-        self._streams = Capacity("streams", STREAMS_MAX)
-        self._payment_streams = Capacity("payment streams", _PAY_MANY_STREAMS_MAX)
-        self._watches = Capacity("monitoring streams", STREAMS_MAX)
-        self._refusals = Refusals(time.monotonic)
         self._live = LiveStreams()
 
     def end_refused(self) -> None:
@@ -115,20 +101,10 @@ class ServerCalls:
         raise ValueError(f"{method} takes a stream and returns one response: such calls are not guarded")
 
     def _wrap_unary(self, method: str, behaviour: Unary) -> Unary:
-        is_watch = method in _WATCHING
-        capacity = self._looks if is_watch else self._unary_calls
 
         async def serve(incoming: _Incoming, request: Message) -> Message:
-            # A revoked certificate must not make a crowd of its successor, nor take its places.
-            self._gatekeeper.identify(incoming.peer)
-            with self._floods.count(incoming.context, incoming.peer, incoming.metadata) as client:
-                await self._floods.wait(client, is_watch=is_watch)
-                caller = self._admit(incoming, capacity)
-                try:
-                    self._floods.begun(incoming.context, caller)
-                    return await behaviour(request, incoming.context)
-                finally:
-                    capacity.give_back(caller.holder)
+            self._admit(incoming)
+            return await behaviour(request, incoming.context)
 
         async def call(asked: Request, context: Context) -> Message:
             try:
@@ -136,7 +112,6 @@ class ServerCalls:
                 lines = incoming.lines
                 try:
                     request = require_message(asked)
-                    self._floods.asked(context, request)
                     lines.asked(request)
                     response = await serve(incoming, request)
                     lines.answered(response)
@@ -144,10 +119,8 @@ class ServerCalls:
                     await self._fail(error, incoming)
                 finally:
                     lines.ended()
-                    self._floods.answered(context)
-            except asyncio.CancelledError:
-                self._floods.charge(method, context)
-                raise
+            finally:
+                pass
             return response
 
         return call
@@ -155,14 +128,10 @@ class ServerCalls:
     def _wrap_stream(
         self, method: str, behaviour: Stream
     ) -> Callable[[AsyncIterator[Request], Context], Awaitable[None]]:
-        # Take all places before telling the caller that it was admitted: one that sends already would miss a
-        # refusal.
-        rooms = (self._streams, self._payment_streams) if method == _PAY_MANY else (self._streams,)
-
         # Not a generator: gRPC would write what that yields. When `end_refused` ended a stream at that moment, it
         # would cancel gRPC's code instead of this, and the caller would never be told.
         async def call(asked: AsyncIterator[Request], context: Context) -> None:
-            async with self._carry(method, context, *rooms) as (incoming, caller):
+            async with self._carry(method, context) as (incoming, caller):
                 # Whoever opens a stream learns at once that it was admitted, and the id under which it is logged.
                 await context.send_initial_metadata(((REQUEST_ID_KEY, incoming.request_id),))
                 async with aclosing(behaviour(self._read(asked, incoming, caller), context)) as responses:
@@ -177,31 +146,31 @@ class ServerCalls:
 
         async def call(asked: Request, context: Context) -> Message:
             # Not counted among the streams: anybody may watch, and could lock the gateway out of its banks.
-            async with self._carry(method, context, self._watches):
+            async with self._carry(
+                method,
+                context,
+            ):
                 return await behaviour(require_message(asked), context)
 
         return call
 
     @asynccontextmanager
-    async def _carry(
-        self, method: str, context: Context, *rooms: Capacity
-    ) -> AsyncIterator[tuple[_Incoming, Caller]]:
+    async def _carry(self, method: str, context: Context) -> AsyncIterator[tuple[_Incoming, Caller]]:
         """Admit and log a stream, and tell its caller if it fails."""
         try:
             incoming = await self._take_up(method, context)
             lines = incoming.lines
             try:
                 lines.opened()
-                with self._hold(incoming, *rooms) as caller:
+                with self._hold(incoming) as caller:
                     yield incoming, caller
                 lines.closed()
             except Exception as error:
                 await self._fail(error, incoming)
             finally:
                 lines.ended()
-        except asyncio.CancelledError:
-            self._floods.charge(method, context)
-            raise
+        finally:
+            pass
 
     async def _fail(self, error: Exception, incoming: _Incoming) -> NoReturn:
         """Log an error in full, and tell the caller only what is meant for it."""
@@ -215,26 +184,19 @@ class ServerCalls:
             refusal = RpcError(grpc.StatusCode.INTERNAL, f"internal error {lines.bug(error)}")
             if isinstance(error, DISK_FAILURES):
                 die_of(error)
-        if isinstance(refusal, Unreadable):
-            self._floods.charge(incoming.method, context, size=refusal.size)
         if refusal.code in _DENIED:
             peer = incoming.peer
             said = refusal.code.name, shorten(refusal.message)
             # Never a user named by the request: anybody could make others appear here.
             user = refusal.about or current_user()
-            about = lines.about | ({"user": user} if user else {}) | {"host": read_host(incoming.context.peer())}
+            about = lines.about | ({"user": user} if user else {}) | {"host": peer_host(incoming.context)}
             self._denied(Denial(incoming.method, name_caller(peer), peer.thumbprint, *said, about))
         lines.failed(refusal.code, refusal.message)
-        if refusal.code in _TOLD_LATE:
-            await self._refusals.wait(incoming.peer.holder, refusal.retry_after_s)
         await tell_refusal(context, refusal)
 
     async def _take_up(self, method: str, context: Context) -> _Incoming:
         """Identify the caller, and start logging the call. Calls from a caller that is cut off are not logged."""
-        self._floods.known(context)
         peer = read_peer(context.auth_context())
-        if refusal := self._floods.turn_away(context, peer):
-            await tell_refusal(context, refusal)
         metadata: Metadata = tuple(context.invocation_metadata() or ())
         request_id = _request_id(metadata)
         known = {"request_id": request_id, "rpc": method, "peer": name_caller(peer)}
@@ -242,26 +204,15 @@ class ServerCalls:
         use_context(lines.context)
         return _Incoming(method, context, peer, metadata, request_id, lines)
 
-    def _admit(self, incoming: _Incoming, capacity: Capacity) -> Caller:
-        """Admit a call if it is allowed and there is room. Its place must be given back."""
-        capacity.require_room()
+    def _admit(self, incoming: _Incoming) -> Caller:
         caller = self._gatekeeper.admit(incoming.method, incoming.peer, incoming.metadata)
-        capacity.take(caller.holder)
-        self._floods.admitted(caller)
         set_caller(caller)
         return caller
 
     @contextmanager
-    def _hold(self, incoming: _Incoming, *rooms: Capacity) -> Iterator[Caller]:
-        """Admit a stream if it is allowed and all of ``rooms`` have room, and track it until it ends."""
-        with ExitStack() as taken:
-            caller = self._admit(incoming, rooms[0])
-            taken.callback(rooms[0].give_back, caller.holder)
-            for room in rooms[1:]:
-                room.take(caller.holder)
-                taken.callback(room.give_back, caller.holder)
-            taken.enter_context(self._live.hold(incoming.context))
-            yield caller
+    def _hold(self, incoming: _Incoming) -> Iterator[Caller]:
+        with self._live.hold(incoming.context):
+            yield self._admit(incoming)
 
     async def _read(
         self, asked: AsyncIterator[Request], incoming: _Incoming, caller: Caller
@@ -272,7 +223,6 @@ class ServerCalls:
             async for request in requests:
                 self._gatekeeper.admit_again(incoming.method, caller)
                 message = require_message(request)
-                self._floods.asked(incoming.context, message)
                 incoming.lines.sent(message)
                 yield message
 

@@ -17,8 +17,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from nodes.rpc.access import Caller, Denial
-from nodes.rpc.floods.debts import Debts
+from nodes.common.limits import LeakyBuckets
+from nodes.rpc.access import Denial
+from nodes.rpc.context import Caller
 from nodes.telemetry.call_log import name_peer
 from nodes.telemetry.logs import format_time, shorten
 from nodes.telemetry.rotating_file import RotatingFile
@@ -36,7 +37,7 @@ class AuditLog:
         self._file = RotatingFile(path, _FILE_BYTES_MAX, keeps_all=True)
         self._clock = clock
         self._lines: list[str] = []
-        self._denials = Debts(clock, melts_each_s=_DENIALS_EACH_S, debtors_max=_DENIED_MAX)
+        self._denials = LeakyBuckets(clock, leak_rate=_DENIALS_EACH_S, max_keys=_DENIED_MAX)
         self._denials_left_out = 0
 
     def note(self, caller: Caller, did: str, **more: Any) -> None:
@@ -47,8 +48,8 @@ class AuditLog:
 
     def deny(self, denial: Denial) -> None:
         """Record a denial."""
-        if self._denials.owe(denial.thumbprint) > _DENIALS_AT_ONCE:
-            self._denials.owe(denial.thumbprint, -1)
+        if self._denials.add(denial.thumbprint) > _DENIALS_AT_ONCE:
+            self._denials.add(denial.thumbprint, -1)
             self._denials_left_out += 1
             return
         line = {
@@ -102,8 +103,8 @@ class AuditLog:
 def describe_caller(caller: Caller) -> str:
     """Return the JSON members that identify a caller."""
     known = {"certificate": name_peer(caller.identity), "thumbprint": caller.thumbprint}
-    if caller.login is not None:
-        known |= {"user": caller.login.user, "login": caller.login.token_id}
+    if caller.principal is not None:
+        known |= {"user": caller.principal.user, "login": caller.principal.token_id}
     return json.dumps(known, separators=(",", ":"))[1:-1]
 
 

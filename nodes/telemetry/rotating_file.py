@@ -12,7 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from nodes.common.errors import ConfigError, complain
-from nodes.telemetry.writeback import Writeback
 
 _FILE_BYTES_MAX = 20 * 1024 * 1024
 _FILES_KEPT = 5
@@ -34,7 +33,6 @@ class RotatingFile:
         """Why lines cannot be written now; empty if they can."""
         self._lost = 0
         self._look_at_s = 0.0
-        self._writeback = Writeback()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._open()
@@ -53,7 +51,6 @@ class RotatingFile:
         except OSError as error:
             self._note_lost(error, lines.count(b"\n"))
         else:
-            self._writeback.appended(self._descriptor, len(lines))
             self._note_written()
 
     def flush(self) -> None:

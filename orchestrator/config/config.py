@@ -30,7 +30,6 @@ from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY, Link, make_links
 
 _DURATION_MAX_S = 3600.0
-_CROWD_BATCH_MAX = 500
 _EVERYWHERE = ("0.0.0.0", "[::]")  # noqa: S104 - looked for, not listened at
 _THIS_MACHINE = re.compile(r"localhost|127\..*|0\.0\.0\.0|\[::1?\]")
 _OTHERS_NAMES = ("ca", "gateway", "operator", "shell")
@@ -66,12 +65,6 @@ def _parse_give_up(value: object) -> tuple[int, float]:
     if match is None or int(match["starts"]) < 1:
         raise ValueError(f"{value!r} is not of the form '5 starts in 10s'")
     return int(match["starts"]), _check_duration(match["window"])
-
-
-def _parse_crowd_batch(value: object) -> int:
-    if isinstance(value, str) and re.fullmatch("[0-9]{1,4}", value) and 1 <= int(value) <= _CROWD_BATCH_MAX:
-        return int(value)
-    raise ValueError(f"{value!r} is not a whole number from 1 to {_CROWD_BATCH_MAX}")
 
 
 def _check_address(value: str) -> str:
@@ -121,11 +114,10 @@ class _Model(BaseModel):
 
 
 class GatewayConfig(_Model):
-    """Where the gateway listens, how long banks may take to vote, and how far busy clients give way."""
+    """Where the gateway listens, and how long banks may take to vote."""
 
     address: Address = "localhost:50052"
     payment_timeout: Duration = 2.0
-    crowd_batch: Annotated[int, BeforeValidator(_parse_crowd_batch)] = 2
 
 
 class BankConfig(_Model):

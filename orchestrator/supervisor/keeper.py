@@ -80,7 +80,6 @@ class Keeper:
         self._usage = Usage()
         self._last_lines: list[str] = []
         self._last_code: int | None = None
-        self._turns = 0
         self._silent_from: tuple[float, float] | None = None
         """When the process fell silent, and how much CPU time it had used by then; both in seconds."""
 
@@ -143,12 +142,7 @@ class Keeper:
             return
         if "error" in answer:
             self.lose_sight(f"no answer: {answer['error']}")
-            is_alive = answer["is_shut_out"] and self._has_turned(self._process)
-            if is_alive and self.life.state is State.RUNNING:
-                # A flood from this host kept the question from arriving. Killing the node would help the attacker.
-                self._tell(Answered())
-            else:
-                self._tell(Unanswered(answer["waited_s"], self._is_at_work(self._process)))
+            self._tell(Unanswered(answer["waited_s"], self._is_at_work(self._process)))
         elif answer["instance"] != self._instance:
             reason = f"another process answers at {self.launch.address}"
             self._health = Health(reason=reason)
@@ -189,11 +183,6 @@ class Keeper:
             "last_code": self._last_code,
             "last_lines": self._last_lines if self.life.state in (State.FATAL, State.BACKOFF) else [],
         }
-
-    def _has_turned(self, process: Process) -> bool:
-        """Return whether the process has run at all since the last call, even if only to wait for something."""
-        before, self._turns = self._turns, process.turns()
-        return self._turns != before
 
     def _is_at_work(self, process: Process) -> bool:
         """Return whether a process that does not answer has been busy since it fell silent."""

@@ -99,7 +99,6 @@ def _command_gateway(config: ClusterConfig) -> tuple[str, ...]:
         transactions=folder.logs / "transactions.json",
         audit=folder.logs / "audit.log",
         payment_timeout=f"{config.gateway.payment_timeout:g}s",
-        crowd_batch=config.gateway.crowd_batch,
         banks=folder.bank_list,
         **_test_flags(config, "gateway"),
     )

@@ -19,13 +19,11 @@ from interbank.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_tls, rel
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import complain
 from nodes.common.file_watch import FileWatch
-from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.probing import Unreachable, run_prober
 
 _SILENT_AFTER_S = 1.0
 """A node that has not answered after this time is reported as silent, and again each time that it passes."""
 _ASKED_AGAIN_AFTER_S = 60.0
-_CONNECT_WITHIN_S = 0.5
 _ANSWER_BYTES_MAX = 2 * 1024 * 1024
 """Room for 30,000 revocations, which every node reports. As JSON the answer is at most six times as long."""
 _WORDS_MAX = 1000
@@ -86,8 +84,7 @@ class GrpcAsker:
         try:
             status = await self._hear()
         except (TimeoutError, grpc.aio.AioRpcError) as error:
-            is_shut_out = await _is_shut_out(self._order["address"])
-            raise Unreachable(_explain(error), is_shut_out=is_shut_out) from error
+            raise Unreachable(_explain(error)) from error
         if status is None:  # gRPC's result for bytes that it cannot parse
             raise Unreachable("its answer cannot be read")
         try:
@@ -123,19 +120,6 @@ def _explain(error: TimeoutError | grpc.aio.AioRpcError) -> str:
     # a handshake failed: then the reason is followed by "OK".
     said = (error.details() or "").removesuffix(": OK").rpartition(": ")[2]
     return f"{error.code().name}: {_make_short(said)}"
-
-
-async def _is_shut_out(address: str) -> bool:
-    """Return whether new connections are silently dropped, as a node does to a host that floods it."""
-    try:
-        async with asyncio.timeout(_CONNECT_WITHIN_S):
-            _, writer = await asyncio.open_connection(*split_address(address), happy_eyeballs_delay=0.1)
-    except TimeoutError:
-        return True
-    except OSError:
-        return False
-    writer.close()
-    return False
 
 
 def _read_status(status: operator_pb2.GetStatusResponse, role: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ It talks JSON lines with the supervisor:
           "instance": "..."}
     in   {"forget": "HDFC"}
     out  {"node": "HDFC", "instance": "...", "is_ready": true, "not_ready_reason": "", "detail": {...}}
-    out  {"node": "HDFC", "error": "...", "waited_s": 1.0, "asked_for": "...", "is_shut_out": false}
+    out  {"node": "HDFC", "error": "...", "waited_s": 1.0, "asked_for": "..."}
 
 A node is polled quickly until it is first ready, then once every interval. The supervisor judges whether an
 answer comes from the right instance. The prober ends at the end of its input.
@@ -28,15 +28,7 @@ _FAST_FOR_S = 10.0
 
 
 class Unreachable(Exception):
-    """The node did not answer; the message says why.
-
-    With ``is_shut_out`` the question may not have arrived: the port neither accepts nor
-    refuses connections from here.
-    """
-
-    def __init__(self, message: str, *, is_shut_out: bool = False) -> None:
-        super().__init__(message)
-        self.is_shut_out = is_shut_out
+    """The node did not answer; the message says why."""
 
 
 class Asker(Protocol):
@@ -97,7 +89,7 @@ async def _ask(asker: Asker, order: dict[str, Any]) -> dict[str, Any]:
         return {"node": order["watch"], **await asker.ask()}
     except Unreachable as error:
         waited_s = round(time.monotonic() - asked_s, 3)
-        about = {"waited_s": waited_s, "asked_for": order["instance"], "is_shut_out": error.is_shut_out}
+        about = {"waited_s": waited_s, "asked_for": order["instance"]}
         return {"node": order["watch"], "error": str(error), **about}
 
 

@@ -105,13 +105,6 @@ class Process:
             return 0.0
         return float(times.user + times.system)
 
-    def turns(self) -> int:
-        """Return how often the child's main thread has blocked, a count that grows while its event loop runs."""
-        try:
-            return int(self._psutil.num_ctx_switches().voluntary)
-        except psutil.Error:
-            return 0
-
     def last_lines(self, count: int) -> list[str]:
         """Return the last lines that this child printed, oldest first; if none, whether the disk is to blame."""
         lines = _read_tail(self._output, self._output_from)[-count:]

@@ -51,7 +51,7 @@ from interbank.tls import Tls, dial, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.tasks import cancel_all, is_cancelled
-from nodes.rpc.types import PAYMENT_ID_ECHOED_MAX, REQUEST_ID_KEY
+from nodes.rpc.context import PAYMENT_ID_ECHOED_MAX, REQUEST_ID_KEY
 
 _CALL_TIMEOUT_S = 5.0
 _MESSAGE_ITEMS_MAX = 1024

@@ -8,8 +8,8 @@ from nodes.core.coordinator import Answer, BankAway, BankUnknown, Contradicted, 
 from nodes.core.models import Payment, make
 from nodes.core.validation import Malformed
 from nodes.gateway.codec import read_payment
-from nodes.rpc.access import Caller
-from nodes.rpc.errors import RpcError, refuse_fields
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import RpcError, invalid_fields
 
 RETRY_AFTER_S = 0.5
 
@@ -19,7 +19,7 @@ def read_own_payment(request: pb.PayRequest, user: str) -> Payment | RpcError:
     try:
         payment = read_payment(request)
     except Malformed as error:
-        return refuse_fields(*error.violations)
+        return invalid_fields(*error.violations)
     if payment.payer != user:
         return RpcError(grpc.StatusCode.PERMISSION_DENIED, f"{user} may not pay from {request.payer_account}")
     return payment

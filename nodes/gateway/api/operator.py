@@ -12,11 +12,10 @@ from nodes.gateway.codec import read_payment_id, write_decision, write_open_paym
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.in_doubt import judge_in_doubt, resolve_in_doubt
 from nodes.gateway.snapshots import CutImpossible
-from nodes.rpc.access import current_caller
 from nodes.rpc.codec import write_head
 from nodes.rpc.columns import write_columns
+from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RpcError
-from nodes.rpc.types import Context
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe

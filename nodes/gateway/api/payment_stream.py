@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from operator import countOf
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -19,24 +18,16 @@ from nodes.gateway.api.errors import RETRY_AFTER_S, explain, note_authority, rea
 from nodes.gateway.audit_log import PaymentAudit
 from nodes.gateway.batch import Begin
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.stream_pace import StreamPace
-from nodes.rpc.access import Caller, current_caller, current_user
+from nodes.rpc.context import PAYMENT_ID_ECHOED_MAX, Caller, current_caller, current_user
 from nodes.rpc.errors import RpcError
-from nodes.rpc.types import PAYMENT_ID_ECHOED_MAX
 
 _ITEMS_MAX = 4096
 _OPEN_MAX = 4096
 """The most payments that one user may have in flight over all streams, since others queue behind them. Also the
 most that one stream may have in flight or with unread results."""
-_BYTES_EACH_MAX = 1024
-"""No payment is larger, but a message may contain other data."""
 _RESULTS_MAX = 512
 """Results in one message: each may carry a kilobyte of errors, and take four in memory."""
 _CLIENTS_PAUSE_WITHIN_S = 0.2
-_THERE_WITHIN_S = 0.003
-"""gRPC does not show how many messages wait. One that comes this soon, before the last is answered, has waited."""
-_QUEUED_MAX = 16
-"""So many in a row make a crowd, but a small one: it may be an honest client that is merely fast."""
 
 
 class PaymentStreams:
@@ -52,7 +43,6 @@ class PaymentStreams:
         """Limits each user's payments in flight on streams."""
         self._reading: set[asyncio.Task[None]] = set()
         self._is_ending = asyncio.Event()
-        self._pace = StreamPace(self._reading, loop.right_of_way)
 
     async def end(self) -> None:
         """Begin no more payments, and end each stream once it has answered those that have begun.
@@ -69,7 +59,7 @@ class PaymentStreams:
     async def carry(self, requests: AsyncIterator[pb.PayManyRequest]) -> AsyncIterator[pb.PayManyResponse]:
         """Carry out the payments of the current call, and yield their results."""
         caller, room = current_caller(), self._rooms.setdefault(current_user(), _Room())
-        stream = _PaymentStream(caller, self._loop, self._audit, self._pace, room, self._is_ending)
+        stream = _PaymentStream(caller, self._loop, self._audit, room, self._is_ending)
         reading = asyncio.create_task(stream.read(requests, partial(self._require_login, caller)))
         self._reading.add(reading)
         try:
@@ -128,16 +118,14 @@ class _PaymentStream:
         caller: Caller,
         loop: PaymentEngine,
         audit: PaymentAudit,
-        pace: StreamPace,
         users_room: _Room,
         is_ending: asyncio.Event,
     ) -> None:
-        assert caller.login is not None, "the access rule of PayMany asks for a login"
+        assert caller.principal is not None, "the access rule of PayMany asks for a login"
         self._caller = caller
-        self._client = caller.requester
+        self._user = caller.principal.user
         self._audit = audit
         self._loop = loop
-        self._pace = pace
         self._users_room = users_room
         self._is_ending = is_ending
         self._room = _Room()
@@ -145,26 +133,15 @@ class _PaymentStream:
 
     async def read(self, requests: AsyncIterator[pb.PayManyRequest], require_login: Callable[[], object]) -> None:
         """Begin all payments that come, no faster than earlier ones end."""
-        queued, asked_s = 0, time.monotonic()
         try:
             async for request in requests:
-                was_there = self._room.taken > 0 and time.monotonic() - asked_s < _THERE_WITHIN_S
-                queued = min(queued + 1, _QUEUED_MAX) if was_there else 0
                 failpoint("gateway.pay-many.read")
                 _require_few(len(request.payments))
-                items, begun = max(1, len(request.payments), request.ByteSize() // _BYTES_EACH_MAX), 0
-                while begun < items:
-                    some = await self._pace.process_batch(
-                        self._client, items - begun, self._users_room.taken + queued
-                    )
-                    await self._users_room.wait()
-                    some = self._pace.cut(self._client, some)  # somebody may have come in the meantime
-                    # A thief of a login can have payments wait for a minute, in which its user may have ended it.
-                    require_login()
-                    self._begin_all(request.payments[begun : begun + some])
-                    begun += some
+                await self._users_room.wait()
+                # A thief of a login can have payments wait for a minute, in which its user may have ended it.
+                require_login()
+                self._begin_all(request.payments)
                 await self._room.wait()
-                asked_s = time.monotonic()
         finally:
             self._results.put(None)
 
@@ -176,10 +153,6 @@ class _PaymentStream:
             is_reading = is_reading and len(results) == len(gathered)
             for start in range(0, len(results), _RESULTS_MAX):
                 sent = results[start : start + _RESULTS_MAX]
-                refused = countOf(map(type, sent), _RefusedItem)
-                while refused:
-                    # They cost the client nothing, and the gateway as much as payments that begin.
-                    refused -= await self._pace.process_batch(self._client, refused, self._users_room.taken)
                 failpoint("gateway.pay-many.unanswered")
                 yield _write_results(sent)
             # Only now, so that no more payments begin for a caller that does not read the results.
@@ -191,7 +164,7 @@ class _PaymentStream:
         self._room.take(len(items))
         self._users_room.take(len(items))
         refusal = _refuse_at_end() if self._is_ending.is_set() else None
-        asked = [(item.payment_id, refusal or read_own_payment(item, self._client.user)) for item in items]
+        asked = [(item.payment_id, refusal or read_own_payment(item, self._user)) for item in items]
         self._audit.pay(self._caller, [payment for _, payment in asked if not isinstance(payment, RpcError)])
         self._loop.begin(self._accept(asked, time.time_ns() // 1000))
 

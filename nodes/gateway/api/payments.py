@@ -5,20 +5,16 @@ payment.proto). What remains is ownership: customers act only on their own accou
 payments, and anything of another user's looks as if it did not exist.
 """
 
-import asyncio
 import time
-from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from functools import partial
 
 import grpc
 
 from interbank.names import is_bank_name, is_user_name
-from interbank.v1 import access_pb2, bank_pb2, payment_pb2_grpc
+from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.failpoints import failpoint
-from nodes.common.tasks import this_task
 from nodes.core.coordinator import BankUnknown, Contradicted, Decided
 from nodes.core.models import Decision
 from nodes.core.validation import Malformed, format_payment_id, parse_payment_id
@@ -30,28 +26,12 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.connection import BankLink
 from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment, write_time
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.access import Login, current_caller
-from nodes.rpc.errors import RpcError, refuse_fields
-from nodes.rpc.floods.capacity import Capacity
-from nodes.rpc.floods.connections import read_host
-from nodes.rpc.floods.pace import Pace, Places
-from nodes.rpc.floods.right_of_way import Requester
-from nodes.rpc.types import Context
+from nodes.rpc.context import Context, Principal, current_caller, peer_host
+from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.sqlite.gateway import GatewayStore
 
 _PAGE_SIZE = 20
 _PAGE_SIZE_MAX = 500
-_PAGES_MAX = 160
-"""Pages of history and lists of logins requested and not sent yet, each at most some 100 KB; one certificate
-may have half of them."""
-_ROWS_AT_ONCE = 500
-_BALANCE_WITHIN_S = 0.006
-"""Each bank gets one balance request at a time, or the next after this delay, since a bank may be far away.
-Waiting requests cost nothing, while sixty at once would delay all payments by a quarter of a second."""
-_ROWS_AS_ONE_PAYMENT = 4
-"""Reading so many costs as much as a payment on a stream."""
-_ROWS_AS_ONE_REQUEST = 12
-"""So a page of more than about a hundred makes its reader a crowd (`nodes.rpc.floods.right_of_way`)."""
 _NEWEST = 2**63 - 1
 
 
@@ -65,10 +45,6 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self._loop = loop
         self._store = store
         self._audit = audit
-        self._pages = Capacity("pages", _PAGES_MAX)
-        self._page_pace = Pace(_ROWS_AT_ONCE)
-        self._balance_places = defaultdict[str, Places](lambda: Places(1))
-        """By bank, so that one that does not answer does not block the others."""
         self.streams = PaymentStreams(
             loop, audit, lambda caller: logins.authenticate(caller.token, caller.thumbprint)
         )
@@ -79,7 +55,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """Exchange name and password for a token; set a new password if the request has one."""
         caller = current_caller()
         logged_in = await self._logins.log_in(request.user, request.password, caller, request.new_password)
-        did, host = "change-password" if request.new_password else "login", read_host(context.peer())
+        did, host = "change-password" if request.new_password else "login", peer_host(context)
         self._audit.note(caller, did, user=logged_in.user, login=logged_in.token_id, host=host)
         failpoint("gateway.login.unanswered")
         return pb.LoginResponse(
@@ -99,9 +75,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     async def ListLogins(self, request: pb.ListLoginsRequest, context: Context) -> pb.ListLoginsResponse:
         """List the user's valid logins."""
         own = _login()
-        self._take_page(current_caller().holder, context)
         held = self._logins.held(own.user)
-        await self._page_pace.begin(len(held), own.user)
         logins = [
             pb.ActiveLogin(
                 since=write_time(int(login.since * 1_000_000)),
@@ -170,7 +144,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         login = _login()
         if login.role == access_pb2.ROLE_AUDITOR:
             if not is_user_name(asked):
-                raise refuse_fields(("user", "an auditor must name the user whose accounts to show"))
+                raise invalid_fields(("user", "an auditor must name the user whose accounts to show"))
         elif asked not in ("", login.user):
             said = f"{login.user} may not look at anyone else's accounts"
             raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
@@ -195,31 +169,11 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         user = self._find_subject(request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE
         before = self._find_place(request.page_token, user) if request.page_token else _NEWEST
-        self._take_page(current_caller().holder, context)
-        reader, page = current_caller().requester, pb.ListPaymentsResponse()
-        while len(page.payments) < size:
-            rows = await self._take_turn(reader, size - len(page.payments))
-            decisions = self._store.history(user, before, rows + 1)
-            page.payments.extend(write_decision(decision, user) for decision in decisions[:rows])
-            if len(decisions) <= rows:
-                break
-            last = decisions[rows - 1]
-            before = last.sequence
-        else:
-            page.next_page_token = _write_page_token(last)
-        # Only now: whoever asks for a large page of a short history is no crowd.
-        self._loop.right_of_way.count(reader, len(page.payments) // _ROWS_AS_ONE_REQUEST)
+        decisions = self._store.history(user, before, size + 1)
+        page = pb.ListPaymentsResponse(payments=[write_decision(decision, user) for decision in decisions[:size]])
+        if len(decisions) > size:
+            page.next_page_token = _write_page_token(decisions[size - 1])
         return page
-
-    async def _take_turn(self, reader: Requester, rows: int) -> int:
-        """Wait until ``reader`` may read some of ``rows`` rows of history; return how many."""
-        way = self._loop.right_of_way
-        if way.must_give_way(reader):
-            rows = min(rows, way.payments_at_once * _ROWS_AS_ONE_PAYMENT)
-            await way.give_way(reader, rows // _ROWS_AS_ONE_PAYMENT)
-        else:
-            await self._page_pace.begin(rows, reader.user)
-        return rows
 
     def _find_place(self, page_token: str, user: str) -> int:
         """Return the sequence of the payment that the previous page ended with; it must concern the user."""
@@ -228,12 +182,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             for decision in self._store.decisions_of(parse_payment_id(payment_id)):
                 if decision.payment.payer == payer and _concerns(decision, user):
                     return decision.sequence
-        raise refuse_fields(("page_token", "must be empty or an unchanged next_page_token"))
-
-    def _take_page(self, holder: str, context: Context) -> None:
-        """Take a place for a page until it is sent: otherwise callers that do not read could fill the memory."""
-        self._pages.take(holder)
-        context.add_done_callback(lambda _: self._pages.give_back(holder))  # type: ignore[arg-type]  # a protocol
+        raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
 
     # -- balances ---------------------------------------------------------------
 
@@ -241,28 +190,13 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """Ask one bank, or all, for the user's account."""
         user = self._find_subject(request.user)
         links = [self._find_link(user, request.bank)] if request.bank else self._loop.sorted_links()
-        answers, away = await ask_all(links, partial(self._ask_balances, this_task(), _login().user, user))
+        answers, away = await ask_all(links, lambda link: link.balances(user))
         awaited = () if request.bank else self._loop.awaited_banks()
         balances = [balance for answer in answers.values() for balance in answer.balances]
         response = pb.GetBalanceResponse(balances=balances, unavailable_banks=sorted([*away, *awaited]))
         if request.bank and not response.balances:
             raise _explain_no_balance(user, request.bank, is_away=bool(response.unavailable_banks))
         return response
-
-    async def _ask_balances(
-        self, call: "asyncio.Task[object]", asker: str, user: str, link: BankLink
-    ) -> bank_pb2.GetBalancesResponse:
-        async with self._balance_places[link.name].hold(asker):
-            if call.done():
-                # Its caller has left. Clients that keep leaving would otherwise make this queue grow without end.
-                raise ConnectionError("nobody waits for the answer")
-            asking = asyncio.create_task(link.balances(user))
-            try:
-                await asyncio.wait([asking], timeout=_BALANCE_WITHIN_S)
-            except asyncio.CancelledError:
-                asking.cancel()
-                raise
-        return await asking
 
     def _find_link(self, user: str, bank: str) -> BankLink:
         if bank in self._loop.awaited_banks():
@@ -278,8 +212,8 @@ def _explain_no_balance(user: str, bank: str, *, is_away: bool) -> RpcError:
     return RpcError(grpc.StatusCode.NOT_FOUND, f"{user} has no account at {bank}")
 
 
-def _login() -> Login:
-    login = current_caller().login
+def _login() -> Principal:
+    login = current_caller().principal
     assert login is not None, "the access rule of this RPC asks for a login"
     return login
 

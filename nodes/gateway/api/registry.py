@@ -9,21 +9,19 @@ from interbank.names import is_address
 from interbank.v1 import bank_pb2, registry_pb2_grpc
 from interbank.v1 import registry_pb2 as pb
 from nodes.common.failpoints import failpoint
+from nodes.common.limits import LeakyBuckets
 from nodes.core.models import Decide, TransactionKey
 from nodes.core.soundness import INQUIRY_MAX, Unsound
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.access import current_caller
 from nodes.rpc.codec import read_keys
 from nodes.rpc.columns import write_columns
-from nodes.rpc.errors import RpcError, refuse_fields
-from nodes.rpc.floods.capacity import Capacity
-from nodes.rpc.floods.debts import Debts
-from nodes.rpc.floods.pace import Pace
-from nodes.rpc.types import Context
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import RpcError, invalid_fields
+from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 
-_INQUIRIES_MAX = 32
+_INQUIRIES_MAX = 16
 """Inquiries in progress; a sound bank has one, or two when an operator requests another."""
 _MOVES_AT_ONCE = 10
 _MOVE_EACH_S = 2.0
@@ -44,9 +42,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self._store = store
         self._audit = audit
         self._dial = dial
-        self._pace = Pace(INQUIRY_MAX)
-        self._inquiries = Capacity("inquiries", _INQUIRIES_MAX)
-        self._moves = Debts(time.monotonic, melts_each_s=1 / _MOVE_EACH_S, debtors_max=_BANKS_MAX)
+        self._inquiries = ConcurrencyLimit("inquiries", per_identity=_INQUIRIES_MAX)
+        self._moves = LeakyBuckets(time.monotonic, leak_rate=1 / _MOVE_EACH_S, max_keys=_BANKS_MAX)
 
     async def RegisterBank(self, request: pb.RegisterBankRequest, context: Context) -> pb.RegisterBankResponse:
         """Store the calling bank's address durably, and dial it."""
@@ -55,7 +52,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             said = f"{own_name} may register only as itself, not as {request.name[:40]!r}"
             raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
         if not is_address(request.address):
-            raise refuse_fields(("address", "must be host:port with a port of 1 to 65535"))
+            raise invalid_fields(("address", "must be host:port with a port of 1 to 65535"))
         self._require_member(own_name)
         if self._store.banks().get(own_name) != request.address:
             self._require_seldom(own_name)
@@ -73,8 +70,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
 
     def _require_seldom(self, bank: str) -> None:
         """Refuse a bank that moves repeatedly: each move costs a disk write and a new connection."""
-        if self._moves.owe(bank) > _MOVES_AT_ONCE:
-            self._moves.owe(bank, -1)
+        if self._moves.add(bank) > _MOVES_AT_ONCE:
+            self._moves.add(bank, -1)
             said = f"{bank} moves too often: at most once in {_MOVE_EACH_S:g} s"
             raise RpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, said, retry_after_s=_MOVE_EACH_S)
 
@@ -83,14 +80,9 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         bank = current_caller().identity.name
         self._require_member(bank)
         if len(request.transactions) > INQUIRY_MAX:
-            raise refuse_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
-        holder = current_caller().holder
-        self._inquiries.take(holder)
-        try:
-            await self._pace.begin(len(request.transactions), bank)
+            raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
+        with self._inquiries.hold(bank):
             decides = await self._inquire(bank, request.transactions)
-        finally:
-            self._inquiries.give_back(holder)
         return pb.GetDecisionsResponse(decisions=write_columns(bank_pb2.Decides, decides))
 
     async def _inquire(self, bank: str, asked: Iterable[bank_pb2.TransactionKey]) -> list[Decide]:

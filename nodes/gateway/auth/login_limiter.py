@@ -18,8 +18,8 @@ from dataclasses import dataclass
 
 import grpc
 
+from nodes.common.limits import LeakyBuckets
 from nodes.rpc.errors import RpcError
-from nodes.rpc.floods.debts import Debts
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class LoginLimiter:
     """The debts, in seconds that have to pass. ``clock`` returns seconds and never goes back."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._owed_s = Debts(clock, melts_each_s=1.0, debtors_max=_DEBTS_MAX)
+        self._owed_s = LeakyBuckets(clock, leak_rate=1.0, max_keys=_DEBTS_MAX)
 
     def __len__(self) -> int:
         return len(self._owed_s)
@@ -51,7 +51,7 @@ class LoginLimiter:
     def require_room(self, user: str, holder: str) -> None:
         """Raise `RpcError` (RESOURCE_EXHAUSTED) if a limit is reached."""
         wait_s = max(
-            self._owed_s.owe(debtor, 0) - (bound.failures_max - 1) * bound.melts_s
+            self._owed_s.add(debtor, 0) - (bound.failures_max - 1) * bound.melts_s
             for debtor, bound in _bounds(user, holder)
         )
         if wait_s > 0:
@@ -69,7 +69,7 @@ class LoginLimiter:
 
     def _owe(self, user: str, holder: str, failures: int) -> None:
         for debtor, bound in _bounds(user, holder):
-            self._owed_s.owe(debtor, failures * bound.melts_s)
+            self._owed_s.add(debtor, failures * bound.melts_s)
 
 
 def _bounds(user: str, holder: str) -> list[tuple[tuple[str, str], Bound]]:

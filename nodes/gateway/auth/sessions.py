@@ -30,13 +30,13 @@ from typing import Any, TypeVar
 import grpc
 
 from interbank.names import USER_NAME_RULE, is_user_name
+from nodes.common.limits import FairSemaphore
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.tokens import TokenIssuer, refuse_token
 from nodes.gateway.auth.users import Users
-from nodes.rpc.access import Caller, Login
-from nodes.rpc.errors import RpcError, refuse_fields
-from nodes.rpc.floods.capacity import Capacity
-from nodes.rpc.floods.pace import Places
+from nodes.rpc.context import Caller, Principal
+from nodes.rpc.errors import RpcError, invalid_fields
+from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.security.passwords import (
     PASSWORD_RULE,
     find_weakness,
@@ -99,10 +99,10 @@ class SessionManager:
             self._hold(login)
         self._threads = ThreadPoolExecutor(1, thread_name_prefix="password", initializer=_yield_to_others)
         self.use_users(users)
-        self._places = Capacity("logins", _LOGINS_MAX)
+        self._places = ConcurrencyLimit("logins", per_identity=_LOGINS_MAX // 2, total=_LOGINS_MAX)
         # Two at once would triple the payments' latency at the 99th percentile. And an attempt in progress counts
         # as wrong until it is checked, so another could be refused because of one that is right.
-        self._turn = Places(1)
+        self._turn = FairSemaphore(1)
 
     def close(self) -> None:
         """End the threads; logins waiting for one are cancelled."""
@@ -145,18 +145,15 @@ class SessionManager:
         A ``new_password`` replaces the present one, and ends all other logins of the user.
         """
         _check_fields(user, password)
-        self._throttle.require_room(user, caller.holder)
-        self._places.take(caller.holder)
-        try:
-            async with self._turn.hold(caller.holder):
+        self._throttle.require_room(user, caller.identity.uri)
+        with self._places.hold(caller.identity.uri):
+            async with self._turn.hold(caller.identity.uri):
                 if new_password:
                     # Checked first: if it came after the present password, a refusal would confirm a guess without
                     # a trace.
                     await self._require_strong(user, new_password)
-                known = await self._identify(user, password, caller.holder)
+                known = await self._identify(user, password, caller.identity.uri)
                 new_hash = await self._hash_new(known, new_password) if new_password else ""
-        finally:
-            self._places.give_back(caller.holder)
         # Nothing is awaited from here on, so all that was checked still holds.
         if new_hash:
             return self._replace_password(known, new_hash, caller)
@@ -185,7 +182,7 @@ class SessionManager:
     async def _require_strong(self, user: str, password: str) -> None:
         weakness = await self._work(find_weakness, password, {user, *self._banks})
         if weakness:
-            raise refuse_fields(("new_password", weakness))
+            raise invalid_fields(("new_password", weakness))
 
     async def _hash_new(self, user: User, password: str) -> str:
         new_hash = await self._work(hash_password, password, user.password_hash)
@@ -219,7 +216,7 @@ class SessionManager:
         now = self._clock()
         return [login for login in self._held.get(user, {}).values() if login.expires_at > now][::-1]
 
-    def log_out(self, login: Login, *, everywhere: bool = False) -> None:
+    def log_out(self, login: Principal, *, everywhere: bool = False) -> None:
         """End a login, or all logins of its user, durably."""
         held = self._held.get(login.user, {})
         self._write([each for each in held.values() if everywhere or each.token_id == login.token_id])
@@ -246,7 +243,7 @@ class SessionManager:
         left_s = min(login.expires_at - self._clock(), LIFETIME_S_MAX)
         self._ends_s[login.token_id] = self._steady_clock() + left_s
 
-    def authenticate(self, token: str, thumbprint: str) -> Login:
+    def authenticate(self, token: str, thumbprint: str) -> Principal:
         """Return the login of a token; raises `RpcError` (UNAUTHENTICATED) and nothing else."""
         login = self._tokens.verify(token, thumbprint, self._clock())
         held = self._held.get(login.user, {}).get(login.token_id)
@@ -276,9 +273,9 @@ def _yield_to_others() -> None:
 
 def _check_fields(user: str, password: str) -> None:
     if not is_user_name(user):
-        raise refuse_fields(("user", f"must be {USER_NAME_RULE}"))
+        raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
     if not is_password(password):
-        raise refuse_fields(("password", f"must be {PASSWORD_RULE}"))
+        raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
 
 
 def _refuse_password(about: str) -> RpcError:

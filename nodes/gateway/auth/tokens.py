@@ -27,7 +27,7 @@ import grpc
 import jwt
 
 from interbank.names import Identity, PeerKind
-from nodes.rpc.access import Login
+from nodes.rpc.context import Principal
 from nodes.rpc.errors import RpcError
 from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
 from nodes.security.tokens import ALGORITHM, LEEWAY_S, LIFETIME_S_MAX, TYPE, decode_token
@@ -35,7 +35,7 @@ from nodes.security.tokens import ALGORITHM, LEEWAY_S, LIFETIME_S_MAX, TYPE, dec
 _REMEMBERED_MAX = 4096
 _UNDER_WAY_S = 60
 """How long banks accept a retired key after its end, for payments accepted before that and still on their way."""
-_Known = tuple[Login, str, int]
+_Known = tuple[Principal, str, int]
 """A login, the thumbprint that its token is bound to, and the start of its validity."""
 
 
@@ -84,7 +84,7 @@ class TokenIssuer:
         headers = {"typ": TYPE, "kid": self.key_id}
         return jwt.encode(claims, self._key, ALGORITHM, headers), float(expires_at)
 
-    def verify(self, token: str, thumbprint: str, now: float) -> Login:
+    def verify(self, token: str, thumbprint: str, now: float) -> Principal:
         """Return the login of a token; raises `RpcError` (UNAUTHENTICATED) and nothing else.
 
         Does not check whether the login was ended: the caller looks that up.
@@ -110,7 +110,7 @@ class TokenIssuer:
             _refuse_invalid()
         # Capped at the end of the key: a login is cached, and stays valid while a stream does.
         expires_at = min(float(claims.expires_at), self._known_keys[claims.signed_by][1])
-        return Login(claims.user, claims.role, claims.token_id, expires_at), claims.bound_to, claims.begins_at
+        return Principal(claims.user, claims.role, claims.token_id, expires_at), claims.bound_to, claims.begins_at
 
 
 def refuse_token(message: str, user: str = "") -> NoReturn:

@@ -55,11 +55,9 @@ from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import Begin, TurnDue
 from nodes.gateway.codec import write_prepares
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.access import Caller, Gatekeeper, collect_rules
+from nodes.rpc.access import Gatekeeper, collect_rules
 from nodes.rpc.columns import write_columns
-from nodes.rpc.floods import pace, refusals
-from nodes.rpc.floods.guard import FloodGuard
-from nodes.rpc.floods.right_of_way import RightOfWay
+from nodes.rpc.context import Caller
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server_calls import ServerCalls
@@ -322,9 +320,7 @@ class World:
         self._haste = ExitStack()
         checking = patch.multiple(logins, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
         self._haste.enter_context(checking)
-        self._haste.enter_context(patch.object(refusals, "_WAITING_MAX", 0))
         self._haste.enter_context(patch.object(heads, "_AWAITED_S", 0))
-        self._haste.enter_context(patch.object(pace, "_REST_MAX_S", 0))
         self.logins = SessionManager(users, issuer, self.store.logins)
         self.logins._throttle = LoginLimiter(count().__next__)
         self._coordinator = _HastyCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
@@ -478,8 +474,7 @@ class World:
     def _wrap(self, node: str, registered: Registered) -> dict[tuple[str, str], Any]:
         rules = collect_rules(SERVICES[node])
         mute: Any = _Mute()
-        floods = FloodGuard(mute, mute.denied, RightOfWay())
-        calls = ServerCalls(Gatekeeper(CLUSTER, rules, self._authenticate), mute, floods, mute.denied)
+        calls = ServerCalls(Gatekeeper(CLUSTER, rules, self._authenticate), mute, mute.denied)
         return {(node, _shorten(name)): calls.wrap(name, registered.handlers[name]) for name in rules}
 
 

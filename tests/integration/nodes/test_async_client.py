@@ -29,7 +29,7 @@ from interbank import (
 )
 from interbank.names import PeerKind
 from interbank.tls import load_tls
-from nodes.rpc.types import REQUEST_ID_KEY
+from nodes.rpc.context import REQUEST_ID_KEY
 from tests.support.forged_tokens import read_token, sign_token
 from tests.support.running_nodes import read_lines
 from tests.support.watching import until, wait_until

@@ -25,7 +25,7 @@ from interbank import (
 from interbank.errors import Closed, NotStarted, Overloaded
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
-from nodes.rpc.types import REQUEST_ID_KEY
+from nodes.rpc.context import REQUEST_ID_KEY
 from tests.support.authority import Authority
 from tests.support.watching import until, wait_until
 

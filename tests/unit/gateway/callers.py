@@ -1,8 +1,8 @@
 """The caller in the gateway's tests."""
 
 from interbank.names import Identity, PeerKind
-from nodes.rpc.access import Caller, Login
+from nodes.rpc.context import Caller, Principal
 
 ALICE = Caller(
-    Identity("payments.test", PeerKind.CLIENT, "shell"), "thumbprint", Login("alice", 1, "login-1", 2e9)
+    Identity("payments.test", PeerKind.CLIENT, "shell"), "thumbprint", Principal("alice", 1, "login-1", 2e9)
 )

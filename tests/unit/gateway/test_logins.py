@@ -20,7 +20,7 @@ from nodes.gateway.auth import sessions as module
 from nodes.gateway.auth.login_limiter import PAIR
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.tokens import TokenIssuer
-from nodes.rpc.access import Caller, Login, set_caller
+from nodes.rpc.context import Caller, Principal, set_caller
 from nodes.rpc.errors import RpcError
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
@@ -342,9 +342,9 @@ async def test_long_lists_of_logins_let_other_work_run_in_between(gateway: Gatew
     records, ends = SessionStore(gateway.database), gateway.clock.now_s + 3600
     stamp = module._stamp(USERS["alice"])
     records.write([], [Session(str(n), "alice", stamp, "client/shell", SHELL, 0.0, ends) for n in range(1000)], [])
-    loop: Any = SimpleNamespace(right_of_way=None)
+    loop: Any = SimpleNamespace()
     service: Any = PaymentService(gateway.start(), loop, *[cast("Any", None)] * 2)
-    set_caller(caller()._replace(login=Login("alice", Role.CUSTOMER, "1", ends)))
+    set_caller(caller()._replace(principal=Principal("alice", Role.CUSTOMER, "1", ends)))
     call: Any = SimpleNamespace(add_done_callback=lambda _: None)
     listings = [asyncio.create_task(service.ListLogins(pb.ListLoginsRequest(), call)) for _ in range(8)]
     done = [0]

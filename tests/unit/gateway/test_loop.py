@@ -22,11 +22,9 @@ from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.banks.handshake import Asked
 from nodes.gateway.batch import Begin, Voted, process_batch
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.access import set_caller
 from nodes.rpc.codec import write_contradiction, write_head, write_key
 from nodes.rpc.columns import write_columns
-from nodes.rpc.floods import pace
-from nodes.rpc.floods.right_of_way import Requester
+from nodes.rpc.context import set_caller
 from tests.support.memory_stores import make_gateway_store
 from tests.unit.gateway.callers import ALICE
 
@@ -330,29 +328,6 @@ async def test_a_single_caller_waits_for_the_recent_ones(gateway, pauses, monkey
     monkeypatch.setattr(loop_module._Peak, "lately", lambda *_: CALLERS)
     await pay_one_by_one(gateway, 1)
     assert pauses == [1]
-
-
-@pytest.mark.parametrize(("batch", "paused"), [(4, []), (32, [1])])
-async def test_nobody_waits_for_more_callers_while_crowds_come_in_small_batches(
-    gateway, pauses, monkeypatch, batch, paused
-):
-    gateway.loop.right_of_way.batch = batch
-    monkeypatch.setattr(loop_module._Peak, "lately", lambda *_: CALLERS)
-    monkeypatch.setattr(gateway.loop.right_of_way, "is_in_force", lambda: True)
-    await pay_one_by_one(gateway, 1)
-    assert pauses == paused
-
-
-async def test_the_next_batch_of_a_crowd_waits_for_a_payment_in_flight(gateway, monkeypatch):
-    monkeypatch.setattr(pace, "_GAP_WITHIN_S", 10 * WITHIN_S)
-    monkeypatch.setattr(pace, "_REST_MAX_S", 0)
-    way, call = gateway.loop.right_of_way, await gateway.begin()
-    await way.give_way(Requester("shop"), way.payments_at_once)
-    batch = asyncio.create_task(way.give_way(Requester("shop")))
-    await asyncio.wait([batch], timeout=0.1)
-    assert not batch.done()
-    gateway.hear_yes("HDFC", "ICICI")
-    await asyncio.wait_for(asyncio.gather(call, batch), WITHIN_S)
 
 
 def test_the_peak_of_one_quarter_of_a_second_counts_during_the_next():

@@ -1,7 +1,6 @@
 """What users are shown: only their own payments, with a limit on the pages that they have not read yet."""
 
 import asyncio
-import math
 from types import SimpleNamespace
 from uuid import UUID
 
@@ -15,9 +14,8 @@ from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.gateway.api import payments as payment_service
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.access import set_caller
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
-from nodes.rpc.floods.right_of_way import Requester, RightOfWay
 from tests.support.memory_stores import make_gateway_store
 from tests.unit.gateway.callers import ALICE
 
@@ -29,9 +27,8 @@ def payment(number, payer, payee):
 
 
 @pytest.fixture
-async def service(monkeypatch):
-    """Serve alice, who paid bob and carol; dave paid her once, and failed to once. She has room for one page."""
-    monkeypatch.setattr(payment_service, "_PAGES_MAX", 2)
+async def service():
+    """Serve alice, who paid bob and carol; dave paid her once, and failed to once."""
     store = make_gateway_store()
     paid = (
         payment(1, "alice", "bob"),
@@ -68,16 +65,6 @@ class Call:
     def end(self):
         for callback in self._callbacks:
             callback(self)
-
-
-async def test_a_page_takes_up_room_until_it_is_sent(service):
-    request = pb.ListPaymentsRequest(page_size=1)
-    for _ in range(3):
-        call = Call()
-        assert len((await service.ListPayments(request, call)).payments) == 1
-        with pytest.raises(RpcError, match="too many pages in progress"):
-            await service.ListPayments(request, Call())
-        call.end()
 
 
 async def test_a_list_of_logins_takes_up_the_same_room(service):
@@ -139,37 +126,6 @@ async def test_a_page_token_must_be_a_payment_of_the_users_own(service):
     assert (ids, rest.next_page_token) == ([4, 3, 1], "")
     with pytest.raises(RpcError, match="page_token"):
         await service.ListPayments(pb.ListPaymentsRequest(page_token=f"bob/{UUID(int=2)}"), Call())
-
-
-@pytest.mark.parametrize("size", [1, 15, 16, 17, 32, 200, 202, 203, 204, 500])
-async def test_a_reader_of_large_pages_gives_way_and_gets_the_same_pages_in_slices(service, monkeypatch, size):
-    ended = Outcome.COMMITTED, Reason.NONE, 5, 6
-    service._store.write([Decision(n, 1, payment(n, "alice", "bob"), *ended) for n in range(6, 206)], [], 0)
-    way = service._loop.right_of_way = RightOfWay(clock=lambda: 0)
-    way.payments_at_once, slices = 4, []
-
-    async def give_way(_, payments):
-        slices.append(payments)
-
-    async def read(size):
-        call = Call()
-        page = await service.ListPayments(pb.ListPaymentsRequest(page_size=size), call)
-        call.end()
-        return page
-
-    monkeypatch.setattr(way, "give_way", give_way)
-    way.claim(Requester("laptop", "bob"))
-    whole = await read(size)
-    assert (len(whole.payments), bool(whole.next_page_token), slices) == (min(size, 203), size < 203, [])
-    await read(108)
-    slices.clear()
-    assert await read(size) == whole
-    assert len(slices) == math.ceil(len(whole.payments) / 16)
-
-
-async def test_whoever_asks_for_a_large_page_of_a_short_history_is_no_crowd(service):
-    await service.ListPayments(pb.ListPaymentsRequest(page_size=500), Call())
-    assert not service._loop.right_of_way.is_crowd(Requester(ALICE.holder, "alice"))
 
 
 async def test_a_request_for_anothers_payment_never_shows_ones_own_with_the_same_id(service):

@@ -11,17 +11,11 @@ import uuid_utils
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.coordinator import Decided, Overloaded
 from nodes.core.models import Decision, Outcome, Reason
-from nodes.gateway.api import payment_stream
 from nodes.gateway.api.payment_stream import _OPEN_MAX, _PaymentStream, _RefusedItem, _Room
 from nodes.gateway.api.payments import PaymentService
-from nodes.gateway.stream_pace import StreamPace
-from nodes.rpc.access import set_caller
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
-from nodes.rpc.floods.pace import Pace
-from nodes.rpc.floods.right_of_way import Requester, RightOfWay
 from tests.unit.gateway.callers import ALICE
-
-OWN, BOB = Requester(ALICE.holder, "alice"), Requester(ALICE.holder, "bob")
 
 
 class Loop:
@@ -29,7 +23,6 @@ class Loop:
 
     def __init__(self):
         self.begun = []
-        self.right_of_way = RightOfWay()
 
     def begin(self, asked):
         self.begun += asked
@@ -50,18 +43,10 @@ class Audit:
         pass
 
 
-class Hasty(StreamPace):
-    """Never rests."""
-
-    def __init__(self):
-        super().__init__((), RightOfWay())
-        self._whole = Pace(10**9)
-
-
 class Call:
     """A PayMany call in flight: messages are sent one by one, and results collect."""
 
-    def __init__(self, loop=None, users_room=None, pace=None):
+    def __init__(self, loop=None, users_room=None):
         self.loop = loop or Loop()
         self.read = 0
         self.has_login_ended = False
@@ -71,8 +56,7 @@ class Call:
         self.reads.set()
         self._messages = asyncio.Queue()
         self.is_ending = asyncio.Event()
-        limits = pace or Hasty(), users_room or _Room()
-        self._stream = _PaymentStream(ALICE, self.loop, Audit(), *limits, self.is_ending)
+        self._stream = _PaymentStream(ALICE, self.loop, Audit(), users_room or _Room(), self.is_ending)
         reading = self._stream.read(self._requests(), self._require_login)
         self._tasks = [asyncio.create_task(reading), asyncio.create_task(self._take())]
 
@@ -109,16 +93,6 @@ def request(amount_minor=1, payer="alice@ICICI"):
         amount_minor=amount_minor,
         currency="INR",
     )
-
-
-def standing_still():
-    return RightOfWay(clock=lambda: 0)
-
-
-def claimed():
-    way = standing_still()
-    way.claim(BOB)
-    return way
 
 
 async def settled():
@@ -199,123 +173,6 @@ async def test_all_streams_of_one_user_share_one_limit():
         loop.commit_all()
     for call in calls:
         assert len(await call.end()) == _OPEN_MAX // 2 + 1
-
-
-@pytest.mark.parametrize(("streams", "begun"), [(4, 4), (64, 1)])
-async def test_the_more_streams_are_open_the_fewer_small_messages_begin_at_once(monkeypatch, streams, begun):
-    """Otherwise those of 64 streams kept others' calls waiting for seconds."""
-    monkeypatch.setattr(Pace, "_go_on", lambda _: None)  # the rest after them never ends
-    loop, pace = Loop(), StreamPace(range(streams), RightOfWay())
-    for _ in range(streams):
-        await Call(loop, pace=pace).send(request())
-    await settled()
-    assert len(loop.begun) == begun
-
-
-async def test_a_full_message_of_refused_payments_is_answered_only_after_others_had_their_turn(monkeypatch):
-    """They cost a client nothing: one that sent them on eight streams kept payments of others out for good."""
-    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    call = Call(pace=StreamPace((), RightOfWay()))
-    await call.send(*(pb.PayRequest() for _ in range(4096)))
-    await settled()
-    assert call.read == 1
-    assert not call.results
-
-
-@pytest.mark.parametrize(("other", "payments", "begun"), [(BOB, 1, 12), (BOB, 200, 1000), (OWN, 1, 1000)])
-async def test_a_large_message_begins_in_slices_only_while_somebody_else_has_few_payments(
-    monkeypatch, other, payments, begun
-):
-    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    pace = StreamPace((), standing_still())
-    await pace.process_batch(other, payments, 0)
-    call = Call(pace=pace)
-    await call.send(*(request() for _ in range(1000)))
-    await settled()
-    assert len(call.loop.begun) == begun
-
-
-@pytest.mark.parametrize(("in_flight", "gives_way"), [(7, False), (8, True)])
-async def test_a_small_message_gives_way_if_its_user_has_many_payments_in_flight(in_flight, gives_way):
-    way, room = claimed(), _Room()
-    room.take(in_flight)
-    call = Call(users_room=room, pace=StreamPace((), way))
-    await call.send(request())
-    await begun(call, 1)
-    assert way.is_in_force() is gives_way
-
-
-@pytest.mark.parametrize("is_waiting", [True, False])
-async def test_small_messages_give_way_unless_their_client_waits_for_each_answer(monkeypatch, is_waiting):
-    """With two in flight and thousands unread, a client kept the gateway busy and counted as having few."""
-    monkeypatch.setattr(payment_stream, "_THERE_WITHIN_S", 600)
-    way = claimed()
-    call = Call(pace=StreamPace((), way))
-    earlier = []
-    for _ in range(12):
-        await call.send(request())
-        await begun(call, 1)
-        if not is_waiting:
-            call.loop.begun, earlier = earlier, call.loop.begun
-        call.loop.commit_all()
-        await settled()
-    assert way.is_in_force() is not is_waiting
-
-
-async def test_streams_that_give_way_count_as_requests_of_their_user_until_they_end(monkeypatch):
-    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    now_s = 0
-    way = RightOfWay(clock=lambda: now_s)
-    way.claim(BOB)
-    pace = StreamPace((), way)
-    turns = [asyncio.create_task(pace.process_batch(OWN, 1, 8)) for _ in range(20)]
-    await settled()
-    now_s = 60
-    await pace.process_batch(OWN, 1, 0)
-    assert way.is_crowd(OWN)
-    for turn in turns:
-        turn.cancel()
-    await asyncio.wait(turns)
-    assert not pace._giving_way
-
-
-async def test_a_message_that_waits_for_room_gives_way_to_somebody_who_comes_meanwhile(monkeypatch):
-    monkeypatch.setattr(Pace, "_go_on", lambda _: None)
-    way, room = standing_still(), _Room()
-    room.take(_OPEN_MAX)
-    call = Call(users_room=room, pace=StreamPace((), way))
-    await call.send(*(request() for _ in range(1000)))
-    await settled()
-    way.claim(BOB)
-    room.give_back(_OPEN_MAX)
-    await settled()
-    assert len(call.loop.begun) == 2 * 12
-
-
-async def begun(call, payments):
-    async with asyncio.timeout(20):
-        while len(call.loop.begun) < payments:  # noqa: ASYNC110 - the fake loop has no event
-            await asyncio.sleep(0)
-
-
-async def test_all_slices_begin_once_and_in_order_without_waiting_for_answers():
-    call, asked = Call(pace=StreamPace((), claimed())), [request() for _ in range(300)]
-    await call.send(*asked)
-    await begun(call, len(asked))
-    call.loop.commit_all()
-    await call.end()
-    assert [result.payment_id for result in call.results] == [each.payment_id for each in asked]
-
-
-async def test_no_further_slice_begins_once_the_login_has_ended_and_the_first_is_answered():
-    call = Call(pace=StreamPace((), claimed()))
-    await call.send(*(request() for _ in range(300)))
-    await begun(call, 1)
-    call.has_login_ended = True
-    call.loop.commit_all()
-    with pytest.raises(RpcError, match="this login has ended"):
-        await call.end()
-    assert (len(call.results), call.loop.begun) == (12, [])
 
 
 async def test_payments_that_wait_for_room_do_not_begin_once_their_login_has_ended():

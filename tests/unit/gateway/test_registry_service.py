@@ -10,8 +10,8 @@ from interbank.v1 import registry_pb2 as pb
 from nodes.core.models import UNKNOWN_USER, Decision, Outcome, Payment, Reason
 from nodes.gateway.api import registry as registry_service
 from nodes.gateway.api.registry import RegistryService
-from nodes.rpc.access import Caller, set_caller
 from nodes.rpc.codec import write_key
+from nodes.rpc.context import Caller, set_caller
 from nodes.rpc.errors import RpcError
 
 CODE = grpc.StatusCode

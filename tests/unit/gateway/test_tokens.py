@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from nodes.common.errors import ConfigError
 from nodes.gateway.auth import tokens
 from nodes.gateway.auth.tokens import TokenIssuer
-from nodes.rpc.access import Login
+from nodes.rpc.context import Principal
 from nodes.rpc.errors import RpcError
 from nodes.security.signing_keys import (
     RetiredKey,
@@ -68,7 +68,7 @@ def forge(header: Any, claims: Any, key: ec.EllipticCurvePrivateKey = KEY) -> st
 def test_an_issued_token_is_accepted(issuer: TokenIssuer) -> None:
     token, expires_at = issuer.issue("alice", 1, token_id="id-1", thumbprint=SHELL, now=NOW + 0.7)
     assert expires_at == NOW + 3600
-    assert issuer.verify(token, SHELL, NOW + 1) == Login("alice", 1, "id-1", expires_at)
+    assert issuer.verify(token, SHELL, NOW + 1) == Principal("alice", 1, "id-1", expires_at)
 
 
 def test_a_token_contains_every_claim_that_is_checked(issuer: TokenIssuer) -> None:

@@ -10,7 +10,6 @@ from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.gateway import transaction_log as transactions_file
 from nodes.gateway.transaction_log import TransactionsFile
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.telemetry import writeback
 from tests.support.file_size import file_size_limit
 
 
@@ -65,12 +64,6 @@ def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path,
         "created_at": "2023-11-14T22:13:20.000005Z",
         "decided_at": "2023-11-14T22:13:20.000006Z",
     }
-
-
-def test_the_file_is_handed_to_the_disk_as_it_grows(path, store, monkeypatch, written_back):
-    monkeypatch.setattr(writeback, "_BYTES_AT_ONCE", 500)
-    opened(path, store, 1, 2)
-    assert written_back == [(path, 0, path.stat().st_size)]
 
 
 def test_a_lost_file_is_written_again(path, store):

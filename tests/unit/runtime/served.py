@@ -9,12 +9,11 @@ import pytest
 from interbank.names import PeerKind
 from interbank.tls import dial
 from interbank.v1 import access_pb2, bank_pb2, bank_pb2_grpc, payment_pb2, payment_pb2_grpc
-from nodes.rpc.access import Login, current_caller
+from nodes.rpc.context import Principal, current_caller
 from nodes.rpc.errors import RpcError
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
-from tests.integration.security.floods import Target
 from tests.support.authority import Authority
 
 CODE = grpc.StatusCode
@@ -83,7 +82,7 @@ class Served:
     def authenticate(self, token, thumbprint):
         if token != "good":
             raise RpcError(CODE.UNAUTHENTICATED, "log in again")
-        return Login("alice", self.role, "id", 2e9)
+        return Principal("alice", self.role, "id", 2e9)
 
     def dial(self, tls):
         return dial(f"localhost:{self.server.port}", tls, self.authority.identity(PeerKind.GATEWAY))
@@ -99,13 +98,6 @@ class Served:
 
     def lines(self, event):
         return [line for line in map(json.loads, self.log.read_text().splitlines()) if line["event"] == event]
-
-
-def target_of(served, name):
-    """Return the node as the target of a flooder with a certificate of that name."""
-    files = served.authority.leaf(served.authority.identity(PeerKind.CLIENT, name))
-    names = map(str, (files.ca, files.certificate, files.key))
-    return Target("localhost", served.server.port, served.authority.identity(PeerKind.GATEWAY).tls_name, *names)
 
 
 async def fails(call):

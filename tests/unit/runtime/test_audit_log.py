@@ -3,7 +3,7 @@
 import pytest
 
 from interbank.names import Identity, PeerKind
-from nodes.rpc.access import Caller
+from nodes.rpc.context import Caller
 from nodes.telemetry import audit_log
 from nodes.telemetry.audit_log import AuditLog
 from tests.support.audit_lines import DENIAL, read_lines

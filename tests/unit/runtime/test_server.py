@@ -50,7 +50,7 @@ async def test_a_method_knows_its_caller(served):
     [caller] = served.payments.entered
     assert caller.identity == tls.identity
     assert caller.thumbprint == tls.thumbprint
-    assert caller.login is None
+    assert caller.principal is None
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from nodes.rpc.floods.right_of_way import CROWD_BATCH
 from orchestrator.config.config import ConfigMistaken, load, require_test_profile
 from orchestrator.output.errors import CommandError
 
@@ -33,16 +32,11 @@ def test_the_commented_values_are_the_defaults(read):
     """Every key is in the file. Those that are commented out show their default."""
     text = (ROOT / "cluster.yaml").read_text()
     lines = [line.removeprefix("# ") if _is_a_commented_key(line) else line for line in text.splitlines()]
-    uncommented = re.sub("  # (payment_timeout|crowd_batch)", r"  \1", "\n".join(lines))
+    uncommented = re.sub("  # (payment_timeout)", r"  \1", "\n".join(lines))
     assert read(uncommented) == read(text)
-    keys = "currency payment_timeout crowd_batch profile clients users restart give_up_after liveness hung_after"
+    keys = "currency payment_timeout profile clients users restart give_up_after liveness hung_after"
     for key in keys.split():
         assert f"\n{key}:" in uncommented or f" {key}:" in uncommented
-
-
-def test_crowds_get_the_same_batch_as_from_a_gateway_that_is_started_by_hand(read):
-    """The number is written twice, since importing the gateway's would slow every command."""
-    assert read(GOOD).gateway.crowd_batch == CROWD_BATCH
 
 
 def _is_a_commented_key(line):
@@ -114,9 +108,6 @@ def test_a_bank_may_be_called_no(read):
         ),
         (GOOD + "gateway: {payment_timeout: 12:30}", "gateway.payment_timeout: '12:30' is not a duration"),
         (GOOD + "gateway: {payment_timeout: 0s}", "gateway.payment_timeout: must be more than 0"),
-        (GOOD + "gateway: {crowd_batch: 0}", "gateway.crowd_batch: '0' is not a whole number from 1 to 500"),
-        (GOOD + "gateway: {crowd_batch: 501}", "is not a whole number from 1 to 500"),
-        (GOOD + "gateway: {crowd_batch: off}", "is not a whole number from 1 to 500"),
         (GOOD + "gateway: {payment_timeout: 2h}", "must be more than 0 and at most 1h"),
         (GOOD + "restart: {give_up_after: often}", "restart.give_up_after: 'often' is not of the form"),
         (GOOD + "restart: {backoff: 9s}", "restart.max_backoff: must not be less than backoff"),

@@ -28,7 +28,6 @@ class Process:
     def __init__(self):
         self.done = []
         self.works_s = 0.0
-        self.has_turned = 0
 
     def watch(self, on_end):
         self.end = on_end
@@ -41,9 +40,6 @@ class Process:
 
     def worked_s(self):
         return self.works_s
-
-    def turns(self):
-        return self.has_turned
 
     def kill(self):
         self.done.append("kill")
@@ -101,8 +97,8 @@ class Kept:
     def answer(self):
         self.keeper.hear({"node": "HDFC", "instance": self.asked[-1], "is_ready": True, "version": "0.1.0"})
 
-    def be_silent(self, instance, *, is_shut_out=False):
-        about = {"waited_s": 1.0, "asked_for": instance, "is_shut_out": is_shut_out}
+    def be_silent(self, instance):
+        about = {"waited_s": 1.0, "asked_for": instance}
         self.keeper.hear({"node": "HDFC", "error": "no answer", **about})
 
     async def start_again(self):
@@ -136,9 +132,7 @@ async def test_an_answer_from_another_process_is_not_believed(kept):
 
 async def test_a_silent_node_is_reported_before_it_is_ready_again(kept):
     kept.answer()
-    for turns in (1, 2):
-        kept.processes[0].has_turned = turns
-        kept.be_silent(kept.asked[-1], is_shut_out=True)
+    kept.be_silent(kept.asked[-1])
     kept.answer()
     assert kept.told[-3:] == ["ready", "not-ready", "ready"]
 
@@ -181,16 +175,6 @@ async def test_a_slow_start_is_not_cut_short_by_the_silence_of_the_last_process(
         kept.processes[1].works_s = float(after_s)
         kept.be_silent(kept.asked[-1])
     assert kept.processes[1].done == []
-
-
-async def test_an_unreachable_node_is_taken_for_hung_only_once_it_makes_no_progress(kept):
-    kept.answer()
-    for _ in range(100):
-        kept.processes[0].has_turned += 1
-        kept.be_silent(kept.asked[-1], is_shut_out=True)
-    assert kept.processes[0].done == []
-    kept.be_silent(kept.asked[-1], is_shut_out=True)
-    assert kept.processes[0].done == ["kill"]
 
 
 async def test_a_later_kill_is_not_blamed_on_chaos(kept):

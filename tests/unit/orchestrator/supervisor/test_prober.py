@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import socket
 import sys
 
 import grpc
@@ -183,18 +182,6 @@ async def test_a_node_is_found_again_after_its_connection_has_gone_dead(bank, pr
         await prober.hear("error")
         await prober.hear("is_ready", True)
         prober.watch(bank.port)
-
-
-async def test_a_port_that_drops_connections_is_distinguished_from_a_silent_one(prober):
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as silent, socket.socket() as first:
-        port = silent.getsockname()[1]
-        first.connect(("127.0.0.1", port))
-        # The backlog has room for one connection; Linux drops the next ones.
-        prober.watch(port, host="127.0.0.1")
-        assert (await prober.hear("error"))["is_shut_out"]
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        prober.watch(silent.getsockname()[1], host="127.0.0.1", instance="i2")
-        assert not (await prober.hear("asked_for", "i2"))["is_shut_out"]
 
 
 async def test_a_node_whose_certificate_has_expired_is_reported_as_such(bank, prober):

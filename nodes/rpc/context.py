@@ -1,0 +1,73 @@
+"""The state of the call that is being served: who the caller is."""
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import Any, NamedTuple, TypeAlias
+from urllib.parse import unquote
+
+import grpc
+
+from interbank.names import Identity
+
+Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
+"""The second argument of every handler. gRPC's class is generic in its type stubs, but not at run time."""
+
+Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
+
+REQUEST_ID_KEY = "x-request-id"
+"""The metadata key whose value correlates the log lines of one request across nodes."""
+
+PAYMENT_ID_ECHOED_MAX = 64
+"""How many characters of an invalid payment id are echoed in its result on a stream. A valid id has 36."""
+
+
+class Principal(NamedTuple):
+    """An authenticated user. ``role`` is an interbank.v1.Role; ``expires_at`` is in seconds since 1970."""
+
+    user: str
+    role: int
+    token_id: str
+    expires_at: float
+
+
+class Caller(NamedTuple):
+    """An authenticated caller: its certificate, and its user if the method requires a session."""
+
+    identity: Identity
+    thumbprint: str
+    principal: Principal | None
+    token: str = ""
+    """The bearer token that authenticated the principal."""
+
+
+_caller: ContextVar[Caller] = ContextVar("caller")
+
+
+def current_caller() -> Caller:
+    """Return the caller of the current call."""
+    return _caller.get()
+
+
+def current_principal() -> Principal:
+    """Return the user of the current call, whose access rule must name roles."""
+    principal = current_caller().principal
+    assert principal is not None, "the access rule of this method requires no session"
+    return principal
+
+
+def current_user() -> str:
+    """Return the name of the current call's user, or an empty string if it has none."""
+    caller = _caller.get(None)
+    return caller.principal.user if caller and caller.principal else ""
+
+
+def set_caller(caller: Caller) -> None:
+    """Make `current_caller` return ``caller`` for the rest of the current call."""
+    _caller.set(caller)
+
+
+def peer_host(context: Context) -> str:
+    """Return the IP address of the caller, or an empty string if the transport has none."""
+    # gRPC gives "ipv4:127.0.0.1:50051" or "ipv6:%5B::1%5D:50051".
+    scheme, _, address = unquote(context.peer()).partition(":")
+    return address.rpartition(":")[0].strip("[]") if scheme in ("ipv4", "ipv6") else ""
