@@ -33,12 +33,12 @@ class NodeInspector(Connection):
         """Return the node's health and counters."""
         return self._call(lambda: self._node_stub.GetStatus, operator_pb2.GetStatusRequest())
 
-    def standing(self, cut: int) -> Iterator[audit_pb2.ReadStandingResponse]:
+    def standing(self, cut: int) -> Iterator[audit_pb2.ReadSnapshotResponse]:
         """Yield the pages of the mutable records, as of the cut."""
         start = 0
         while True:
-            request = audit_pb2.ReadStandingRequest(cut=cut, start=start)
-            page = self._call(lambda: self._audit_stub.ReadStanding, request, timeout=_BOOKS_TIMEOUT_S)
+            request = audit_pb2.ReadSnapshotRequest(snapshot_number=cut, start=start)
+            page = self._call(lambda: self._audit_stub.ReadSnapshot, request, timeout=_BOOKS_TIMEOUT_S)
             yield page
             if not page.next_start:
                 return
@@ -53,16 +53,16 @@ class NodeInspector(Connection):
         )
         return self._read_ahead(lambda: self._audit_stub.ReadRecords, requests)
 
-    def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadLinksResponse]:
+    def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadChainResponse]:
         """Yield the pages of the chain with the link numbers in (after, until]."""
         requests = (
-            audit_pb2.ReadLinksRequest(after=start, until=until) for start in range(after, until, RECORDS_PAGE)
+            audit_pb2.ReadChainRequest(after=start, until=until) for start in range(after, until, RECORDS_PAGE)
         )
-        return self._read_ahead(lambda: self._audit_stub.ReadLinks, requests)
+        return self._read_ahead(lambda: self._audit_stub.ReadChain, requests)
 
     def thaw_file(self) -> None:
         """Let the node write to its database file again, after a cut that froze it."""
-        self._call(lambda: self._audit_stub.ThawFile, audit_pb2.ThawFileRequest())
+        self._call(lambda: self._audit_stub.ResumeCheckpoints, audit_pb2.ResumeCheckpointsRequest())
 
     def _read_ahead(self, find: Callable[[], Any], requests: Iterator[Any]) -> Iterator[Any]:
         """Yield the answers in order, with several requests in flight: on a busy node each one has to queue."""
@@ -89,30 +89,34 @@ class OperatorClient(NodeInspector):
         super()._open()
         self._stub = operator_pb2_grpc.OperatorServiceStub(self._channel)
 
-    def show_payment(self, payment_id: str) -> operator_pb2.ShowPaymentResponse:
+    def show_payment(self, payment_id: str) -> operator_pb2.TracePaymentResponse:
         """Return all that the gateway and the banks know about a payment id."""
-        request = operator_pb2.ShowPaymentRequest(payment_id=payment_id)
-        return self._call(lambda: self._stub.ShowPayment, request)
+        request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
+        return self._call(lambda: self._stub.TracePayment, request)
 
     def judge_in_doubt(self, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
         """Return the gateway's statement on each transaction that a bank holds."""
         said: list[str] = []
         for start in range(0, len(keys), INQUIRY_MAX):
-            request = operator_pb2.JudgeInDoubtRequest(transactions=keys[start : start + INQUIRY_MAX])
-            said += self._call(lambda: self._stub.JudgeInDoubt, request).said
+            request = operator_pb2.GetInDoubtStatusRequest(transactions=keys[start : start + INQUIRY_MAX])
+            said += self._call(lambda: self._stub.GetInDoubtStatus, request).statuses
         return said
 
     def resolve_in_doubt(self, request: operator_pb2.ResolveInDoubtRequest) -> None:
         """Settle a transaction that no record settles; raises `ClientError` with the objection, if any."""
         self._call(lambda: self._stub.ResolveInDoubt, request, timeout=_BOOKS_TIMEOUT_S)
 
-    def take_cut(self, *, keep_books: bool = False, freeze_files: bool = False) -> operator_pb2.TakeCutResponse:
+    def take_cut(
+        self, *, retain_state: bool = False, pause_checkpoints: bool = False
+    ) -> operator_pb2.CreateSnapshotResponse:
         """Return the state of all banks' books at one moment; raises `Unavailable` while a bank is away.
 
-        With ``freeze_files`` each node's database file stays as of the cut until `NodeInspector.thaw_file`.
+        With ``pause_checkpoints`` each node's database file stays as of the cut until `NodeInspector.thaw_file`.
         """
-        request = operator_pb2.TakeCutRequest(keep_books=keep_books, freeze_files=freeze_files)
-        return self._call(lambda: self._stub.TakeCut, request, timeout=_BOOKS_TIMEOUT_S)
+        request = operator_pb2.CreateSnapshotRequest(
+            retain_state=retain_state, pause_checkpoints=pause_checkpoints
+        )
+        return self._call(lambda: self._stub.CreateSnapshot, request, timeout=_BOOKS_TIMEOUT_S)
 
     def collect_totals(self) -> operator_pb2.CollectTotalsResponse:
         """Return the totals of every bank's books."""
@@ -135,9 +139,9 @@ class BankInspector(NodeInspector):
         """Like `NodeInspector.records`; raises `Broken` if the bank returns fewer than it said there are."""
         return self._require_all(super().records(until), lambda page: page.entries.sequences)
 
-    def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadLinksResponse]:
+    def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadChainResponse]:
         """Like `records`, for links: only the gateway's chain may skip numbers, which a recovery gave up."""
-        return self._require_all(super().links(until, after), lambda page: page.links)
+        return self._require_all(super().links(until, after), lambda page: page.entries)
 
     def _require_all(self, pages: Iterator[Answer], find: Callable[[Answer], Sequence[Any]]) -> Iterator[Answer]:
         for page in pages:
@@ -154,8 +158,8 @@ class BankInspector(NodeInspector):
 
     def ask_gateway(self) -> tuple[int, int]:
         """Make the bank ask about all of these now; return how many it asked about, and how many were answered."""
-        answer = self._call(lambda: self._stub.AskGateway, bank_pb2.AskGatewayRequest())
-        return answer.asked, answer.answered
+        answer = self._call(lambda: self._stub.SendInquiry, bank_pb2.SendInquiryRequest())
+        return answer.requested, answer.decided
 
     def is_prepared(self, payment_id: str) -> bool:
         """Tell whether this bank has voted yes on a payment and does not know the decision."""

@@ -37,17 +37,17 @@ _MEMORY_BYTES_MAX = 256 * 1024 * 1024
 class _Read(NamedTuple):
     """Everything that a node returned."""
 
-    standing: list[pb.ReadStandingResponse]
+    standing: list[pb.ReadSnapshotResponse]
     records: Spool[pb.ReadRecordsResponse]
-    links: Spool[pb.ReadLinksResponse]
+    links: Spool[pb.ReadChainResponse]
 
     def chain(self) -> Chain:
         return Chain(
-            links=lambda: (_read_head(link) for page in self.links.pages() for link in page.links),
+            links=lambda: (_read_head(link) for page in self.links.pages() for link in page.entries),
             heard=lambda: (
-                (told.link, Heard(told.node, told.number, told.hash))
+                (told.chain_entry, Heard(told.node, told.number, told.hash))
                 for page in self.links.pages()
-                for told in page.heard
+                for told in page.peer_checkpoints
             ),
         )
 
@@ -68,8 +68,8 @@ def read_books(
 
 def _read_cut(
     spools: ExitStack, gateway: OperatorClient, banks: Mapping[str, BankInspector], tries: int
-) -> tuple[operator_pb2.TakeCutResponse, list[_Read]]:
-    cut = gateway.take_cut(keep_books=True)
+) -> tuple[operator_pb2.CreateSnapshotResponse, list[_Read]]:
+    cut = gateway.take_cut(retain_state=True)
     try:
         return cut, _read_all(spools, cut, gateway, banks)
     except CutGone:
@@ -81,7 +81,7 @@ def _read_cut(
 
 def _read_all(
     spools: ExitStack,
-    cut: operator_pb2.TakeCutResponse,
+    cut: operator_pb2.CreateSnapshotResponse,
     gateway: NodeInspector,
     banks: Mapping[str, BankInspector],
 ) -> list[_Read]:
@@ -92,7 +92,9 @@ def _read_all(
     heads += [(banks[each.bank], each.head) for each in cut.banks]
     with ThreadPoolExecutor(_READ_AT_ONCE) as threads:
         # First what nodes keep only for the newest cuts.
-        standing = [*threads.map(lambda line: list(line.standing(cut.cut)), [line for line, _ in heads])]
+        standing = [
+            *threads.map(lambda line: list(line.standing(cut.snapshot_number)), [line for line, _ in heads])
+        ]
         reading = partial(_read, spools, _MEMORY_BYTES_MAX // len(heads) // 2)
         return [*threads.map(reading, heads, standing)]
 
@@ -101,24 +103,24 @@ def _read(
     spools: ExitStack,
     memory_bytes: int,
     head: tuple[NodeInspector, bank_pb2.ChainHead],
-    standing: list[pb.ReadStandingResponse],
+    standing: list[pb.ReadSnapshotResponse],
 ) -> _Read:
     """Read a node's append-only records."""
     line, newest = head
     records = spools.enter_context(Spool(pb.ReadRecordsResponse, line.records(newest.last_sequence), memory_bytes))
     recoveries = [] if isinstance(line, BankInspector) else [it for page in standing for it in page.recoveries]
     pages = _read_links(line, newest.number, recoveries)
-    return _Read(standing, records, spools.enter_context(Spool(pb.ReadLinksResponse, pages, memory_bytes)))
+    return _Read(standing, records, spools.enter_context(Spool(pb.ReadChainResponse, pages, memory_bytes)))
 
 
 def _read_links(
     line: NodeInspector, until: int, recoveries: Sequence[pb.RecoveryRecord]
-) -> Iterator[pb.ReadLinksResponse]:
+) -> Iterator[pb.ReadChainResponse]:
     """Yield the pages of a chain, without the numbers that recoveries skipped: a bad bank chooses how many."""
     after = 0
     for recovery in recoveries:
-        yield from line.links(min(recovery.follows, until), after)
-        after = recovery.link - 1
+        yield from line.links(min(recovery.previous_entry, until), after)
+        after = recovery.chain_entry - 1
     yield from line.links(until, after)
 
 
@@ -130,18 +132,26 @@ def _open_gateway(epoch: int, until: int, read: _Read) -> GatewayRecords:
         return (columns for columns in pages if columns[0])
 
     contradictions = [
-        Contradiction(*read_key(found.transaction), make_visible(found.said), make_visible(found.recorded))
+        Contradiction(*read_key(found.transaction), make_visible(found.received), make_visible(found.recorded))
         for page in read.standing
         for found in page.contradictions
     ]
     resolutions = [
-        (each.link, Resolution(*read_key(each.key), each.commit, each.who, each.why, each.at_us))
+        (each.chain_entry, Resolution(*read_key(each.key), each.commit, each.actor, each.reason, each.at_us))
         for page in read.standing
         for each in page.resolutions
-        if each.link <= until
+        if each.chain_entry <= until
     ]
     recoveries = [
-        Recovery(each.link, each.follows, each.who, each.why, each.at_us, each.heads, each.node)
+        Recovery(
+            each.chain_entry,
+            each.previous_entry,
+            each.actor,
+            each.reason,
+            each.at_us,
+            each.peer_checkpoints,
+            each.node,
+        )
         for page in read.standing
         for each in page.recoveries
     ]

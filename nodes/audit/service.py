@@ -88,17 +88,17 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         self._read = read
         self._thaw = thaw
 
-    async def ReadStanding(self, request: pb.ReadStandingRequest, context: Context) -> pb.ReadStandingResponse:
+    async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
         """Return a page of accounts and holds as of the cut."""
         try:
-            standing = self._standing(request.cut)
+            standing = self._standing(request.snapshot_number)
             accounts, has_more = standing.read_accounts(request.start, RECORDS_PAGE)
         except NotKept:
-            said = f"the books of cut {request.cut} are no longer kept; take another cut"
+            said = f"the books of cut {request.snapshot_number} are no longer kept; take another cut"
             raise RpcError(grpc.StatusCode.ABORTED, said) from None
         page = slice(request.start, request.start + RECORDS_PAGE)
         is_last = not has_more and len(standing.holds) <= page.stop
-        return pb.ReadStandingResponse(
+        return pb.ReadSnapshotResponse(
             accounts=map(_write_account, accounts),
             holds=map(write_hold_record, standing.holds[page]),
             contradictions=[] if request.start else map(write_contradiction, standing.contradictions),
@@ -113,22 +113,26 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         """Return a page of records."""
         return self._read(*_page(request))
 
-    async def ReadLinks(self, request: pb.ReadLinksRequest, context: Context) -> pb.ReadLinksResponse:
+    async def ReadChain(self, request: pb.ReadChainRequest, context: Context) -> pb.ReadChainResponse:
         """Return a page of the chain."""
         after, until = _page(request)
         heard = [
-            pb.HeardHead(link=link, node=told.node, number=told.number, hash=told.hash)
+            pb.PeerCheckpoint(chain_entry=link, node=told.node, number=told.number, hash=told.hash)
             for link, told in self._chain.heard_with(after, until)
         ]
-        return pb.ReadLinksResponse(links=map(write_head, self._chain.links(after, until)), heard=heard)
+        return pb.ReadChainResponse(
+            entries=map(write_head, self._chain.links(after, until)), peer_checkpoints=heard
+        )
 
-    async def ThawFile(self, request: pb.ThawFileRequest, context: Context) -> pb.ThawFileResponse:
+    async def ResumeCheckpoints(
+        self, request: pb.ResumeCheckpointsRequest, context: Context
+    ) -> pb.ResumeCheckpointsResponse:
         """Resume writing to the database file."""
         self._thaw()
-        return pb.ThawFileResponse()
+        return pb.ResumeCheckpointsResponse()
 
 
-def _page(request: pb.ReadRecordsRequest | pb.ReadLinksRequest) -> tuple[int, int]:
+def _page(request: pb.ReadRecordsRequest | pb.ReadChainRequest) -> tuple[int, int]:
     """Return the numbers after which a page begins and with which it ends."""
     after = min(request.after, EPOCH_MAX)
     return after, min(request.until, after + RECORDS_PAGE, EPOCH_MAX)
@@ -147,4 +151,4 @@ def _write_account(account: Account) -> pb.AccountRecord:
 def _write_resolution(chained: tuple[int, Resolution]) -> pb.ResolutionRecord:
     link, (payment_id, payer, epoch, commit, who, why, at_us) = chained
     key = write_key((payment_id, payer, epoch))
-    return pb.ResolutionRecord(key=key, commit=commit, who=who, why=why, at_us=at_us, link=link)
+    return pb.ResolutionRecord(key=key, commit=commit, actor=who, reason=why, at_us=at_us, chain_entry=link)

@@ -28,30 +28,30 @@ def read_prepares(request: pb.TransactRequest, find_grant: Callable[[str], Grant
 
 def _judge(said: pb.Prepares, fields: Iterable[Fields], find_grant: Callable[[str], Grant | None]) -> list[bool]:
     """Tell for each payment, given by its fields, whether its payer ordered it."""
-    grants = list(map(find_grant, said.logins))
-    if said.login_numbers and max(said.login_numbers) >= len(grants):
-        raise Unsound("login_numbers: must each refer to a login in the message")
-    noted = zip(said.fingerprints, said.taken_at_us, said.login_numbers, strict=True)
+    grants = list(map(find_grant, said.tokens))
+    if said.token_indexes and max(said.token_indexes) >= len(grants):
+        raise Unsound("token_indexes: must each refer to a login in the message")
+    noted = zip(said.fingerprints, said.accepted_at_us, said.token_indexes, strict=True)
     return [
-        is_rightful(each, fingerprint, taken_at_us, grants[number])
-        for each, (fingerprint, taken_at_us, number) in zip(fields, noted, strict=True)
+        is_rightful(each, fingerprint, accepted_at_us, grants[number])
+        for each, (fingerprint, accepted_at_us, number) in zip(fields, noted, strict=True)
     ]
 
 
-def read_decides(decides: pb.Decides) -> list[Decide]:
+def read_decides(decides: pb.Decisions) -> list[Decide]:
     """Return the decisions of a message; raises `nodes.core.soundness.Unsound`."""
     read = make_all(Decide, *read_columns(decides))
     require_sound_keys(read)
     return read
 
 
-def write_cut(cut: Cut, bank: str) -> pb.BankCut:
+def write_cut(cut: Cut, bank: str) -> pb.BankSnapshot:
     """Write the state of the books of ``bank``."""
     totals = [
-        pb.CutTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)
+        pb.SnapshotTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)
         for currency, clearing in sorted(cut.clearing.items())
     ]
-    return pb.BankCut(
+    return pb.BankSnapshot(
         number=cut.number, bank=bank, head=write_head(cut.head), totals=totals, in_doubt=cut.in_doubt
     )
 

@@ -52,17 +52,17 @@ class BankEngine:
         """Queue a message of the gateway; ``reply`` gets the answer once it is durable. Raises ValueError."""
         if request.token_keys:
             self._grants.use_keys(request.token_keys)
-        prepares, decides = read_prepares(request, self._grants.find), read_decides(request.decides)
+        prepares, decides = read_prepares(request, self._grants.find), read_decides(request.decisions)
         require_sound_prepares(self._participant.bank, prepares)
         if prepares:
             failpoint("bank.prepare.received")
         elif decides:
             failpoint("bank.decision.received")
-        cut = request.cut, request.keep_books, request.freeze_file
+        cut = request.snapshot_number, request.retain_state, request.pause_checkpoints
         head = read_head(request.head) if request.HasField("head") else None
         self._inbox.put(Received(prepares, decides, reply, request.number, *cut, head))
 
-    def receive_decisions(self, decides: pb.Decides) -> None:
+    def receive_decisions(self, decides: pb.Decisions) -> None:
         """Queue the answer to an inquiry. Raises ValueError."""
         self._inbox.put(Received([], read_decides(decides), None))
 
@@ -82,13 +82,13 @@ class BankEngine:
     def _write_response(self, said: Said) -> pb.TransactResponse:
         response = pb.TransactResponse(
             votes=write_columns(pb.Votes, said.votes),
-            done_number=said.number,
+            acked_number=said.number,
             in_doubt=map(write_key, said.in_doubt),
             contradictions=map(write_contradiction, said.contradictions),
             head=write_head(self._store.chain.head),
         )
         if said.cut is not None:
-            response.cut.CopyFrom(write_cut(said.cut, self._bank))
+            response.snapshot.CopyFrom(write_cut(said.cut, self._bank))
             if said.cut.accounts is not None:
                 self.standings.keep(said.cut.number, Standing(said.cut.accounts.page, said.cut.holds))
         return response

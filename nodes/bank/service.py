@@ -68,7 +68,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                     yield merged
                     if merged.votes.payment_ids:
                         failpoint("bank.vote.sent")
-                    elif merged.done_number and not merged.HasField("cut"):
+                    elif merged.acked_number and not merged.HasField("snapshot"):
                         failpoint("bank.entry.confirmed")
                 if self._is_leaving or (reading.done() and answered > reading.result()):
                     return
@@ -110,8 +110,8 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         heard = chain.last_heard("gateway")
         posted = self._store.newest_posted()
         return pb.CompareHeadsResponse(
-            link=write_head(link) if link else None,
-            heard=pb.ChainHead(number=heard.number, hash=heard.hash) if heard else None,
+            entry=write_head(link) if link else None,
+            peer_checkpoint=pb.ChainHead(number=heard.number, hash=heard.hash) if heard else None,
             knows_committed=knows_committed(self._loop.ledger, self._store, read_key(request.committed)),
             posted=write_key(posted) if posted else None,
         )
@@ -120,7 +120,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         """Return everything that is held."""
         return pb.ListInDoubtResponse(holds=map(write_hold_record, self._loop.ledger.holds.values()))
 
-    async def AskGateway(self, request: pb.AskGatewayRequest, context: Context) -> pb.AskGatewayResponse:
+    async def SendInquiry(self, request: pb.SendInquiryRequest, context: Context) -> pb.SendInquiryResponse:
         """Ask the gateway about everything held, now."""
         try:
             asked, answered = await self._ask_gateway()
@@ -128,7 +128,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             why = error.code().name if isinstance(error, grpc.aio.AioRpcError) else str(error)
             said = f"the gateway does not answer: {why}"
             raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=1.0) from error
-        return pb.AskGatewayResponse(asked=asked, answered=answered)
+        return pb.SendInquiryResponse(requested=asked, decided=answered)
 
     def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
         """Return a page of the journal for an auditor."""
@@ -175,7 +175,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         ]
         faults = self._store.find_faults()
         return pb.GetTotalsResponse(
-            bank=self.bank, totals=totals, in_doubt=len(self._loop.ledger.holds), faults=faults
+            bank=self.bank, totals=totals, in_doubt=len(self._loop.ledger.holds), discrepancies=faults
         )
 
 
@@ -183,8 +183,8 @@ def _merge(answers: list[pb.TransactResponse]) -> pb.TransactResponse:
     """Merge all queued answers into one message."""
     merged, *more = answers
     for answer in more:
-        if answer.HasField("cut"):
+        if answer.HasField("snapshot"):
             # Merging would add the two up; nobody waits for the older one any more.
-            merged.ClearField("cut")
+            merged.ClearField("snapshot")
         merged.MergeFrom(answer)
     return merged

@@ -14,11 +14,11 @@ from zlib import crc32
 
 
 class Authority(NamedTuple):
-    """What a payer called with. ``login`` is opaque here; ``taken_at_us`` is in microseconds since 1970."""
+    """What a payer called with. ``login`` is opaque here; ``accepted_at_us`` is in microseconds since 1970."""
 
     login: Any
     fingerprint: int
-    taken_at_us: int
+    accepted_at_us: int
 
 
 class Grant(NamedTuple):
@@ -45,7 +45,7 @@ def fingerprint(fields: Fields) -> int:
     return crc32(text.encode(), crc32(payment_id))
 
 
-def is_rightful(fields: Fields, said: int, taken_at_us: int, grant: Grant | None) -> bool:
+def is_rightful(fields: Fields, said: int, accepted_at_us: int, grant: Grant | None) -> bool:
     """Tell whether the payer ordered this payment, under a login that was valid then.
 
     ``said`` is the fingerprint recorded when the payment was accepted, ``grant`` the content of the login.
@@ -53,6 +53,6 @@ def is_rightful(fields: Fields, said: int, taken_at_us: int, grant: Grant | None
     return (
         grant is not None
         and grant.user == fields[1]
-        and grant.from_us <= taken_at_us <= grant.until_us
+        and grant.from_us <= accepted_at_us <= grant.until_us
         and said == fingerprint(fields)
     )

@@ -216,11 +216,11 @@ class Coordinator:
         if recorded is not None:
             self._answer(caller, _compare(recorded.payment, payment) or Decided(recorded, replayed=True))
             return
-        under_way = self.open.get(key)
-        if under_way is not None:
-            differs = _compare(under_way.payment, payment)
+        in_flight = self.open.get(key)
+        if in_flight is not None:
+            differs = _compare(in_flight.payment, payment)
             if differs is None:
-                under_way.callers.append(caller)
+                in_flight.callers.append(caller)
             else:
                 self._answer(caller, differs)
             return

@@ -137,7 +137,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     server.set_ready(True)
     await told.wait()
     failpoint("gateway.stop.told")
-    log.info("stopping", under_way=len(coordinator.open))
+    log.info("stopping", in_flight=len(coordinator.open))
     await _stop(server, payments, banks, tasks)
     for used in (logins, transactions, audit, store):
         used.close()
@@ -281,21 +281,21 @@ class Status:
         status.commits = self._store.commits
         status.certificate.token_key = self._issuer.key_id
         links = self._loop.links.values()
-        status.certificate.has_older_lines = not all(link.is_renewed for link in links)
+        status.certificate.has_stale_streams = not all(link.is_renewed for link in links)
         gateway = status.gateway
         gateway.epoch = self._loop.coordinator.epoch
         gateway.committed, gateway.declined = self._store.tally()
-        gateway.under_way = len(self._loop.coordinator.open)
+        gateway.in_flight = len(self._loop.coordinator.open)
         gateway.durations.extend(self._loop.durations.counts)
         gateway.durations_sum_us = self._loop.durations.sum_us
         verdict = self._money.verdict
         if verdict is not None:
-            gateway.money, gateway.money_failed = verdict.said, verdict.has_failed
-            gateway.money_age_ms = int((time.monotonic() - verdict.at_s) * 1000)
-        gateway.money_unknown = self._money.unknown
+            gateway.balance_check, gateway.balance_check_failed = verdict.said, verdict.has_failed
+            gateway.balance_check_age_ms = int((time.monotonic() - verdict.at_s) * 1000)
+        gateway.balance_check_error = self._money.unknown
         for link in links:
             gateway.banks.add(name=link.name, address=link.address, is_connected=link.is_connected)
-        gateway.refused_banks.extend(link.name for link in links if link.difference)
+        gateway.diverged_banks.extend(link.name for link in links if link.difference)
         differences = {link.difference for link in links if link.difference}
         status.warnings.extend(sorted(differences))
         status.warnings.extend(

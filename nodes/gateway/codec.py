@@ -67,13 +67,13 @@ def write_prepares(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
     payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorities, _ = zip(
         *prepares, strict=True
     )
-    logins, fingerprints, taken_at_us = zip(*[each or _NONE for each in authorities], strict=True)
+    logins, fingerprints, accepted_at_us = zip(*[each or _NONE for each in authorities], strict=True)
     numbers = {login: number for number, login in enumerate(dict.fromkeys(logins))}
     return bank_pb2.Prepares(
-        logins=numbers,
-        login_numbers=map(numbers.__getitem__, logins),
+        tokens=numbers,
+        token_indexes=map(numbers.__getitem__, logins),
         fingerprints=fingerprints,
-        taken_at_us=taken_at_us,
+        accepted_at_us=accepted_at_us,
         payment_ids=payment_ids,
         payers=payers,
         payer_banks=payer_banks,

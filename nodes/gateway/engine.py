@@ -203,8 +203,8 @@ class PaymentEngine:
         """Handle a bank's votes, or its answer to a cut; raises `nodes.core.soundness.Unsound`."""
         if response.HasField("head"):
             self._store.chain.hear(bank, read_head(response.head))
-        if response.HasField("cut"):
-            self.cuts.take_answer(bank, response.cut)
+        if response.HasField("snapshot"):
+            self.cuts.take_answer(bank, response.snapshot)
         if response.votes.payment_ids or response.contradictions:
             failpoint("gateway.vote.received")
             contradictions = _read_contradictions(bank, response.contradictions)
@@ -303,7 +303,7 @@ class _Peak:
 def _read_contradictions(bank: str, found: Sequence[pb.Contradiction]) -> list[Contradiction]:
     keys = read_keys(contradiction.transaction for contradiction in found)
     return [
-        Contradiction(*key, contradiction.said[:_SAID_MAX], f"{bank}: {contradiction.recorded[:_SAID_MAX]}")
+        Contradiction(*key, contradiction.received[:_SAID_MAX], f"{bank}: {contradiction.recorded[:_SAID_MAX]}")
         for key, contradiction in zip(keys, found, strict=True)
     ]
 

@@ -39,9 +39,9 @@ async def resolve_in_doubt(loop: PaymentEngine, request: pb.ResolveInDoubtReques
     Objections come from the records of the gateway and of every bank involved.
     """
     [key] = _read_sound_keys([request.transaction])
-    if not is_user_name(request.who):
+    if not is_user_name(request.actor):
         raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, "who: must be a name")
-    if not is_reason(request.why):
+    if not is_reason(request.reason):
         said = f"why: must be one line of 1 to {WHY_MAX} characters"
         raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, said)
     try:
@@ -49,7 +49,7 @@ async def resolve_in_doubt(loop: PaymentEngine, request: pb.ResolveInDoubtReques
     except ConnectionError as error:
         said = f"a bank of this payment cannot be asked for its record, which is needed: {error}"
         raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=1.0) from error
-    resolution = Resolution(*key, request.commit, request.who, request.why, time.time_ns() // 1000)
+    resolution = Resolution(*key, request.commit, request.actor, request.reason, time.time_ns() // 1000)
     banks = {bank: State(known.state) if known else None for bank, known in found.items()}
     held = {bank: read_hold(known) for bank, known in found.items() if known and banks[bank] is not State.ABORTED}
     if request.commit and len({(hold.amount_minor, hold.currency) for hold in held.values()}) > 1:

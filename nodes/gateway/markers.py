@@ -14,7 +14,7 @@ from nodes.gateway.banks.stream import Batch, Marker
 from nodes.rpc.bank_responses import require_own_cut
 from nodes.storage.sqlite.chain_table import ChainTable
 
-Ended = Callable[[list[pb.BankCut], str], None]
+Ended = Callable[[list[pb.BankSnapshot], str], None]
 """Is called with the banks' answers, ordered by name; or with none, and the reason why there is no cut."""
 
 
@@ -29,7 +29,7 @@ class Markers:
         self._links = links
         self._ended: Ended | None = None
         self._keeps_books = self._freezes_files = False
-        self._answers: dict[str, pb.BankCut | None] = {}
+        self._answers: dict[str, pb.BankSnapshot | None] = {}
         self._held_back: list[Callable[[], None]] = []
 
     @property
@@ -80,7 +80,7 @@ class Markers:
         if bank in self.silent:
             self._end([], f"{bank} went away")
 
-    def take_answer(self, bank: str, cut: pb.BankCut) -> None:
+    def take_answer(self, bank: str, cut: pb.BankSnapshot) -> None:
         """Accept the state of a bank's books at the marker; raises `nodes.core.soundness.Unsound`."""
         require_own_cut(bank, cut)
         if cut.number != self.number or bank not in self._answers:
@@ -89,7 +89,7 @@ class Markers:
         if all(answer is not None for answer in self._answers.values()):
             self._end([answer for _, answer in sorted(self._answers.items()) if answer is not None], "")
 
-    def _end(self, banks: list[pb.BankCut], why: str) -> None:
+    def _end(self, banks: list[pb.BankSnapshot], why: str) -> None:
         ended, self._ended = self._ended, None
         held_back, self._held_back = self._held_back, []
         if ended is not None:

@@ -26,18 +26,18 @@ class Owed:
 
     def send(self, request: pb.TransactRequest) -> None:
         """Note the next message."""
-        items = len(request.prepares.payment_ids) + len(request.decides.payment_ids)
-        self._messages.append(_Message(items, request.cut))
+        items = len(request.prepares.payment_ids) + len(request.decisions.payment_ids)
+        self._messages.append(_Message(items, request.snapshot_number))
 
     def settle(self, response: pb.TransactResponse) -> None:
         """Match a response to the messages it answers; raises ConnectionError if none fit or it says too much."""
-        count = response.done_number - self._done_number
+        count = response.acked_number - self._done_number
         if not 0 < count <= len(self._messages):
             raise ConnectionError("the bank answered more messages than it was sent")
         answered = [self._messages.popleft() for _ in range(count)]
-        self._done_number = response.done_number
+        self._done_number = response.acked_number
         if len(response.votes.payment_ids) + len(response.contradictions) > sum(each.items for each in answered):
             raise ConnectionError("the bank's answer has more items than its question")
         newest = max(each.cut for each in answered)
-        if newest and response.cut.number != newest:
+        if newest and response.snapshot.number != newest:
             raise ConnectionError("the bank ignored the marker of a cut")

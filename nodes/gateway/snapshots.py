@@ -39,7 +39,7 @@ class Cut(NamedTuple):
 
     number: int
     head: Head
-    banks: list[pb.BankCut]
+    banks: list[pb.BankSnapshot]
 
     @property
     def positions(self) -> Positions:
@@ -59,17 +59,16 @@ class Cuts(Markers):
         self._next: asyncio.Task[Cut] | None = None
         self._next_keeps_books = self._next_freezes_files = False
 
-    async def take(self, *, keep_books: bool = False, freeze_files: bool = False) -> Cut:
-        """Take a cut; raises `CutImpossible`. With ``keep_books`` banks keep their books for `AuditService`.
+    async def take(self, *, retain_state: bool = False, pause_checkpoints: bool = False) -> Cut:
+        """Take a cut; raises `CutImpossible`.
 
-        With ``freeze_files`` all nodes leave their files as of the cut until `AuditService.ThawFile` is called.
         All callers that ask while a cut is being taken share the next one.
         """
         if self._next is None:
             self._next = asyncio.create_task(self._take_next())
             self._next.add_done_callback(_look_at)
-        self._next_keeps_books |= keep_books
-        self._next_freezes_files |= freeze_files
+        self._next_keeps_books |= retain_state
+        self._next_freezes_files |= pause_checkpoints
         return await asyncio.shield(self._next)
 
     async def _take_next(self) -> Cut:
@@ -89,10 +88,10 @@ class Cuts(Markers):
                 else:
                     return Cut(self.number, self.head, banks)
 
-    async def _ask(self, keeps_books: bool, freezes_files: bool) -> list[pb.BankCut]:
-        asked: asyncio.Future[list[pb.BankCut]] = asyncio.get_running_loop().create_future()
+    async def _ask(self, keeps_books: bool, freezes_files: bool) -> list[pb.BankSnapshot]:
+        asked: asyncio.Future[list[pb.BankSnapshot]] = asyncio.get_running_loop().create_future()
 
-        def settle(banks: list[pb.BankCut], why: str) -> None:
+        def settle(banks: list[pb.BankSnapshot], why: str) -> None:
             if asked.done():
                 return
             if why:

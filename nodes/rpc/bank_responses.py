@@ -23,7 +23,7 @@ _YEAR_9999_US = 253_370_764_800_000_000
 """Not 10000, the first that Python cannot show: rounding or a time zone would reach it."""
 
 
-def require_own_cut(bank: str, cut: pb.BankCut) -> None:
+def require_own_cut(bank: str, cut: pb.BankSnapshot) -> None:
     """Raise `Unsound` unless ``bank`` can have sent this reply to a cut."""
     _require_own("cut", bank, cut.bank)
     _require_currencies("cut", (totals.currency for totals in cut.totals))

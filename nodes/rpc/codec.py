@@ -22,7 +22,7 @@ def read_head(head: pb.ChainHead) -> Head:
     return Head(head.number, head.last_sequence, head.hash)
 
 
-def read_clearing(bank: pb.BankCut | pb.GetTotalsResponse) -> dict[str, Clearing]:
+def read_clearing(bank: pb.BankSnapshot | pb.GetTotalsResponse) -> dict[str, Clearing]:
     """Return a bank's clearing totals by currency, as of a cut or now."""
     return {totals.currency: Clearing(totals.paid_in_minor, dict(totals.due_to_minor)) for totals in bank.totals}
 
@@ -47,7 +47,7 @@ def read_keys(keys: Iterable[pb.TransactionKey]) -> list[TransactionKey]:
 
 def write_contradiction(found: Contradiction) -> pb.Contradiction:
     """Return a contradiction as a message."""
-    return pb.Contradiction(transaction=write_key(found[:3]), said=found.said, recorded=found.recorded)
+    return pb.Contradiction(transaction=write_key(found[:3]), received=found.said, recorded=found.recorded)
 
 
 def write_hold_record(hold: Hold) -> pb.HoldRecord:

@@ -235,7 +235,7 @@ def _is_settled(nodes: Nodes) -> bool:
     """
     ended = {node["name"] for node in nodes if node["state"] == "FATAL"}
     is_gateway_lost = any(node["role"] == "gateway" and node["name"] in ended for node in nodes)
-    refused = {bank for node in nodes for bank in node["counters"].get("refused_banks", ())}
+    refused = {bank for node in nodes for bank in node["counters"].get("diverged_banks", ())}
     return all(
         node["is_ready"]
         or node["name"] in ended

@@ -125,7 +125,7 @@ def _copy_running(config: ClusterConfig, made: ClusterFolder) -> None:
         banks = [lines.enter_context(call_bank(config, bank)) for bank in config.banks]
         for line in (gateway, *banks):
             lines.callback(_thaw, line.thaw_file)
-        cut = {bank.bank for bank in gateway.take_cut(freeze_files=True).banks}
+        cut = {bank.bank for bank in gateway.take_cut(pause_checkpoints=True).banks}
         if cut != config.banks.keys():
             raise CommandError(
                 f"cluster.yaml has {', '.join(sorted(config.banks))}, but {', '.join(sorted(cut))} run:"

@@ -55,7 +55,9 @@ def resolve_in_doubt(
             raise NotFound(f"{bank} holds no payment {payment_id} in doubt")
         for key in keys:
             gateway.resolve_in_doubt(
-                operator_pb2.ResolveInDoubtRequest(bank=bank, transaction=key, commit=is_commit, who=who, why=why)
+                operator_pb2.ResolveInDoubtRequest(
+                    bank=bank, transaction=key, commit=is_commit, actor=who, reason=why
+                )
             )
         holder.ask_gateway()
     return [key.payer for key in keys]

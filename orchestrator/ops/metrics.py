@@ -100,7 +100,7 @@ def _read_payments(counters: dict[str, Any]) -> Iterator[Metric]:
     for outcome in ("committed", "declined"):
         payments.add_metric([outcome], counters[outcome])
     yield payments
-    yield GaugeMetricFamily("interbank_payments_under_way", "Payments in flight.", counters["under_way"])
+    yield GaugeMetricFamily("interbank_payments_under_way", "Payments in flight.", counters["in_flight"])
 
     steps = [*(str(step_ms / 1000) for step_ms in STEPS_MS), "+Inf"]
     buckets = list(zip(steps, accumulate(counters["durations"]), strict=True))
@@ -108,10 +108,10 @@ def _read_payments(counters: dict[str, Any]) -> Iterator[Metric]:
     said = "Time from receiving a payment to reporting its outcome, since the gateway started."
     yield HistogramMetricFamily("interbank_payment_seconds", said, buckets, sum_s)
 
-    if counters["money"]:
-        is_whole = not counters["money_failed"]
+    if counters["balance_check"]:
+        is_whole = not counters["balance_check_failed"]
         yield GaugeMetricFamily(
             "interbank_money_conserved", "Whether the books of all banks added up at the last check.", is_whole
         )
-        age_s = counters["money_age_ms"] / 1000
+        age_s = counters["balance_check_age_ms"] / 1000
         yield GaugeMetricFamily("interbank_money_conserved_age_seconds", "Age of that check.", age_s)

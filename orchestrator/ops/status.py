@@ -42,7 +42,7 @@ def exit_code(nodes: Nodes) -> int:
     down = {node["role"] for node in nodes if not node["is_ready"]}
     code = (GATEWAY_DOWN if "gateway" in down else 0) | (BANK_DOWN if "bank" in down else 0)
     code |= IN_DOUBT_TOO_LONG if _is_stuck(nodes) else 0
-    code |= AUDIT_FAILED if _money(nodes).get("money_failed") else 0
+    code |= AUDIT_FAILED if _money(nodes).get("balance_check_failed") else 0
     return code | (NEEDS_ATTENTION if list_warnings(nodes) else 0)
 
 
@@ -87,19 +87,19 @@ def _lacks_revocations(node: Node, nodes: Nodes) -> bool:
 
 
 def _warn_of_unknown_money(gateway: Node) -> str:
-    why = gateway["counters"]["money_unknown"]
+    why = gateway["counters"]["balance_check_error"]
     return f"{gateway['name']}: cannot check whether the books add up: {why}; `cluster audit` says more"
 
 
 def _is_money_unknown_for_long(node: Node, nodes: Nodes) -> bool:
     """Return whether the gateway has been unable to check the money for long without a node being down."""
     counters = node["counters"]
-    if not counters.get("money_unknown") or not all(each["is_ready"] for each in nodes):
+    if not counters.get("balance_check_error") or not all(each["is_ready"] for each in nodes):
         return False
     # A node that has just come back explains it: the gateway looks again within seconds.
     ages_s = [_up_for_s(each["started_at"], datetime.now(UTC)) for each in nodes if each.get("started_at")]
-    if counters.get("money"):
-        ages_s.append(counters["money_age_ms"] / 1000)
+    if counters.get("balance_check"):
+        ages_s.append(counters["balance_check_age_ms"] / 1000)
     return min(ages_s) > _MONEY_UNKNOWN_LIMIT_S
 
 
@@ -120,7 +120,7 @@ def _describe_money(nodes: Nodes) -> str:
     if gateway is None or is_down(nodes):
         return ""
     counters = gateway["counters"]
-    said, unknown = counters.get("money", ""), counters.get("money_unknown", "")
+    said, unknown = counters.get("balance_check", ""), counters.get("balance_check_error", "")
     if not gateway["is_answering"]:
         unknown = "the gateway does not answer"
     elif all(node["is_ready"] for node in nodes) and not _is_money_unknown_for_long(gateway, nodes):
@@ -136,7 +136,7 @@ def hint(nodes: Nodes) -> str:
     """Return the most helpful next command."""
     if is_down(nodes):
         return "cluster up"
-    if _money(nodes).get("money_failed"):
+    if _money(nodes).get("balance_check_failed"):
         return "cluster audit"
     if advice := _hint_at_absent(nodes):
         return advice
@@ -255,7 +255,7 @@ def _describe_net(owed_minor: int, currency: str) -> str:
 
 def _money(nodes: Nodes) -> Mapping[str, Any]:
     """Return the counters with the result of the gateway's last cut; empty if it reports none."""
-    return next((node["counters"] for node in nodes if node["counters"].get("money")), {})
+    return next((node["counters"] for node in nodes if node["counters"].get("balance_check")), {})
 
 
 def _count(node: Node, counter: str) -> int:

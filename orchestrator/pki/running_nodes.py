@@ -38,7 +38,7 @@ class RunningNodes:
         def uses_it(node: Node) -> bool:
             shown = find_shown_serial(self._folder, node["address"], leaf.identity.tls_name)
             used = node["certificate"]
-            return shown == used.get("serial") == serial and not used.get("has_older_lines")
+            return shown == used.get("serial") == serial and not used.get("has_stale_streams")
 
         self._wait([leaf.name], uses_it, "does not use its new certificate")
 

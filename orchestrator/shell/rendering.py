@@ -140,7 +140,7 @@ def _describe_wait(request: PaymentRequest, trouble: str) -> str:
 
 def _show_logins(logins: Sequence[ActiveLogin]) -> list[str]:
     rows = [
-        (_local(login.since), _local(login.expires_at), login.certificate, "this one" if login.is_own else "")
+        (_local(login.since), _local(login.expires_at), login.certificate, "this one" if login.is_current else "")
         for login in logins
     ]
     return format_columns([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
@@ -227,7 +227,7 @@ def _item_fields(item: Item) -> dict[str, Any]:
 
 def _login_fields(login: ActiveLogin) -> dict[str, Any]:
     times = {"since": _utc(login.since), "expires_at": _utc(login.expires_at)}
-    return {**times, "certificate": login.certificate, "is_own": login.is_own}
+    return {**times, "certificate": login.certificate, "is_current": login.is_current}
 
 
 def _payment_fields(view: PaymentView) -> dict[str, Any]:

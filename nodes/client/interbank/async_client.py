@@ -341,7 +341,7 @@ class AsyncClient:
         while isinstance(response := await stream.read(), pb.PayManyResponse):
             self._is_fresh = False
             for result in response.results:
-                refused = explain_refused(result.refused) if result.HasField("refused") else None
+                refused = explain_refused(result.error) if result.HasField("error") else None
                 self._answer(result.payment_id, refused or read_result(result))
 
     def _fail(self, error: ClientError) -> None:

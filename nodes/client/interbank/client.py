@@ -80,8 +80,8 @@ class Client(Connection):
 
     def logins(self) -> tuple[ActiveLogin, ...]:
         """Return the user's valid logins, newest first."""
-        answer = self._ask(lambda: self._stub.ListLogins, pb.ListLoginsRequest())
-        return tuple(map(read_login, answer.logins))
+        answer = self._ask(lambda: self._stub.ListSessions, pb.ListSessionsRequest())
+        return tuple(map(read_login, answer.sessions))
 
     def pay(
         self, request: PaymentRequest, timeout_s: float = PAY_TIMEOUT_S, *, as_user: str = ""

@@ -116,7 +116,7 @@ def explain(error: grpc.RpcError, who: str = GATEWAY) -> ClientError:
     return _explain_code(code, details, _read_violations(error), retry_after_s, who)
 
 
-def explain_refused(refused: pb.RefusedRequest) -> ClientError:
+def explain_refused(refused: pb.PayError) -> ClientError:
     """Convert the refusal of a single payment in a batch, as `explain` does for a whole call."""
     violations = [(violation.field, violation.description) for violation in refused.violations]
     code = _CODES.get(refused.code, grpc.StatusCode.UNKNOWN)

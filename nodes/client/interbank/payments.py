@@ -32,7 +32,7 @@ class ActiveLogin:
     since: datetime
     expires_at: datetime
     certificate: str
-    is_own: bool
+    is_current: bool
     """Whether this is the login of the calling client."""
 
 
@@ -149,9 +149,11 @@ def read_session(answer: pb.LoginResponse) -> Session:
     return Session(answer.user, role, _read_time(answer.expires_at))
 
 
-def read_login(login: pb.ActiveLogin) -> ActiveLogin:
+def read_login(login: pb.Session) -> ActiveLogin:
     """Return one of the logins in an answer."""
-    return ActiveLogin(_read_time(login.since), _read_time(login.expires_at), login.certificate, login.is_own)
+    return ActiveLogin(
+        _read_time(login.created_at), _read_time(login.expires_at), login.certificate, login.is_current
+    )
 
 
 def read_balances(answer: pb.GetBalanceResponse) -> Balances:

@@ -29,7 +29,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self._loop = loop
         self._store = store
 
-    async def ShowPayment(self, request: pb.ShowPaymentRequest, context: Context) -> pb.ShowPaymentResponse:
+    async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
         """Return what the gateway and the banks know about a payment id, for each user who used it."""
         payment_id = read_payment_id(request.payment_id)
         if not self._find(payment_id):
@@ -38,7 +38,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         # Read again: it may have ended while the banks were asked.
         known = self._find(payment_id)
         settled = {each.transaction: f"{each.who}: {each.why}" for _, each in self._store.resolutions()}
-        return pb.ShowPaymentResponse(
+        return pb.TracePaymentResponse(
             traces=[
                 pb.PaymentTrace(
                     payment=payment,
@@ -50,10 +50,14 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             ]
         )
 
-    async def TakeCut(self, request: pb.TakeCutRequest, context: Context) -> pb.TakeCutResponse:
+    async def CreateSnapshot(
+        self, request: pb.CreateSnapshotRequest, context: Context
+    ) -> pb.CreateSnapshotResponse:
         """Find a moment at which the books of all banks must balance."""
         try:
-            cut = await self._loop.cuts.take(keep_books=request.keep_books, freeze_files=request.freeze_files)
+            cut = await self._loop.cuts.take(
+                retain_state=request.retain_state, pause_checkpoints=request.pause_checkpoints
+            )
         except CutImpossible as error:
             raise RpcError(
                 grpc.StatusCode.UNAVAILABLE,
@@ -61,12 +65,16 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
                 retry_after_s=1.0,
             ) from error
         epoch = self._loop.coordinator.epoch
-        return pb.TakeCutResponse(cut=cut.number, epoch=epoch, head=write_head(cut.head), banks=cut.banks)
+        return pb.CreateSnapshotResponse(
+            snapshot_number=cut.number, epoch=epoch, head=write_head(cut.head), banks=cut.banks
+        )
 
-    async def JudgeInDoubt(self, request: pb.JudgeInDoubtRequest, context: Context) -> pb.JudgeInDoubtResponse:
+    async def GetInDoubtStatus(
+        self, request: pb.GetInDoubtStatusRequest, context: Context
+    ) -> pb.GetInDoubtStatusResponse:
         """Return what the gateway answers for each transaction, and on what grounds."""
-        return pb.JudgeInDoubtResponse(
-            said=judge_in_doubt(self._loop.coordinator, self._store, request.transactions)
+        return pb.GetInDoubtStatusResponse(
+            statuses=judge_in_doubt(self._loop.coordinator, self._store, request.transactions)
         )
 
     async def ResolveInDoubt(
@@ -75,7 +83,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         """Settle a transaction that no record settles."""
         await resolve_in_doubt(self._loop, request)
         known = describe(request.transaction)
-        said = {"bank": request.bank, "commit": request.commit, "who": request.who, "why": request.why}
+        said = {"bank": request.bank, "commit": request.commit, "who": request.actor, "why": request.reason}
         self._audit.note(current_caller(), "resolve", **known | said)
         return pb.ResolveInDoubtResponse()
 

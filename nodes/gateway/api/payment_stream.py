@@ -77,7 +77,7 @@ class _RefusedItem(NamedTuple):
     """Becomes a result only when it is sent: on a stream that nobody reads, results would take 15 MB."""
 
     payment_id: str
-    refused: pb.RefusedRequest
+    refused: pb.PayError
 
 
 _Result = tuple[str, Answer] | _RefusedItem
@@ -168,9 +168,9 @@ class _PaymentStream:
         self._audit.pay(self._caller, [payment for _, payment in asked if not isinstance(payment, RpcError)])
         self._loop.begin(self._accept(asked, time.time_ns() // 1000))
 
-    def _accept(self, asked: Iterable[tuple[str, Payment | RpcError]], taken_at_us: int) -> Iterator[Begin]:
+    def _accept(self, asked: Iterable[tuple[str, Payment | RpcError]], accepted_at_us: int) -> Iterator[Begin]:
         """Yield the payments that can begin; refuse the others one by one."""
-        refusals: dict[str, pb.RefusedRequest] = {}
+        refusals: dict[str, pb.PayError] = {}
         answer = self._answer
         for payment_id, payment in asked:
             if isinstance(payment, RpcError):
@@ -179,10 +179,10 @@ class _PaymentStream:
                     refusals[payment.message] = _write_refusal(payment)
                 self._refuse(payment_id, payment, refusals[payment.message])
             else:
-                authority = note_authority(self._caller, payment, taken_at_us)
+                authority = note_authority(self._caller, payment, accepted_at_us)
                 yield make(Begin, (payment, partial(answer, payment_id), authority))
 
-    def _refuse(self, payment_id: str, refusal: RpcError, refused: pb.RefusedRequest) -> None:
+    def _refuse(self, payment_id: str, refusal: RpcError, refused: pb.PayError) -> None:
         if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
             self._audit.deny_payment(self._caller, payment_id, refusal.message)
         self._results.put(_RefusedItem(payment_id[:PAYMENT_ID_ECHOED_MAX], refused))
@@ -212,15 +212,15 @@ def _write_results(results: Iterable[_Result]) -> pb.PayManyResponse:
         if isinstance(answer, Decided):
             decision = answer.decision
             add(payment_id=payment_id, outcome=decision.outcome, reason=decision.reason, replayed=answer.replayed)
-        elif isinstance(answer, pb.RefusedRequest):
+        elif isinstance(answer, pb.PayError):
             add(payment_id=payment_id, refused=answer)
         else:
             add(payment_id=payment_id, refused=_write_refusal(explain(answer)))
     return response
 
 
-def _write_refusal(refusal: RpcError) -> pb.RefusedRequest:
-    return pb.RefusedRequest(
+def _write_refusal(refusal: RpcError) -> pb.PayError:
+    return pb.PayError(
         code=refusal.code.value[0],
         message=refusal.message,
         violations=[pb.FieldViolation(field=field, description=said) for field, said in refusal.violations],

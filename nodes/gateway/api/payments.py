@@ -72,20 +72,20 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         failpoint("gateway.logout.durable-unanswered")
         return pb.LogoutResponse()
 
-    async def ListLogins(self, request: pb.ListLoginsRequest, context: Context) -> pb.ListLoginsResponse:
+    async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
         """List the user's valid logins."""
         own = _login()
         held = self._logins.held(own.user)
         logins = [
-            pb.ActiveLogin(
-                since=write_time(int(login.since * 1_000_000)),
+            pb.Session(
+                created_at=write_time(int(login.since * 1_000_000)),
                 expires_at=write_time(int(login.expires_at * 1_000_000)),
                 certificate=login.certificate,
-                is_own=login.token_id == own.token_id,
+                is_current=login.token_id == own.token_id,
             )
             for login in held
         ]
-        return pb.ListLoginsResponse(logins=logins)
+        return pb.ListSessionsResponse(sessions=logins)
 
     # -- payments ---------------------------------------------------------------
 
@@ -154,9 +154,9 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return user
 
     def _find_payment(self, payment_id: bytes, user: str, payer: str) -> pb.Payment | None:
-        under_way = self._loop.coordinator.open.get((payment_id, user))
-        if under_way is not None and payer in ("", user):
-            return write_open_payment(under_way.payment, user, under_way.created_at_us)
+        in_flight = self._loop.coordinator.open.get((payment_id, user))
+        if in_flight is not None and payer in ("", user):
+            return write_open_payment(in_flight.payment, user, in_flight.created_at_us)
         decisions = self._store.decisions_of(payment_id)
         # The user's own first: a payer may have used the same id.
         for decision in sorted(decisions, key=lambda decision: decision.payment.payer != user):

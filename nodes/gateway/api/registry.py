@@ -83,7 +83,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
         with self._inquiries.hold(bank):
             decides = await self._inquire(bank, request.transactions)
-        return pb.GetDecisionsResponse(decisions=write_columns(bank_pb2.Decides, decides))
+        return pb.GetDecisionsResponse(decisions=write_columns(bank_pb2.Decisions, decides))
 
     async def _inquire(self, bank: str, asked: Iterable[bank_pb2.TransactionKey]) -> list[Decide]:
         try:

@@ -108,8 +108,8 @@ class Heads:
 
     def _explain_own(self, bank: str, response: pb.CompareHeadsResponse) -> str:
         """Say what the bank knows and the gateway does not."""
-        if response.HasField("heard"):
-            number, _, hash_ = read_head(response.heard)
+        if response.HasField("peer_checkpoint"):
+            number, _, hash_ = read_head(response.peer_checkpoint)
             said = explain_told(self._store.chain, self._recoveries, bank, Heard("gateway", number, hash_))
             if said:
                 return said
@@ -132,7 +132,7 @@ def _explain_bank(asked: Asked, response: pb.CompareHeadsResponse) -> str:
     """Say what the bank should know and does not."""
     if asked.heard:
         said = explain_head(
-            asked.heard, read_head(response.link) if response.HasField("link") else None, "the gateway"
+            asked.heard, read_head(response.entry) if response.HasField("entry") else None, "the gateway"
         )
         if said:
             return said

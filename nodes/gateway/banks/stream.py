@@ -174,10 +174,10 @@ class BankStream:
 
     async def _read(self) -> None:
         while isinstance(response := await self._call.read(), pb.TransactResponse):
-            if not response.votes.payment_ids and not response.HasField("cut"):
+            if not response.votes.payment_ids and not response.HasField("snapshot"):
                 failpoint("gateway.decision.confirmed")
             self._owed.settle(response)
-            self._note_done(response.done_number)
+            self._note_done(response.acked_number)
             self._lines.passed(response)
             self._received(response)
         if response is None:
@@ -201,7 +201,7 @@ class BankStream:
                 await self._send(request)
                 if request.prepares.payment_ids:
                     failpoint("gateway.prepare.sent-to-one")
-                elif request.decides.payment_ids:
+                elif request.decisions.payment_ids:
                     failpoint("gateway.decision.sent-to-one")
         await self._call.done_writing()
         await asyncio.sleep(_LAST_ANSWERS_WITHIN_S)
@@ -243,9 +243,9 @@ class BankStream:
 
     def _note_room(self) -> None:
         """Hold back a small message while another is in flight, so that it grows (Nagle, RFC 896)."""
-        under_way = self._sent_number - self._done_number
+        in_flight = self._sent_number - self._done_number
         is_large = self._waiting_items >= _LARGE_ITEMS
-        has_room = not under_way or (is_large and under_way < _MESSAGES_UNDER_WAY)
+        has_room = not in_flight or (is_large and in_flight < _MESSAGES_UNDER_WAY)
         if self._is_ending or (self._is_due and has_room):
             self._has_room.set()
         else:
@@ -254,9 +254,9 @@ class BankStream:
     async def _watch(self) -> None:
         """End the stream if the bank owes an answer and has been silent for too long."""
         while True:
-            sent_number, done_number = self._sent_number, self._done_number
+            sent_number, acked_number = self._sent_number, self._done_number
             await asyncio.sleep(_SILENCE_MAX_S)
-            if self._done_number == done_number < sent_number:
+            if self._done_number == acked_number < sent_number:
                 raise TimeoutError(f"the bank has been silent for {_SILENCE_MAX_S} s")
 
 
@@ -270,7 +270,7 @@ def _messages(batches: list[Batch]) -> list[pb.TransactRequest]:
         merged = _merge(batches[start:end])
         if batch.marker is not None:
             merged = merged or [pb.TransactRequest()]
-            merged[-1].cut, merged[-1].keep_books, merged[-1].freeze_file = batch.marker
+            merged[-1].snapshot_number, merged[-1].retain_state, merged[-1].pause_checkpoints = batch.marker
         if merged:
             merged[-1].head.CopyFrom(write_head(batch.head))
         messages += merged
@@ -286,7 +286,7 @@ def _merge(batches: list[Batch]) -> list[pb.TransactRequest]:
         pb.TransactRequest(
             epoch=epoch,
             prepares=write_prepares(prepares[start : start + _MESSAGE_ITEMS_MAX]),
-            decides=write_columns(pb.Decides, decides[start : start + _MESSAGE_ITEMS_MAX]),
+            decisions=write_columns(pb.Decisions, decides[start : start + _MESSAGE_ITEMS_MAX]),
         )
         for start in range(0, max(len(prepares), len(decides)), _MESSAGE_ITEMS_MAX)
     ]

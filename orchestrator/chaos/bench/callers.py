@@ -136,7 +136,7 @@ def _record_results(response: pb.PayManyResponse, sent_s: float, recorder: Recor
     if committed == len(response.results):
         return
     for result in response.results:
-        if result.HasField("refused"):
-            recorder.record(f"{_FAILED}{result.refused.message}", sent_s)
+        if result.HasField("error"):
+            recorder.record(f"{_FAILED}{result.error.message}", sent_s)
         elif result.outcome != pb.OUTCOME_COMMITTED:
             recorder.record(name_outcome(result), sent_s)

@@ -61,7 +61,7 @@ def send_too_late(ground: Ground, bank: str, is_struck: Callable[[], bool]) -> N
 
 def _late_messages(bank: str) -> Iterator[bank_pb2.TransactRequest]:
     late, never = (parse_payment_id(new_payment_id()) for _ in range(2))
-    abort = bank_pb2.Decides(payment_ids=[late], payers=[PAYERS[0]], epochs=[1], commits=[False])
+    abort = bank_pb2.Decisions(payment_ids=[late], payers=[PAYERS[0]], epochs=[1], commits=[False])
     prepare = bank_pb2.Prepares(
         payment_ids=[late],
         payers=[PAYERS[0]],
@@ -70,13 +70,13 @@ def _late_messages(bank: str) -> Iterator[bank_pb2.TransactRequest]:
         payee_banks=[bank],
         amounts_minor=[1],
         currencies=["INR"],
-        logins=[""],
-        login_numbers=[0],
+        tokens=[""],
+        token_indexes=[0],
         fingerprints=[0],
-        taken_at_us=[0],
+        accepted_at_us=[0],
     )
-    commit = bank_pb2.Decides(payment_ids=[never], payers=[PAYERS[0]], epochs=[1], commits=[True])
-    contents = ({"decides": abort}, {"prepares": prepare}, {"decides": abort}, {"decides": commit})
+    commit = bank_pb2.Decisions(payment_ids=[never], payers=[PAYERS[0]], epochs=[1], commits=[True])
+    contents = ({"decisions": abort}, {"prepares": prepare}, {"decisions": abort}, {"decisions": commit})
     for number, content in enumerate(contents, 1):
         yield bank_pb2.TransactRequest(epoch=1, number=number, **content)  # type: ignore[arg-type]
         time.sleep(_PAUSE_S)

@@ -23,7 +23,7 @@ def find_money_faults(ground: Ground, acknowledged: int) -> list[str]:
     """
     with call_gateway(ground.config) as gateway:
         totals, recorded = gateway.collect_totals(), gateway.status().gateway.committed
-    faults = [f"{bank.bank}: {fault}" for bank in totals.banks for fault in bank.faults]
+    faults = [f"{bank.bank}: {fault}" for bank in totals.banks for fault in bank.discrepancies]
     faults += [f"{bank} cannot be asked for its books" for bank in totals.unavailable_banks]
     positions = {bank.bank: read_clearing(bank) for bank in totals.banks}
     faults += find_imbalances(positions)

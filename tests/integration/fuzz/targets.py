@@ -151,7 +151,7 @@ class Batches(RpcTarget):
         return ended
 
     def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
-        if changed and all(result.HasField("refused") or result.replayed for result in _list_results(ended)):
+        if changed and all(result.HasField("error") or result.replayed for result in _list_results(ended)):
             return f"and no payment is new, but {changed} rows changed"
         return super()._find_fault(content, user, ended, changed)
 
@@ -186,7 +186,7 @@ class Transactions(RpcTarget):
         return bank_pb2.TransactRequest(
             epoch=epoch,
             prepares=write_prepares([prepare]),
-            decides=write_columns(bank_pb2.Decides, [decide]),
+            decisions=write_columns(bank_pb2.Decisions, [decide]),
             number=1,
             head=_HEAD,
             token_keys=keys,
@@ -221,7 +221,7 @@ class BankAnswers(RpcTarget):
 
     def _vote(self, rng: random.Random) -> bank_pb2.TransactResponse:
         vote = Vote((self._used + 1).to_bytes(16), "alice", 1, rng.choice(list(VoteKind)), Reason.NONE)
-        alarms = [bank_pb2.Contradiction(transaction=_draw_key(rng), said="commit", recorded="nothing")]
+        alarms = [bank_pb2.Contradiction(transaction=_draw_key(rng), received="commit", recorded="nothing")]
         votes = write_columns(bank_pb2.Votes, [vote])
         return bank_pb2.TransactResponse(votes=votes, contradictions=alarms[: rng.randint(0, 1)], head=_HEAD)
 
@@ -302,7 +302,7 @@ def all_targets() -> list[Target]:
     return [
         RpcTarget("PaymentService/Login", SHELL, lambda _: _LOG_IN),
         RpcTarget("PaymentService/Logout", SHELL, lambda _: payment_pb2.LogoutRequest()),
-        RpcTarget("PaymentService/ListLogins", SHELL, lambda _: payment_pb2.ListLoginsRequest()),
+        RpcTarget("PaymentService/ListSessions", SHELL, lambda _: payment_pb2.ListSessionsRequest()),
         RpcTarget("PaymentService/Pay", SHELL, _pay),
         Batches(),
         RpcTarget("PaymentService/GetPayment", SHELL, _get_payment),
@@ -310,10 +310,14 @@ def all_targets() -> list[Target]:
         RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
-        RpcTarget("OperatorService/ShowPayment", OPERATOR, _show_payment),
+        RpcTarget("OperatorService/TracePayment", OPERATOR, _show_payment),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
-        RpcTarget("OperatorService/TakeCut", OPERATOR, lambda _: operator_pb2.TakeCutRequest(keep_books=True)),
-        RpcTarget("OperatorService/JudgeInDoubt", OPERATOR, _judge),
+        RpcTarget(
+            "OperatorService/CreateSnapshot",
+            OPERATOR,
+            lambda _: operator_pb2.CreateSnapshotRequest(retain_state=True),
+        ),
+        RpcTarget("OperatorService/GetInDoubtStatus", OPERATOR, _judge),
         RpcTarget("OperatorService/ResolveInDoubt", OPERATOR, _resolve),
         Transactions(),
         RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
@@ -322,7 +326,7 @@ def all_targets() -> list[Target]:
         ),
         RpcTarget("BankService/GetTransactions", GATEWAY, _get_transactions, node="bank"),
         RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
-        RpcTarget("BankService/AskGateway", OPERATOR, lambda _: bank_pb2.AskGatewayRequest(), node="bank"),
+        RpcTarget("BankService/SendInquiry", OPERATOR, lambda _: bank_pb2.SendInquiryRequest(), node="bank"),
         RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
         *(RpcTarget(rpc, OPERATOR, good, node=node) for node in SERVICES for rpc, good in _AT_EVERY_NODE),
         BankAnswers(),
@@ -335,10 +339,10 @@ def all_targets() -> list[Target]:
 
 
 _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
-    ("AuditService/ReadStanding", lambda _: audit_pb2.ReadStandingRequest(cut=1)),
+    ("AuditService/ReadSnapshot", lambda _: audit_pb2.ReadSnapshotRequest(snapshot_number=1)),
     ("AuditService/ReadRecords", lambda _: audit_pb2.ReadRecordsRequest(until=100)),
-    ("AuditService/ReadLinks", lambda _: audit_pb2.ReadLinksRequest(until=100)),
-    ("AuditService/ThawFile", lambda _: audit_pb2.ThawFileRequest()),
+    ("AuditService/ReadChain", lambda _: audit_pb2.ReadChainRequest(until=100)),
+    ("AuditService/ResumeCheckpoints", lambda _: audit_pb2.ResumeCheckpointsRequest()),
     ("NodeService/GetStatus", lambda _: operator_pb2.GetStatusRequest()),
     ("Health/Check", lambda _: health_pb2.HealthCheckRequest()),
     ("Health/Watch", lambda _: health_pb2.HealthCheckRequest()),
@@ -390,8 +394,8 @@ def _list_payments(rng: random.Random) -> payment_pb2.ListPaymentsRequest:
     return payment_pb2.ListPaymentsRequest(page_size=2, page_token=page_token, user="alice")
 
 
-def _show_payment(rng: random.Random) -> operator_pb2.ShowPaymentRequest:
-    return operator_pb2.ShowPaymentRequest(payment_id=_draw_id(rng))
+def _show_payment(rng: random.Random) -> operator_pb2.TracePaymentRequest:
+    return operator_pb2.TracePaymentRequest(payment_id=_draw_id(rng))
 
 
 def _compare_heads(rng: random.Random) -> bank_pb2.CompareHeadsRequest:
@@ -406,13 +410,13 @@ def _inquire(rng: random.Random) -> registry_pb2.GetDecisionsRequest:
     return registry_pb2.GetDecisionsRequest(transactions=[_draw_key(rng)])
 
 
-def _judge(rng: random.Random) -> operator_pb2.JudgeInDoubtRequest:
-    return operator_pb2.JudgeInDoubtRequest(transactions=[_draw_key(rng)])
+def _judge(rng: random.Random) -> operator_pb2.GetInDoubtStatusRequest:
+    return operator_pb2.GetInDoubtStatusRequest(transactions=[_draw_key(rng)])
 
 
 def _resolve(rng: random.Random) -> operator_pb2.ResolveInDoubtRequest:
     return operator_pb2.ResolveInDoubtRequest(
-        bank="ICICI", transaction=_draw_key(rng), commit=rng.random() < 0.5, who="eve", why="lost"
+        bank="ICICI", transaction=_draw_key(rng), commit=rng.random() < 0.5, actor="eve", reason="lost"
     )
 
 

@@ -186,11 +186,11 @@ class BankBeside:
 
     def send(self, batch: Batch) -> None:
         epoch = batch.prepares[0].epoch if batch.prepares else 0
-        prepares, decides = write_prepares(batch.prepares), write_columns(bank_pb2.Decides, batch.decides)
+        prepares, decides = write_prepares(batch.prepares), write_columns(bank_pb2.Decisions, batch.decides)
         keys = self._issuer.public_keys()
-        request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decides=decides, token_keys=keys)
+        request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decisions=decides, token_keys=keys)
         if batch.marker is not None:
-            request.cut, request.keep_books, request.freeze_file = batch.marker
+            request.snapshot_number, request.retain_state, request.pause_checkpoints = batch.marker
         self.loop.receive(request, self.answer)
 
     def answer(self, response: bank_pb2.TransactResponse) -> None:
@@ -213,7 +213,7 @@ class BankBeside:
         held = list(self.loop.ledger.holds.values())
         keys = [(hold.payment_id, hold.payer, hold.epoch) for hold in held[:1000]]
         decides = await self._gateway.inquire(self.name, keys)
-        self.loop.receive_decisions(write_columns(bank_pb2.Decides, decides))
+        self.loop.receive_decisions(write_columns(bank_pb2.Decisions, decides))
         return len(keys), len(decides)
 
 
@@ -347,7 +347,7 @@ class World:
         for bank in self.banks.values():
             bank.send(Batch([*map(self.authorise, past.IN_DOUBT)], [], self.store.chain.head))
         self.give_token("alice", "another certificate")
-        await self.gateway.cuts.take(keep_books=True)
+        await self.gateway.cuts.take(retain_state=True)
         await self.settle()
 
     async def close(self) -> None:

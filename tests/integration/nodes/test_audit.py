@@ -88,8 +88,8 @@ def test_under_the_heaviest_load_every_cut_is_exact_and_one_altered_record_is_fo
             goal = len(streams.outcomes) + 2_000
             wait_until(lambda goal=goal: len(streams.outcomes) > goal, "payments", 250)
             reports.append(nodes.audit())
-        wait_until(lambda: nodes.status("gateway").gateway.money, "the gateway has added up")
-        money = nodes.status("gateway").gateway.money
+        wait_until(lambda: nodes.status("gateway").gateway.balance_check, "the gateway has added up")
+        money = nodes.status("gateway").gateway.balance_check
         streams.stop()
     finally:
         if streams is not None:
@@ -149,8 +149,8 @@ def test_a_bank_whose_ledger_was_replaced_is_refused(doomed_nodes):
 def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed_nodes):
     def cut():
         with doomed_nodes.channel("gateway", doomed_nodes.operator_files, PeerKind.OPERATOR) as channel:
-            return operator_pb2_grpc.OperatorServiceStub(channel).TakeCut(
-                operator_pb2.TakeCutRequest(), timeout=20
+            return operator_pb2_grpc.OperatorServiceStub(channel).CreateSnapshot(
+                operator_pb2.CreateSnapshotRequest(), timeout=20
             )
 
     with doomed_nodes.client("alice") as alice:
@@ -161,7 +161,7 @@ def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed
     doomed_nodes.kill("gateway")
     doomed_nodes.spawn("gateway", doomed_nodes.expect("HDFC", "ICICI"))
     doomed_nodes.wait_ready("gateway")
-    assert cut().cut
+    assert cut().snapshot_number
     with doomed_nodes.channel("gateway", doomed_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
         request = registry_pb2.RegisterBankRequest(name="SBI", address=doomed_nodes.addresses["SBI"])
         with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):

@@ -78,8 +78,8 @@ def test_a_user_can_change_the_password_list_all_logins_and_end_them(nodes):
         assert refused.value.code() is CODE.UNAUTHENTICATED
         log_in(new)
         alice.metadata = [("authorization", f"Bearer {chosen.token}")]
-        seen = alice.stub.ListLogins(pb.ListLoginsRequest(), timeout=5, metadata=alice.metadata).logins
-        assert [(login.certificate, login.is_own) for login in seen] == [
+        seen = alice.stub.ListSessions(pb.ListSessionsRequest(), timeout=5, metadata=alice.metadata).sessions
+        assert [(login.certificate, login.is_current) for login in seen] == [
             ("client/shell", False),
             ("client/shell", True),
         ]
@@ -141,7 +141,7 @@ def test_a_new_account_in_a_banks_file_is_opened_while_the_bank_runs(nodes):
         assert bob.balance("HDFC") == before
         assert charlie.balance("HDFC").posted_minor == 77_000
         assert charlie.pay("bob@HDFC", 1_000, payer="charlie@HDFC").outcome == pb.OUTCOME_COMMITTED
-    assert not [fault for bank in nodes.totals().banks for fault in bank.faults]
+    assert not [fault for bank in nodes.totals().banks for fault in bank.discrepancies]
 
 
 def test_a_changed_opening_balance_pays_nothing_in_and_is_reported(nodes):

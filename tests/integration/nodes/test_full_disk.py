@@ -24,14 +24,14 @@ def spawn_where_it_gets_full(nodes, name, point):
 
 
 @pytest.mark.parametrize(
-    ("name", "at_its_start", "under_way"),
+    ("name", "at_its_start", "in_flight"),
     [
         ("gateway", "gateway.start.epoch-unraised", "gateway.decision.uncommitted"),
         ("HDFC", "bank.start.accounts-unopened", "bank.hold.uncommitted"),
     ],
 )
 def test_a_full_disk_ends_a_node_at_once_with_a_clear_message_at_startup_and_later(
-    nodes, name, at_its_start, under_way
+    nodes, name, at_its_start, in_flight
 ):
     assert spawn_where_it_gets_full(nodes, name, at_its_start).wait(DEADLINE_S) == EXIT_LATER
     said = f"error: database or disk is full, at {at_its_start}\n"
@@ -39,7 +39,7 @@ def test_a_full_disk_ends_a_node_at_once_with_a_clear_message_at_startup_and_lat
     others = {"gateway", "HDFC", "ICICI"} - {name}
     for other in others:
         nodes.spawn(other)
-    filling = spawn_where_it_gets_full(nodes, name, under_way)
+    filling = spawn_where_it_gets_full(nodes, name, in_flight)
     for each in (name, *others):
         nodes.wait_ready(each)
     with nodes.client() as caller:

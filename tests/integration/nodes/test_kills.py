@@ -80,7 +80,7 @@ def check(nodes: RunningNodes, payers: Payers) -> None:
     wait_until(lambda: not any_in_doubt(nodes), "nothing in doubt", NOTHING_IN_DOUBT_AFTER_S)
     totals = nodes.totals()
     assert not totals.unavailable_banks
-    assert not [fault for bank in totals.banks for fault in bank.faults]
+    assert not [fault for bank in totals.banks for fault in bank.discrepancies]
     assert sum(total.customers_minor for bank in totals.banks for total in bank.totals) == PAID_IN_MINOR
     due = {
         (bank.bank, other): minor
@@ -159,7 +159,7 @@ async def test_after_a_kill_at_full_speed_everything_that_clients_were_told_hold
             assert (answer.outcome, answer.reason, answer.replayed) == (before.outcome, before.reason, True)
     committed = sum(answer.outcome == "committed" for answer in after)
     assert read_balances(nodes) == (before_minor[0] - committed, before_minor[1] + committed)
-    assert not [fault for bank in nodes.totals().banks for fault in bank.faults]
+    assert not [fault for bank in nodes.totals().banks for fault in bank.discrepancies]
 
 
 def read_balances(nodes: RunningNodes) -> tuple[int, int]:
@@ -230,7 +230,9 @@ def bank_is_connected(nodes: RunningNodes, name: str) -> bool:
 def test_while_a_bank_is_away_the_gateway_says_why_it_cannot_check_the_money(nodes):
     def is_said(unknown):
         status = nodes.status("gateway")
-        return status is not None and status.gateway.money and status.gateway.money_unknown == unknown
+        return (
+            status is not None and status.gateway.balance_check and status.gateway.balance_check_error == unknown
+        )
 
     wait_until(lambda: is_said(""), "the gateway has looked")
     nodes.kill("HDFC")

@@ -31,5 +31,5 @@ def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, mon
             return is_free or any(line["event"] == "inquired" for line in read_lines(tmp_path / "ICICI.log"))
 
         wait_until(has_asked, "an inquiry")
-        wait_until(lambda: "HDFC" in nodes.status("gateway").gateway.refused_banks, "HDFC noticing")
+        wait_until(lambda: "HDFC" in nodes.status("gateway").gateway.diverged_banks, "HDFC noticing")
         assert nodes.status("ICICI").bank.in_doubt == 1

@@ -45,7 +45,7 @@ def test_a_decision_travels_with_the_next_prepares(nodes):
         for _ in range(50):
             assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
     said = [line for line in read_lines(nodes.folder / "gateway.log") if line.get("bank") == "HDFC"]
-    assert any(line.get("prepares") and line.get("decides") for line in said)
+    assert any(line.get("prepares") and line.get("decisions") for line in said)
 
 
 def test_an_overdraft_is_declined_and_only_its_payer_sees_it(nodes):

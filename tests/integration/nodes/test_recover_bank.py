@@ -92,8 +92,8 @@ def compare(cluster, bank="HDFC"):
     heard = books.chain.last_heard("gateway")
     posted, ledger = books.newest_posted(), Ledger(books.find_account, books.holds())
     response = pb.CompareHeadsResponse(
-        link=write_head(link) if link else None,
-        heard=write_head(Head(heard.number, 0, heard.hash)) if heard else None,
+        entry=write_head(link) if link else None,
+        peer_checkpoint=write_head(Head(heard.number, 0, heard.hash)) if heard else None,
         knows_committed=not asked.committed or knows_committed(ledger, books, asked.committed),
         posted=write_key(posted) if posted else None,
     )

@@ -52,7 +52,7 @@ def served_serial(nodes: RunningNodes, name: str) -> str:
 
 def uses(nodes: RunningNodes, name: str, serial: str) -> bool:
     status = nodes.status(name)
-    if status is None or status.certificate.has_older_lines:
+    if status is None or status.certificate.has_stale_streams:
         return False
     return status.certificate.serial == serial
 

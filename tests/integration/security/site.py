@@ -191,11 +191,11 @@ class Site:
         totals = self.call("OperatorService/CollectTotals", files=self.operator)
         status = self.call("NodeService/GetStatus", files=self.operator)
         gateway = operator_pb2.GetStatusResponse.FromString(status.responses[0]).gateway
-        for field in ("money", "money_age_ms"):  # of a check that runs by itself
+        for field in ("balance_check", "balance_check_age_ms"):  # of a check that runs by itself
             gateway.ClearField(field)
-        assert not gateway.money_failed
+        assert not gateway.balance_check_failed
         banks = operator_pb2.CollectTotalsResponse.FromString(totals.responses[0])
-        assert not [fault for bank in banks.banks for fault in bank.faults]
+        assert not [fault for bank in banks.banks for fault in bank.discrepancies]
         assert not banks.unavailable_banks
         return [banks, gateway]
 
@@ -217,7 +217,7 @@ def write_transact(
     return bank_pb2.TransactRequest(
         epoch=prepares[0].epoch if prepares else 0,
         prepares=write_prepares(prepares),
-        decides=write_columns(bank_pb2.Decides, decides),
+        decisions=write_columns(bank_pb2.Decisions, decides),
         number=number,
         token_keys=[public_key_to_pem(key.public_key()) for key in keys],
     )

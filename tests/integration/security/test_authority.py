@@ -42,7 +42,7 @@ NOW_US = time.time_ns() // 1000
 WRONG = [
     ("no login", lambda site: order()),
     ("another amount", lambda site: site.authorise(order())._replace(amount_minor=101)),
-    ("taken after its end", lambda site: site.authorise(order(), taken_at_us=NOW_US + 2 * HOUR_US)),
+    ("taken after its end", lambda site: site.authorise(order(), accepted_at_us=NOW_US + 2 * HOUR_US)),
 ]
 
 

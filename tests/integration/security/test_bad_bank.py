@@ -33,10 +33,10 @@ def site(tmp_path):
 
 def confirm(request):
     """Answer as a sound bank without customers."""
-    response = bank_pb2.TransactResponse(done_number=request.number)
-    if request.cut:
+    response = bank_pb2.TransactResponse(acked_number=request.number)
+    if request.snapshot_number:
         head = bank_pb2.ChainHead(number=1, last_sequence=1, hash=bytes(32))
-        response.cut.CopyFrom(bank_pb2.BankCut(number=request.cut, bank=BANK, head=head))
+        response.snapshot.CopyFrom(bank_pb2.BankSnapshot(number=request.snapshot_number, bank=BANK, head=head))
     return [response]
 
 
@@ -110,8 +110,10 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
             response.votes.epochs.append(request.epoch)
             response.votes.kinds.append(bank_pb2.VOTE_KIND_COMMITTED)
             response.votes.reasons.append(payment_pb2.DECLINE_REASON_UNSPECIFIED)
-        if request.cut:
-            response.cut.totals.extend(bank_pb2.CutTotals(currency=each, paid_in_minor=5) for each in currencies)
+        if request.snapshot_number:
+            response.snapshot.totals.extend(
+                bank_pb2.SnapshotTotals(currency=each, paid_in_minor=5) for each in currencies
+            )
         return [response]
 
     def pay():
@@ -124,7 +126,7 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
         [said] = (await asyncio.to_thread(site.nodes.status, "gateway")).warnings
         assert said.startswith(f"{BANK} says it has committed payments on which the gateway has no decision (1)")
         currencies.append("of no country")
-        await asyncio.to_thread(site.call, "OperatorService/TakeCut", files=site.operator)
+        await asyncio.to_thread(site.call, "OperatorService/CreateSnapshot", files=site.operator)
         await asyncio.to_thread(wait_until, lambda: event(site, "bank_away", BANK), "the end of the line")
         assert await asyncio.to_thread(is_alive, site)
 

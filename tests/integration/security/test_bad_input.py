@@ -77,7 +77,7 @@ def decide(**fields: Any) -> Attack:
 
 def torn() -> Attack:
     request = write_transact(decides=[Decide(uuid4().bytes, "alice", 1, commit=False)])
-    request.decides.epochs.append(1)
+    request.decisions.epochs.append(1)
     return transact(request)
 
 
@@ -171,10 +171,10 @@ REGISTRY: list[tuple[str, Attack, Any]] = [
 ]
 
 OPERATORS: list[tuple[str, Attack, Any]] = [
-    ("no id", as_operator("OperatorService/ShowPayment", operator_pb2.ShowPaymentRequest()), BAD),
+    ("no id", as_operator("OperatorService/TracePayment", operator_pb2.TracePaymentRequest()), BAD),
     (
         "an id that is not there",
-        as_operator("OperatorService/ShowPayment", operator_pb2.ShowPaymentRequest(payment_id=str(uuid4()))),
+        as_operator("OperatorService/TracePayment", operator_pb2.TracePaymentRequest(payment_id=str(uuid4()))),
         GONE,
     ),
     (
@@ -259,7 +259,7 @@ def test_a_commit_without_a_hold_raises_an_alarm_and_changes_nothing(site):
         for response in map(bank_pb2.TransactResponse.FromString, end.responses)
         for found in response.contradictions
     ]
-    assert (found.said, found.recorded) == ("commit", "nothing")
+    assert (found.received, found.recorded) == ("commit", "nothing")
     assert site.books() == before
 
 

@@ -32,8 +32,8 @@ class Compared(NamedTuple):
     def write(self) -> pb.CompareHeadsResponse:
         """Return it as the wire message."""
         return pb.CompareHeadsResponse(
-            link=write_head(self.link) if self.link else None,
-            heard=pb.ChainHead(number=self.heard.number, hash=self.heard.hash) if self.heard else None,
+            entry=write_head(self.link) if self.link else None,
+            peer_checkpoint=pb.ChainHead(number=self.heard.number, hash=self.heard.hash) if self.heard else None,
             knows_committed=self.knows_committed,
             posted=write_key(self.posted) if self.posted else None,
         )
@@ -115,4 +115,4 @@ def _is_rightful(prepare: Prepare) -> bool:
     if order is None:
         return False
     grant = authority.Grant(order.login, 0, LOGIN_ENDS_US)
-    return authority.is_rightful(fields, order.fingerprint, order.taken_at_us, grant)
+    return authority.is_rightful(fields, order.fingerprint, order.accepted_at_us, grant)

@@ -192,6 +192,6 @@ def _list_prepares(events: list[bank_turn.Event]) -> list[Prepare]:
 def _is_ordered(prepare: Prepare) -> bool:
     """Return whether a prepare carries an order by its payer for exactly this payment."""
     assert prepare.authority is not None
-    login, ordered, taken_at_us = prepare.authority
+    login, ordered, accepted_at_us = prepare.authority
     is_same = ordered == authority.fingerprint((*prepare[:2], *prepare[3:8]))
-    return login == prepare.payer and is_same and 0 <= taken_at_us <= LOGIN_ENDS_US
+    return login == prepare.payer and is_same and 0 <= accepted_at_us <= LOGIN_ENDS_US

@@ -60,10 +60,10 @@ MUTANTS = [
     Mutant("forgets what it decided in this turn", Coordinator, "begin", "recorded or self._effects.decisions.get(key)", "recorded"),
     Mutant("does not replay declines", Coordinator, "begin", "if recorded is not None:", "if recorded is not None and recorded.is_committed:"),
     Mutant("ignores the fingerprint of what is decided", Coordinator, "begin", "_compare(recorded.payment, payment) or Decided", "Decided"),
-    Mutant("ignores the fingerprint of what is under way", Coordinator, "begin", "differs = _compare(under_way.payment, payment)", "differs = None"),
+    Mutant("ignores the fingerprint of what is under way", Coordinator, "begin", "differs = _compare(in_flight.payment, payment)", "differs = None"),
     Mutant("takes the newest id on record for a new one", GatewayStore, "find_decisions", "key[0] <= self._newest_id", "key[0] < self._newest_id"),
     Mutant("turns away who asks for what has ended", Coordinator, "begin", "if recorded is not None:", "if recorded is not None and self._refuse(payment, key) is None:"),
-    Mutant("turns away who asks for what is under way", Coordinator, "begin", "under_way.callers.append(caller)", "self._answer(caller, Overloaded())"),
+    Mutant("turns away who asks for what is under way", Coordinator, "begin", "in_flight.callers.append(caller)", "self._answer(caller, Overloaded())"),
     Mutant("mixes up two users' ids", GatewayStore, "find_decisions", "if key in wanted:", "for key in [k for k in wanted if k[0] == row[2]]:"),
     # -- the gateway is asked
     Mutant("presumes commit", Coordinator, "answer_inquiry", "commit=False", "commit=True"),
@@ -256,7 +256,7 @@ MUTANTS = [
     Mutant("leaves amounts out of a link", chain, "_encode", 'return pack(f"<{len(column)}q", *column)', 'return b""'),
     # -- what heals by itself, since everybody retries
     Mutant("says that a bank is away of what it has decided", Coordinator, "begin", "if recorded is not None:", "if recorded is not None and not self._refuse(payment, key):"),
-    Mutant("says that a bank is away of what is under way", Coordinator, "begin", "if under_way is not None:", "if under_way is not None and not self._refuse(payment, key):"),
+    Mutant("says that a bank is away of what is under way", Coordinator, "begin", "if in_flight is not None:", "if in_flight is not None and not self._refuse(payment, key):"),
     Mutant("begins a payment though the payee's bank is away", Coordinator, "_refuse", "self.connected.get(payee_bank)", "payee_bank in self.connected"),
     Mutant("names the wrong bank as away", Coordinator, "_refuse_bank", "return BankAway(bank)", "return BankAway(payment.payer_bank)"),
     Mutant("takes the payer's bank for the unknown one", Coordinator, "_refuse_bank", "return BankUnknown(bank, account)", 'return BankUnknown(bank, "payer_account")'),

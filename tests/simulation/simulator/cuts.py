@@ -44,7 +44,7 @@ class BankAtCut(NamedTuple):
 
     kept: bank_turn.Cut
     accounts: dict[str, Sums] | None
-    said: pb.BankCut
+    said: pb.BankSnapshot
     journal: list[Entry]
 
 
@@ -69,7 +69,7 @@ class Cuts:
         """Record the state of a bank's books at a marker."""
         self._answers[(epoch, cut.number), bank] = cut
 
-    def finish(self, number: CutNumber, head: Head, said: list[pb.BankCut], *, keeps_books: bool) -> None:
+    def finish(self, number: CutNumber, head: Head, said: list[pb.BankSnapshot], *, keeps_books: bool) -> None:
         """Check a finished cut. With ``keeps_books``, as for an audit, banks must have kept their books."""
         self.taken += 1
         demand(number in self._decided, "I13 a cut is made of the answers to its own markers", number)
@@ -101,7 +101,7 @@ class Cuts:
         if bank.accounts is not None:
             self._shown[name] = bank.kept.accounts, bank.accounts
 
-    def _find_bank(self, number: CutNumber, cut: pb.BankCut) -> BankAtCut:
+    def _find_bank(self, number: CutNumber, cut: pb.BankSnapshot) -> BankAtCut:
         kept = self._answers.get((number, cut.bank))
         is_of_this = kept is not None and cut.number == number[1]
         demand(is_of_this, "I13 a cut is made of the answers to its own markers", (number, cut))

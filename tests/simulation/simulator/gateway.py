@@ -174,7 +174,7 @@ class Gateway:
         self.is_cutting = True
         self.markers.begin(partial(self._end_cut, keeps_books), keeps_books=keeps_books)
 
-    def _end_cut(self, keeps_books: bool, banks: list[pb.BankCut], why: str) -> None:
+    def _end_cut(self, keeps_books: bool, banks: list[pb.BankSnapshot], why: str) -> None:
         self.is_cutting = False
         self._world.note("cut", self.markers.number, why or "taken")
         if not why:

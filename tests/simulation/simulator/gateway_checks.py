@@ -72,17 +72,17 @@ class GatewayTurn(NamedTuple):
     def _check_open(self) -> None:
         """Check for how long payments have been open, and how many are."""
         coordinator, world = self.gateway.coordinator, self.world
-        under_way = coordinator.open.values()
-        due_ms = min((opened.created_at_us // 1000 + TIMEOUT_MS for opened in under_way), default=None)
+        in_flight = coordinator.open.values()
+        due_ms = min((opened.created_at_us // 1000 + TIMEOUT_MS for opened in in_flight), default=None)
         is_in_time = due_ms is None or due_ms > world.now_ms
         demand(is_in_time, "I10 nothing is open for longer than its timeout", due_ms)
         deadline_ms = coordinator.next_deadline_ms()
         is_known = deadline_ms == (due_ms and BOOTED_MS + due_ms)
         demand(is_known, "I10 the gateway knows when the next timeout ends", (deadline_ms, due_ms))
-        if len(under_way) > 1:
+        if len(in_flight) > 1:
             fullest = max(sum(coordinator.awaits(bank, key) for key in coordinator.open) for bank in BANKS)
-            has_room = len(under_way) <= world.capacity and fullest <= world.bank_capacity
-            demand(has_room, "I10 no more payments are open than may be", (len(under_way), fullest))
+            has_room = len(in_flight) <= world.capacity and fullest <= world.bank_capacity
+            demand(has_room, "I10 no more payments are open than may be", (len(in_flight), fullest))
 
     # -- what must not be omitted -----------------------------------------------
 
@@ -90,8 +90,8 @@ class GatewayTurn(NamedTuple):
         if not self.before.away:
             return
         away = self.before.away.difference(self._list_banks(gateway_turn.Connected))
-        decisions, under_way = self.spoken.effects.decisions.values(), self.gateway.coordinator.open.values()
-        for payment in [each.payment for each in (*decisions, *under_way)]:
+        decisions, in_flight = self.spoken.effects.decisions.values(), self.gateway.coordinator.open.values()
+        for payment in [each.payment for each in (*decisions, *in_flight)]:
             is_possible = payment.key in self.before.open or away.isdisjoint(payment.banks)
             demand(is_possible, "I10 nothing is begun with a bank that is away", payment)
 
@@ -128,9 +128,9 @@ class GatewayTurn(NamedTuple):
 
     def _check_doubts_ended(self, in_doubt: list[TransactionKey], decides: list[Decide]) -> None:
         coordinator = self.gateway.coordinator
-        under_way = self.before.open | coordinator.open.keys() | self.spoken.effects.decisions.keys()
+        in_flight = self.before.open | coordinator.open.keys() | self.spoken.effects.decisions.keys()
         for transaction in {*in_doubt}.difference(decide[:3] for decide in decides):
-            is_under_way = transaction[:2] in under_way and transaction[2] == coordinator.epoch
+            is_under_way = transaction[:2] in in_flight and transaction[2] == coordinator.epoch
             demand(is_under_way, "I10 a bank hears at once of what is not under way any more", transaction)
 
     # -- what may be decided and sent -------------------------------------------
@@ -191,10 +191,10 @@ class GatewayTurn(NamedTuple):
 
     def _may_be_full(self, asked: Payment) -> bool:
         """Return whether the gateway, or a bank of this payment, may have had no room for it during this turn."""
-        under_way = [opened.payment for opened in self.gateway.coordinator.open.values()]
-        under_way += [decision.payment for decision in self.spoken.effects.decisions.values()]
-        fullest = max(sum(bank in payment.banks for payment in under_way) for bank in asked.banks)
-        return len(under_way) >= self.world.capacity or fullest >= self.world.bank_capacity
+        in_flight = [opened.payment for opened in self.gateway.coordinator.open.values()]
+        in_flight += [decision.payment for decision in self.spoken.effects.decisions.values()]
+        fullest = max(sum(bank in payment.banks for payment in in_flight) for bank in asked.banks)
+        return len(in_flight) >= self.world.capacity or fullest >= self.world.bank_capacity
 
 
 def _find_differing(known: Payment, asked: Payment) -> set[str]:

@@ -97,8 +97,8 @@ class NodeTrouble:
             (payer, fields, LOGIN_ENDS_US + 1),
             (payer, another, now_us),
         )
-        login, ordered, taken_at_us = dice.choice(wrong)
-        order = Authority(login, authority.fingerprint(ordered), taken_at_us)
+        login, ordered, accepted_at_us = dice.choice(wrong)
+        order = Authority(login, authority.fingerprint(ordered), accepted_at_us)
         epoch = world.gateway.coordinator.epoch if world.gateway else 1
         prepare = Prepare(*fields[:2], epoch, *fields[2:], order)
         world.witness.not_ordered.add(prepare[:3])

@@ -24,7 +24,7 @@ class Loop:
         reply(pb.TransactResponse())
 
     def receive(self, request, reply):
-        answer = pb.TransactResponse(done_number=request.number)
+        answer = pb.TransactResponse(acked_number=request.number)
         if request.number < MESSAGES:
             reply(answer)
         else:
@@ -38,7 +38,7 @@ async def requests():
 
 async def test_a_stream_that_the_gateway_ends_gets_every_answer_and_no_longer_counts():
     service = BankService("HDFC", Loop(), None, None)
-    done = [answer.done_number async for answer in service.Transact(requests(), None)]
+    done = [answer.acked_number async for answer in service.Transact(requests(), None)]
     assert done[-1] == MESSAGES
     assert service.streams == 0
 
@@ -56,8 +56,8 @@ async def test_a_bank_that_leaves_ends_a_stream_that_the_gateway_keeps_open():
     service = BankService("HDFC", Loop(), None, None)
     done = []
     async for answer in service.Transact(stay(), None):
-        done.append(answer.done_number)
-        if answer.done_number:
+        done.append(answer.acked_number)
+        if answer.acked_number:
             await service.leave()
     assert done[-1] == 1
     assert service.streams == 0
@@ -66,17 +66,19 @@ async def test_a_bank_that_leaves_ends_a_stream_that_the_gateway_keeps_open():
 
 def test_waiting_answers_go_out_in_one_message():
     votes = [pb.Votes(payment_ids=[bytes([number]) * 16]) for number in range(30)]
-    answers = [pb.TransactResponse(votes=each, done_number=number) for number, each in enumerate(votes, 1)]
+    answers = [pb.TransactResponse(votes=each, acked_number=number) for number, each in enumerate(votes, 1)]
     merged = _merge(answers)
     assert [payment_id[0] for payment_id in merged.votes.payment_ids] == list(range(30))
-    assert merged.done_number == 30
+    assert merged.acked_number == 30
 
 
 def test_of_two_cuts_answered_at_once_the_newer_is_reported_unchanged():
-    totals = [pb.CutTotals(currency="INR", paid_in_minor=5)]
-    older, newer = (pb.BankCut(number=number, totals=totals, in_doubt=2 - number) for number in (1, 2))
-    merged = _merge([pb.TransactResponse(cut=older), pb.TransactResponse(), pb.TransactResponse(cut=newer)])
-    assert merged.cut == newer
+    totals = [pb.SnapshotTotals(currency="INR", paid_in_minor=5)]
+    older, newer = (pb.BankSnapshot(number=number, totals=totals, in_doubt=2 - number) for number in (1, 2))
+    merged = _merge(
+        [pb.TransactResponse(snapshot=older), pb.TransactResponse(), pb.TransactResponse(snapshot=newer)]
+    )
+    assert merged.snapshot == newer
 
 
 async def test_the_head_of_the_gateways_chain_is_heard():
@@ -99,7 +101,7 @@ async def test_an_operator_is_told_when_the_gateway_cannot_be_asked():
 
     service = BankService("HDFC", Loop(), None, ask)
     with pytest.raises(RpcError, match="the gateway does not answer: the line was closed"):
-        await service.AskGateway(pb.AskGatewayRequest(), None)
+        await service.SendInquiry(pb.SendInquiryRequest(), None)
 
 
 async def say(request):
@@ -111,10 +113,13 @@ async def test_only_a_decision_reaches_the_banks_crash_points_for_decisions(monk
     loop = BankEngine("HDFC", store, SimpleNamespace(find=None), lambda _: None)
     service = BankService("HDFC", loop, store, None)
     running = asyncio.create_task(loop.run())
-    abort = pb.Decides(payment_ids=[bytes(16)], payers=["alice"], epochs=[1], commits=[False])
+    abort = pb.Decisions(payment_ids=[bytes(16)], payers=["alice"], epochs=[1], commits=[False])
     reached = {}
-    for request in (pb.TransactRequest(number=1, cut=1), pb.TransactRequest(number=1, decides=abort)):
-        points = reached[request.cut] = []
+    for request in (
+        pb.TransactRequest(number=1, snapshot_number=1),
+        pb.TransactRequest(number=1, decisions=abort),
+    ):
+        points = reached[request.snapshot_number] = []
         monkeypatch.setattr(crash_points, "_look", points.append)
         async for _ in service.Transact(say(request), None):
             pass
@@ -127,11 +132,11 @@ async def test_only_a_decision_reaches_the_banks_crash_points_for_decisions(monk
 def test_an_impossible_decision_is_refused_before_any_rule_sees_it():
     store = SimpleNamespace(find_account=lambda _: None, holds=list)
     loop = BankEngine("HDFC", store, SimpleNamespace(find=None), lambda _: None)
-    decides = pb.Decides(payment_ids=[bytes(16)], payers=["alice"], epochs=[EPOCH_MAX + 1], commits=[True])
+    decides = pb.Decisions(payment_ids=[bytes(16)], payers=["alice"], epochs=[EPOCH_MAX + 1], commits=[True])
     with pytest.raises(Unsound):
         loop.receive_decisions(decides)
     with pytest.raises(Unsound):
-        loop.receive(pb.TransactRequest(number=1, decides=decides), lambda _: None)
+        loop.receive(pb.TransactRequest(number=1, decisions=decides), lambda _: None)
 
 
 def test_logins_are_checked_with_the_keys_that_arrive_with_them():
@@ -141,7 +146,7 @@ def test_logins_are_checked_with_the_keys_that_arrive_with_them():
     store = SimpleNamespace(find_account=lambda _: None, holds=list)
     loop = BankEngine("HDFC", store, grants, lambda _: None)
     fields = {"payment_ids": [bytes(16)], "payers": ["alice"], "payer_banks": ["HDFC"], "payees": ["bob"]}
-    fields |= {"payee_banks": ["SBI"], "amounts_minor": [5], "currencies": ["INR"], "logins": ["a login"]}
-    prepares = pb.Prepares(**fields, login_numbers=[0], fingerprints=[0], taken_at_us=[1])
+    fields |= {"payee_banks": ["SBI"], "amounts_minor": [5], "currencies": ["INR"], "tokens": ["a login"]}
+    prepares = pb.Prepares(**fields, token_indexes=[0], fingerprints=[0], accepted_at_us=[1])
     loop.receive(pb.TransactRequest(number=1, epoch=1, prepares=prepares, token_keys=["a key"]), lambda _: None)
     assert known_then == ["a key"]

@@ -50,7 +50,7 @@ def test_columns_are_read_back_as_they_were_written(count):
     request = pb.TransactRequest(epoch=3, prepares=write_prepares(PREPARES[:count]))
     wanted = [prepare._replace(is_rightful=False) for prepare in PREPARES[:count]]
     assert read_prepares(request, lambda _: None) == wanted
-    assert read_decides(write_columns(pb.Decides, DECIDES[:count])) == DECIDES[:count]
+    assert read_decides(write_columns(pb.Decisions, DECIDES[:count])) == DECIDES[:count]
     assert read_votes(write_columns(pb.Votes, VOTES[:count])) == VOTES[:count]
 
 
@@ -76,10 +76,10 @@ def test_each_login_is_sent_once_and_each_payment_refers_to_its_own():
         for prepare, login in zip(prepares, (*logins, logins[0], logins[1]), strict=True)
     ]
     request = pb.TransactRequest(epoch=3, prepares=write_prepares(sent))
-    assert tuple(request.prepares.logins) == logins
+    assert tuple(request.prepares.tokens) == logins
     read = read_prepares(request, lambda login: Grant(login.removeprefix("login of "), 0, 100))
     assert [prepare.is_rightful for prepare in read] == [True, True, True, False]
-    request.prepares.login_numbers[0] = 2
+    request.prepares.token_indexes[0] = 2
     with pytest.raises(Unsound, match="must each refer to a login in the message"):
         read_prepares(request, lambda _: None)
 

@@ -14,14 +14,14 @@ from nodes.audit.spool import Spool
 
 def test_every_page_at_a_cut_is_read():
     pages = {
-        0: pb.ReadStandingResponse(accounts=[pb.AccountRecord(name="alice")], next_start=4000),
-        4000: pb.ReadStandingResponse(accounts=[pb.AccountRecord(name="bob")], next_start=8000),
-        8000: pb.ReadStandingResponse(accounts=[pb.AccountRecord(name="carol")]),
+        0: pb.ReadSnapshotResponse(accounts=[pb.AccountRecord(name="alice")], next_start=4000),
+        4000: pb.ReadSnapshotResponse(accounts=[pb.AccountRecord(name="bob")], next_start=8000),
+        8000: pb.ReadSnapshotResponse(accounts=[pb.AccountRecord(name="carol")]),
     }
     line = NodeInspector.__new__(NodeInspector)
     line._tls = None
     line._leave_revoked = lambda: None
-    line._audit_stub = SimpleNamespace(ReadStanding=lambda request, **_: pages[request.start])
+    line._audit_stub = SimpleNamespace(ReadSnapshot=lambda request, **_: pages[request.start])
     names = [account.name for page in line.standing(7) for account in page.accounts]
     assert names == ["alice", "bob", "carol"]
 
@@ -44,9 +44,9 @@ def call_bank(**methods):
 
 def test_a_bank_that_announces_more_than_it_shows_ends_the_audit_and_is_named():
     bank = call_bank(
-        ReadStanding=lambda request: pb.ReadStandingResponse(next_start=request.start + 1),
+        ReadSnapshot=lambda request: pb.ReadSnapshotResponse(next_start=request.start + 1),
         ReadRecords=lambda _: pb.ReadRecordsResponse(),
-        ReadLinks=lambda _: pb.ReadLinksResponse(),
+        ReadChain=lambda _: pb.ReadChainResponse(),
     )
     for pages in (bank.standing(1), bank.records(2**62), bank.links(2**62)):
         with pytest.raises(Broken, match="SBI"):
@@ -71,7 +71,7 @@ def test_a_cut_whose_books_are_gone_is_taken_again_a_limited_number_of_times(mon
 
 def test_a_bank_with_unreadable_records_is_named():
     page = pb.ReadRecordsResponse(entries=pb.EntryRecords(sequences=[1, 2], payment_ids=[b""]))
-    with Spool(pb.ReadRecordsResponse, [page], 1_000) as records, Spool(pb.ReadLinksResponse, (), 1_000) as links:
+    with Spool(pb.ReadRecordsResponse, [page], 1_000) as records, Spool(pb.ReadChainResponse, (), 1_000) as links:
         books = book_lines._open_bank("SBI", book_lines._Read([], records, links))
         with pytest.raises(Broken, match="SBI sent unreadable records"):
             list(books.entries())
@@ -87,10 +87,10 @@ def test_an_impossible_hold_is_not_shown():
 def test_a_resolution_after_the_cut_is_not_part_of_it():
     def settled(link):
         key = bank_pb2.TransactionKey(payment_id=bytes(16), payer="alice", epoch=1)
-        return pb.ResolutionRecord(key=key, who="eve", why="lost", at_us=1, link=link)
+        return pb.ResolutionRecord(key=key, actor="eve", reason="lost", at_us=1, chain_entry=link)
 
-    standing = [pb.ReadStandingResponse(resolutions=[settled(4), settled(5), settled(6)])]
-    with Spool(pb.ReadRecordsResponse, (), 1_000) as records, Spool(pb.ReadLinksResponse, (), 1_000) as links:
+    standing = [pb.ReadSnapshotResponse(resolutions=[settled(4), settled(5), settled(6)])]
+    with Spool(pb.ReadRecordsResponse, (), 1_000) as records, Spool(pb.ReadChainResponse, (), 1_000) as links:
         books = book_lines._open_gateway(1, 5, book_lines._Read(standing, records, links))
         assert [link for link, _ in books.chain.acts] == [4, 5]
         assert len(books.resolutions) == 2
@@ -104,11 +104,11 @@ def test_numbers_that_recoveries_skipped_are_not_asked_for_however_many_they_are
         asked.append(request)
         assert len(asked) < 10
         links = [bank_pb2.ChainHead(number=it) for it in numbers if request.after < it <= request.until]
-        return pb.ReadLinksResponse(links=links)
+        return pb.ReadChainResponse(entries=links)
 
     gateway = NodeInspector.__new__(NodeInspector)
-    gateway._audit_stub = call_bank(ReadLinks=read)._audit_stub
+    gateway._audit_stub = call_bank(ReadChain=read)._audit_stub
     skips = [(3, far), (far + 1, far + 2), (far + 2, 2 * far)]
-    recoveries = [pb.RecoveryRecord(follows=follows, link=link) for follows, link in skips]
+    recoveries = [pb.RecoveryRecord(previous_entry=follows, chain_entry=link) for follows, link in skips]
     pages = book_lines._read_links(gateway, 2 * far, recoveries)
-    assert [link.number for page in pages for link in page.links] == numbers[:-1]
+    assert [link.number for page in pages for link in page.entries] == numbers[:-1]

@@ -5,18 +5,21 @@ import pytest
 from interbank.v1 import audit_pb2 as pb
 from nodes.audit.spool import Spool
 
-PAGES = [pb.ReadLinksResponse(heard=[pb.HeardHead(link=number, node="x" * number)]) for number in range(1, 200)]
+PAGES = [
+    pb.ReadChainResponse(peer_checkpoints=[pb.PeerCheckpoint(chain_entry=number, node="x" * number)])
+    for number in range(1, 200)
+]
 
 
 @pytest.mark.parametrize("memory", [1, 1_000_000])
 def test_several_readers_get_all_pages_in_order_from_memory_or_disk(memory):
-    with Spool(pb.ReadLinksResponse, iter(PAGES), memory) as kept:
+    with Spool(pb.ReadChainResponse, iter(PAGES), memory) as kept:
         assert list(zip(kept.pages(), kept.pages(), strict=True)) == [(page, page) for page in PAGES]
 
 
 def test_an_empty_page_does_not_end_the_spool():
-    pages = [pb.ReadLinksResponse(), PAGES[5], pb.ReadLinksResponse(), PAGES[6], pb.ReadLinksResponse()]
-    with Spool(pb.ReadLinksResponse, pages, 1_000) as kept:
+    pages = [pb.ReadChainResponse(), PAGES[5], pb.ReadChainResponse(), PAGES[6], pb.ReadChainResponse()]
+    with Spool(pb.ReadChainResponse, pages, 1_000) as kept:
         assert list(kept.pages()) == pages
 
 
@@ -26,9 +29,9 @@ def test_an_error_while_spooling_is_raised():
         raise ConnectionError("gone")
 
     with pytest.raises(ConnectionError, match="gone"):
-        Spool(pb.ReadLinksResponse, pages(), 1_000)
+        Spool(pb.ReadChainResponse, pages(), 1_000)
 
 
 def test_a_spool_without_pages_is_empty():
-    with Spool(pb.ReadLinksResponse, (), 1_000) as kept:
+    with Spool(pb.ReadChainResponse, (), 1_000) as kept:
         assert list(kept.pages()) == []

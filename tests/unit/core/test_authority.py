@@ -14,7 +14,7 @@ def change(position, value):
 
 
 @pytest.mark.parametrize(
-    ("grant", "taken_at_us", "said", "is_right"),
+    ("grant", "accepted_at_us", "said", "is_right"),
     [
         (GRANT, 1_500, SAID, True),
         (GRANT, 1_000, SAID, True),
@@ -31,8 +31,8 @@ def change(position, value):
         "no fingerprint", "the login of another", "no login",
     ],
 )  # fmt: skip
-def test_a_debit_needs_its_own_fingerprint_and_a_valid_login_of_the_payer(grant, taken_at_us, said, is_right):
-    assert is_rightful(FIELDS, said, taken_at_us, grant) is is_right
+def test_a_debit_needs_its_own_fingerprint_and_a_valid_login_of_the_payer(grant, accepted_at_us, said, is_right):
+    assert is_rightful(FIELDS, said, accepted_at_us, grant) is is_right
 
 
 @pytest.mark.parametrize(

@@ -57,8 +57,8 @@ def test_an_amount_must_be_positive_and_within_the_limit(amount_minor):
 def test_no_payments_fill_an_account_so_far_that_a_refusal_reveals_its_balance():
     """Not even all the unfunded payments that can be in flight while the payer's bank is slow to refuse them."""
     owned = 10**18  # in paise, a thousand times what all of India's banks hold
-    under_way = signature(Coordinator).parameters["capacity"].default
-    assert owned + under_way * PAYMENT_MAX <= BALANCE_MAX
+    in_flight = signature(Coordinator).parameters["capacity"].default
+    assert owned + in_flight * PAYMENT_MAX <= BALANCE_MAX
 
 
 @pytest.mark.parametrize("memo", ["a\nb", "a\x00", "\x1b[31m", "a\u2028b", "a\u202eb", "x" * 141])

@@ -31,7 +31,12 @@ def batch(number, marker=None):
 
 
 def shape(message):
-    return [each[0] for each in message.decides.payment_ids], message.cut, message.keep_books, message.head.number
+    return (
+        [each[0] for each in message.decisions.payment_ids],
+        message.snapshot_number,
+        message.retain_state,
+        message.head.number,
+    )
 
 
 def test_waiting_batches_go_out_as_one_message_with_the_newest_head():
@@ -85,8 +90,8 @@ class Call:
         self._answers = asyncio.Queue()
 
     async def write(self, request):
-        cut = pb.BankCut(number=request.cut) if request.cut else None
-        self._answers.put_nowait(pb.TransactResponse(done_number=request.number, cut=cut))
+        cut = pb.BankSnapshot(number=request.snapshot_number) if request.snapshot_number else None
+        self._answers.put_nowait(pb.TransactResponse(acked_number=request.number, snapshot=cut))
 
     async def read(self):
         return await self._answers.get()
@@ -155,9 +160,9 @@ async def test_a_query_on_an_ended_stream_fails_at_once(stream):
         await asyncio.wait_for(stream.settle(), 20)
 
 
-@pytest.mark.parametrize("under_way", [0, 1])
-async def test_a_waiting_query_fails_when_its_stream_ends(stream, under_way):
-    stream._note_taken(under_way)
+@pytest.mark.parametrize("in_flight", [0, 1])
+async def test_a_waiting_query_fails_when_its_stream_ends(stream, in_flight):
+    stream._note_taken(in_flight)
     stream.send(batch(1))
     waiting = asyncio.ensure_future(stream.settle())
     await asyncio.sleep(0)

@@ -53,7 +53,7 @@ class Taken:
 
 
 def cut_of(number, bank):
-    return pb.BankCut(number=number, bank=bank, head=pb.ChainHead(hash=bytes(32)))
+    return pb.BankSnapshot(number=number, bank=bank, head=pb.ChainHead(hash=bytes(32)))
 
 
 @pytest.fixture
@@ -150,7 +150,7 @@ async def test_a_bank_that_disconnects_is_awaited_and_gets_a_new_marker(taken):
 
 async def test_callers_during_a_cut_share_the_next_which_keeps_its_books_if_one_wants_them(taken):
     first = await taken.take_until_marked()
-    others = [asyncio.create_task(taken.cuts.take(keep_books=wants)) for wants in (False, True, False)]
+    others = [asyncio.create_task(taken.cuts.take(retain_state=wants)) for wants in (False, True, False)]
     await asyncio.sleep(0)
     others[0].cancel()
     taken.links["SBI"].is_marked.clear()

@@ -39,7 +39,10 @@ def test_matching_heads_are_no_difference(store):
     assert NOTHING.write() == pb.CompareHeadsRequest()
     own = store.chain.head
     response = pb.CompareHeadsResponse(
-        link=write_head(LINK), heard=heard(own.number, own.hash), knows_committed=True, posted=write_key(PAID)
+        entry=write_head(LINK),
+        peer_checkpoint=heard(own.number, own.hash),
+        knows_committed=True,
+        posted=write_key(PAID),
     )
     assert heads.find_difference("HDFC", ASKED, response) == ""
     assert heads.find_difference("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
@@ -54,27 +57,33 @@ def test_matching_heads_are_no_difference(store):
             "its chain was truncated: the gateway has heard of link 3, which is missing",
         ),
         (
-            pb.CompareHeadsResponse(link=write_head(LINK._replace(hash=b"x" * 32))),
+            pb.CompareHeadsResponse(entry=write_head(LINK._replace(hash=b"x" * 32))),
             "HDFC's",
             "its chain was rewritten: link 3 is not the one that the gateway has heard of",
         ),
         (
-            pb.CompareHeadsResponse(link=write_head(LINK), knows_committed=True, heard=heard(2, b"h" * 32)),
+            pb.CompareHeadsResponse(
+                entry=write_head(LINK), knows_committed=True, peer_checkpoint=heard(2, b"h" * 32)
+            ),
             "its",
             "its chain was truncated: HDFC has heard of link 2, which is missing",
         ),
         (
-            pb.CompareHeadsResponse(link=write_head(LINK), knows_committed=True, heard=heard(1, b"h" * 32)),
+            pb.CompareHeadsResponse(
+                entry=write_head(LINK), knows_committed=True, peer_checkpoint=heard(1, b"h" * 32)
+            ),
             "its",
             "its chain was rewritten: link 1 is not the one that HDFC has heard of",
         ),
         (
-            pb.CompareHeadsResponse(link=write_head(LINK)),
+            pb.CompareHeadsResponse(entry=write_head(LINK)),
             "HDFC's",
             "its books lack payment 00000000-0000-0000-0000-000000000000 of alice, which was committed",
         ),
         (
-            pb.CompareHeadsResponse(link=write_head(LINK), knows_committed=True, posted=write_key((*PAID[:2], 2))),
+            pb.CompareHeadsResponse(
+                entry=write_head(LINK), knows_committed=True, posted=write_key((*PAID[:2], 2))
+            ),
             "its",
             "its records lack payment 00000000-0000-0000-0000-000000000000 of alice, which HDFC has carried out",
         ),
@@ -90,7 +99,7 @@ def test_each_kind_of_difference_is_described(store, response, whose, said):
 def test_the_gateway_deals_with_no_bank_once_two_have_found_its_file_old(store):
     told = []
     heads = Heads(store, give_up=told.append)
-    accuses = pb.CompareHeadsResponse(heard=heard(9, b"h" * 32))
+    accuses = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32))
     for _ in range(2):
         assert "ICICI has heard of link 9" in heads.find_difference("ICICI", NOTHING, accuses)
     assert heads.find_difference("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
@@ -102,7 +111,7 @@ def test_the_gateway_deals_with_no_bank_once_two_have_found_its_file_old(store):
 def test_a_bank_that_withdraws_its_objection_no_longer_counts(store):
     told = []
     heads = Heads(store, give_up=told.append)
-    accuses = pb.CompareHeadsResponse(heard=heard(9, b"h" * 32))
+    accuses = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32))
     assert heads.find_difference("ICICI", NOTHING, accuses)
     assert heads.find_difference("ICICI", NOTHING, pb.CompareHeadsResponse()) == ""
     assert heads.find_difference("AXIS", NOTHING, accuses)
@@ -111,7 +120,7 @@ def test_a_bank_that_withdraws_its_objection_no_longer_counts(store):
 
 def test_records_may_be_missing_until_all_banks_have_been_asked_and_while_one_says_so(store, monkeypatch):
     heads = Heads(store)
-    accuses, agrees = pb.CompareHeadsResponse(heard=heard(9, b"h" * 32)), pb.CompareHeadsResponse()
+    accuses, agrees = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32)), pb.CompareHeadsResponse()
     assert heads.may_lack_records(["ICICI", "AXIS"])
     heads.find_difference("AXIS", NOTHING, agrees)
     assert heads.may_lack_records(["ICICI", "AXIS"])

@@ -50,7 +50,9 @@ async def resolve(links, bank):
         told.append((decision.payment, banks))
         return ""
 
-    request = operator_pb2.ResolveInDoubtRequest(bank=bank, transaction=key(), commit=True, who="eve", why="lost")
+    request = operator_pb2.ResolveInDoubtRequest(
+        bank=bank, transaction=key(), commit=True, actor="eve", reason="lost"
+    )
     await resolve_in_doubt(SimpleNamespace(links=links, resolve=judge), request)
     return told[0]
 

@@ -346,7 +346,7 @@ async def test_long_lists_of_logins_let_other_work_run_in_between(gateway: Gatew
     service: Any = PaymentService(gateway.start(), loop, *[cast("Any", None)] * 2)
     set_caller(caller()._replace(principal=Principal("alice", Role.CUSTOMER, "1", ends)))
     call: Any = SimpleNamespace(add_done_callback=lambda _: None)
-    listings = [asyncio.create_task(service.ListLogins(pb.ListLoginsRequest(), call)) for _ in range(8)]
+    listings = [asyncio.create_task(service.ListSessions(pb.ListSessionsRequest(), call)) for _ in range(8)]
     done = [0]
     while done[-1] < len(listings):
         await asyncio.sleep(0)

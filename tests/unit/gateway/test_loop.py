@@ -204,7 +204,7 @@ async def test_the_head_of_a_banks_chain_is_heard(gateway):
 
 
 async def test_all_streams_end_when_the_gateways_file_turns_out_to_be_old(gateway):
-    accuses = pb.CompareHeadsResponse(heard=pb.ChainHead(number=9, hash=b"h" * 32))
+    accuses = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
     for bank in ("HDFC", "ICICI"):
         gateway.loop.heads.find_difference(bank, Asked(None, None), accuses)
     assert all("has heard of link 9" in bank.left_for for bank in gateway.banks)

@@ -14,7 +14,9 @@ from tests.support.silent_log import SILENT
 
 def cut(hdfc_owes_icici, icici_owes_hdfc):
     banks = [
-        pb.BankCut(bank=bank, totals=[pb.CutTotals(currency="INR", paid_in_minor=1000, due_to_minor={other: due})])
+        pb.BankSnapshot(
+            bank=bank, totals=[pb.SnapshotTotals(currency="INR", paid_in_minor=1000, due_to_minor={other: due})]
+        )
         for bank, other, due in (("HDFC", "ICICI", hdfc_owes_icici), ("ICICI", "HDFC", icici_owes_hdfc))
     ]
     return Cut(1, begin_chain("gateway"), banks)

@@ -70,11 +70,11 @@ class Call:
 async def test_a_list_of_logins_takes_up_the_same_room(service):
     service._logins = SimpleNamespace(held=lambda _: [])
     call = Call()
-    await service.ListLogins(pb.ListLoginsRequest(), call)
+    await service.ListSessions(pb.ListSessionsRequest(), call)
     with pytest.raises(RpcError, match="too many pages in progress"):
-        await service.ListLogins(pb.ListLoginsRequest(), Call())
+        await service.ListSessions(pb.ListSessionsRequest(), Call())
     call.end()
-    await service.ListLogins(pb.ListLoginsRequest(), Call())
+    await service.ListSessions(pb.ListSessionsRequest(), Call())
 
 
 async def test_a_bank_that_does_not_answer_delays_no_balance_at_others(service):
@@ -129,8 +129,8 @@ async def test_a_page_token_must_be_a_payment_of_the_users_own(service):
 
 
 async def test_a_request_for_anothers_payment_never_shows_ones_own_with_the_same_id(service):
-    under_way = payment(4, "alice", "carol")
-    service._loop.coordinator.open[under_way.key] = SimpleNamespace(payment=under_way, created_at_us=5)
+    in_flight = payment(4, "alice", "carol")
+    service._loop.coordinator.open[in_flight.key] = SimpleNamespace(payment=in_flight, created_at_us=5)
     request = pb.GetPaymentRequest(payment_id=str(UUID(int=4)))
     assert (await service.GetPayment(request, None)).payment.outcome == pb.OUTCOME_PENDING
     request.payer = "dave"
@@ -157,7 +157,7 @@ async def test_a_payment_is_not_reported_as_missing_while_the_records_may_be_an_
     heads, request = service._loop.heads, pb.GetPaymentRequest(payment_id=str(UUID(int=7)))
     service._loop.expect(["AXIS"])
     assert await code_of(service.GetPayment(request, None)) is CODE.UNAVAILABLE
-    accuses = bank_pb2.CompareHeadsResponse(heard=bank_pb2.ChainHead(number=9, hash=b"h" * 32))
+    accuses = bank_pb2.CompareHeadsResponse(peer_checkpoint=bank_pb2.ChainHead(number=9, hash=b"h" * 32))
     for answer, code in ((accuses, CODE.UNAVAILABLE), (bank_pb2.CompareHeadsResponse(), CODE.NOT_FOUND)):
         heads.find_difference("AXIS", heads.ask("AXIS"), answer)
         assert await code_of(service.GetPayment(request, None)) is code

@@ -108,12 +108,12 @@ async def test_an_invalid_payment_fails_alone_and_its_field_is_named():
     call.loop.commit_all()
     results = await call.end()
     assert results[good.payment_id].outcome == pb.OUTCOME_COMMITTED
-    refused = results[bad.payment_id].refused
+    refused = results[bad.payment_id].error
     assert refused.code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
     [violation] = refused.violations
     assert violation.field == "amount_minor"
     assert violation.description == "must be more than 0"
-    assert results[others.payment_id].refused.code == grpc.StatusCode.PERMISSION_DENIED.value[0]
+    assert results[others.payment_id].error.code == grpc.StatusCode.PERMISSION_DENIED.value[0]
 
 
 async def test_the_errors_of_a_full_message_fit_into_what_clients_accept():
@@ -143,7 +143,7 @@ async def test_a_payment_beyond_capacity_gets_a_retry_hint():
     await settled()
     [(_, caller, _)] = call.loop.begun
     caller(Overloaded())
-    refused = (await call.end())[too_many.payment_id].refused
+    refused = (await call.end())[too_many.payment_id].error
     assert refused.code == grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]
     assert refused.retry_after_ms > 0
 
@@ -167,9 +167,9 @@ async def test_all_streams_of_one_user_share_one_limit():
     calls = [Call(loop, room) for _ in range(5)]
     for call in calls:
         await call.send(*(request() for _ in range(_OPEN_MAX // 2 + 1)))
-    for under_way in (2, 2, 1):
+    for in_flight in (2, 2, 1):
         await settled()
-        assert len(loop.begun) == under_way * (_OPEN_MAX // 2 + 1)
+        assert len(loop.begun) == in_flight * (_OPEN_MAX // 2 + 1)
         loop.commit_all()
     for call in calls:
         assert len(await call.end()) == _OPEN_MAX // 2 + 1
@@ -257,7 +257,7 @@ async def test_a_gateway_that_stops_refuses_payments_one_by_one():
     call.loop.commit_all()
     results = await call.end()
     assert results[begun.payment_id].outcome == pb.OUTCOME_COMMITTED
-    assert "the gateway is stopping" in results[later.payment_id].refused.message
+    assert "the gateway is stopping" in results[later.payment_id].error.message
 
 
 async def test_a_gateway_that_stops_ends_its_streams_once_payments_that_have_begun_are_answered(service):

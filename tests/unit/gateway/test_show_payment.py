@@ -12,16 +12,16 @@ PAYMENT = Payment(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")
 
 async def test_a_payment_that_ends_while_banks_are_asked_is_not_shown_as_pending():
     decided: list[Decision] = []
-    under_way = {PAYMENT.key: SimpleNamespace(payment=PAYMENT, created_at_us=1)}
+    in_flight = {PAYMENT.key: SimpleNamespace(payment=PAYMENT, created_at_us=1)}
 
     async def answer_when_it_is_over(_):
-        under_way.clear()
+        in_flight.clear()
         decided.append(Decision(1, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 1, 2))
         return bank_pb2.GetTransactionsResponse()
 
     bank = SimpleNamespace(name="HDFC", transactions=answer_when_it_is_over)
-    loop = SimpleNamespace(coordinator=SimpleNamespace(open=under_way, epoch=3), sorted_links=lambda: [bank])
+    loop = SimpleNamespace(coordinator=SimpleNamespace(open=in_flight, epoch=3), sorted_links=lambda: [bank])
     store = SimpleNamespace(decisions_of=lambda _: decided, resolutions=list)
-    request = operator_pb2.ShowPaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
-    shown = await OperatorService(loop, store, None).ShowPayment(request, None)
+    request = operator_pb2.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
+    shown = await OperatorService(loop, store, None).TracePayment(request, None)
     assert [trace.payment.outcome for trace in shown.traces] == [Outcome.COMMITTED]

@@ -51,7 +51,7 @@ class FakeGateway:
     def logins(self):
         self._require_login()
         now = datetime.now(UTC)
-        return (ActiveLogin(now, now + timedelta(hours=1), "client/shell", is_own=True),)
+        return (ActiveLogin(now, now + timedelta(hours=1), "client/shell", is_current=True),)
 
     def log_out(self, *, everywhere=False):
         self._require_login()

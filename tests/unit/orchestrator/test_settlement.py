@@ -28,8 +28,8 @@ def test_a_difference_that_the_next_cut_does_not_show_is_ignored(tmp_path, monke
 
     def take_cut():
         due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(cuts)}}
-        totals = {bank: bank_pb2.CutTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
-        banks = [bank_pb2.BankCut(bank=bank, totals=[each]) for bank, each in totals.items()]
+        totals = {bank: bank_pb2.SnapshotTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
+        banks = [bank_pb2.BankSnapshot(bank=bank, totals=[each]) for bank, each in totals.items()]
         return SimpleNamespace(banks=banks, head=bank_pb2.ChainHead(last_sequence=7))
 
     monkeypatch.setattr(inspected, "call_gateway", lambda *_: nullcontext(SimpleNamespace(take_cut=take_cut)))

@@ -105,7 +105,7 @@ def test_the_next_up_starts_a_node_that_was_given_up(make_cluster, tmp_path):
 )
 def test_up_does_not_wait_for_a_bank_that_the_gateway_refuses(refused, hdfc, is_settled):
     described = nodes(gateway="READY", HDFC=hdfc)
-    described[0]["counters"] = {"refused_banks": refused}
+    described[0]["counters"] = {"diverged_banks": refused}
     assert _is_settled(described) is is_settled
 
 
@@ -113,7 +113,7 @@ def test_up_does_not_wait_for_a_bank_that_the_gateway_refuses(refused, hdfc, is_
 def test_up_does_not_fail_while_a_bank_elsewhere_is_away(run, monkeypatch, tmp_path, hdfc, code):
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     described = nodes(gateway="READY", HDFC=hdfc, SBI="ELSEWHERE")
-    described[0] |= {"counters": {"money_unknown": "SBI is away"}, "started_at": "2026-01-01T00:00:00+00:00"}
+    described[0] |= {"counters": {"balance_check_error": "SBI is away"}, "started_at": "2026-01-01T00:00:00+00:00"}
     described[1]["last_lines"] = []
     monkeypatch.setattr(up_module, "bring_up", lambda *_: (described, True))
     for warning in ("_warn_of_drift", "_warn_of_demo_passwords"):

@@ -42,7 +42,7 @@ async def test_other_work_runs_between_pages_however_many_are_requested_at_once(
     service = AuditService(None, lambda _: read.append(0) or Standing(), lambda *_: read.append(0), None)
     asked = [
         *(asyncio.create_task(service.ReadRecords(pb.ReadRecordsRequest(), None)) for _ in range(8)),
-        *(asyncio.create_task(service.ReadStanding(pb.ReadStandingRequest(), None)) for _ in range(8)),
+        *(asyncio.create_task(service.ReadSnapshot(pb.ReadSnapshotRequest(), None)) for _ in range(8)),
     ]
     counts = [0]
     while counts[-1] < len(asked):

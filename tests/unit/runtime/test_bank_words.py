@@ -18,8 +18,8 @@ KEY = pb.TransactionKey(payment_id=bytes(16), payer="alice", epoch=1)
 
 
 def cut(currency="INR", other="SBI", **fields):
-    totals = pb.CutTotals(currency=currency, paid_in_minor=5, due_to_minor={other: 5})
-    return pb.BankCut(**{"number": 1, "bank": "HDFC", "head": HEAD, "totals": [totals]} | fields)
+    totals = pb.SnapshotTotals(currency=currency, paid_in_minor=5, due_to_minor={other: 5})
+    return pb.BankSnapshot(**{"number": 1, "bank": "HDFC", "head": HEAD, "totals": [totals]} | fields)
 
 
 def balance(account="alice@HDFC", currency="INR"):
@@ -51,7 +51,7 @@ GOOD = [
     (require_own_transactions, (known("", "", pb.TRANSACTION_STATE_ABORTED, amount_minor=0, currency=""),)),
     (require_own_holds, (held(),)),
     (require_own_cut, ("HDFC", cut())),
-    (require_own_cut, ("HDFC", pb.BankCut(number=1, bank="HDFC", head=HEAD))),
+    (require_own_cut, ("HDFC", pb.BankSnapshot(number=1, bank="HDFC", head=HEAD))),
     (require_own_balances, ("HDFC", "alice", balances())),
     (require_own_balances, ("HDFC", "alice", balances(balance()))),
     (require_own_totals, ("HDFC", sums("HDFC", "INR", "USD"))),
@@ -79,7 +79,7 @@ BAD = [
     (require_own_cut, ("HDFC", cut(currency="ZZZ"))),
     (require_own_cut, ("HDFC", cut(currency=""))),
     (require_own_cut, ("HDFC", cut(other="\x1b[2J"))),
-    (require_own_cut, ("HDFC", cut(totals=[pb.CutTotals(currency="INR")] * 2))),
+    (require_own_cut, ("HDFC", cut(totals=[pb.SnapshotTotals(currency="INR")] * 2))),
     (require_own_cut, ("HDFC", cut(head=pb.ChainHead(hash=b"short")))),
     (require_own_balances, ("HDFC", "alice", balances(balance("alice@SBI")))),
     (require_own_balances, ("HDFC", "alice", balances(balance("bob@HDFC")))),

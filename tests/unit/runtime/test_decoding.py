@@ -48,8 +48,8 @@ def test_an_oversized_answer_is_not_decoded(bounds):
 
 
 def test_a_bank_cannot_hide_too_many_items_in_its_totals():
-    owed = bank_pb2.CutTotals(due_to_minor={str(number): 0 for number in range(50_000)})
-    part = bank_pb2.TransactResponse(cut=bank_pb2.BankCut(totals=[owed])).SerializeToString()
+    owed = bank_pb2.SnapshotTotals(due_to_minor={str(number): 0 for number in range(50_000)})
+    part = bank_pb2.TransactResponse(snapshot=bank_pb2.BankSnapshot(totals=[owed])).SerializeToString()
     decode = guard_answer(bank_pb2.TransactResponse.FromString, STREAM_ANSWER)
     assert decode(part) is not None
     assert decode(part + part) is None, "parts become one"

@@ -18,15 +18,15 @@ def test_an_event_is_one_line_of_json_whatever_its_text_contains(tmp_path):
 def test_sensitive_fields_are_masked_and_lists_are_counted():
     response = payment_pb2.LoginResponse(user="alice", token="a-secret-token")
     assert describe(response) == {"user": "alice", "token": "***"}
-    inquiry = bank_pb2.TransactResponse(in_doubt=[bank_pb2.TransactionKey()] * 3, done_number=2)
-    assert describe(inquiry) == {"done_number": 2, "in_doubt": 3}
+    inquiry = bank_pb2.TransactResponse(in_doubt=[bank_pb2.TransactionKey()] * 3, acked_number=2)
+    assert describe(inquiry) == {"acked_number": 2, "in_doubt": 3}
     assert count_items(inquiry) == {"in_doubt": 3}
 
 
 def test_a_message_of_columns_is_counted_in_rows():
-    decides = bank_pb2.Decides(payment_ids=[b"x"] * 3, payers=["alice"] * 3)
-    batch = bank_pb2.TransactRequest(prepares=bank_pb2.Prepares(), decides=decides, epoch=2)
-    assert count_items(batch) == {"decides": 3}
+    decides = bank_pb2.Decisions(payment_ids=[b"x"] * 3, payers=["alice"] * 3)
+    batch = bank_pb2.TransactRequest(prepares=bank_pb2.Prepares(), decisions=decides, epoch=2)
+    assert count_items(batch) == {"decisions": 3}
 
 
 def test_sensitive_fields_of_nested_messages_are_masked():

@@ -34,54 +34,55 @@ class AuditServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.ReadStanding = channel.unary_unary(
-                '/interbank.v1.AuditService/ReadStanding',
-                request_serializer=interbank_dot_v1_dot_audit__pb2.ReadStandingRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadStandingResponse.FromString,
+        self.ReadSnapshot = channel.unary_unary(
+                '/interbank.v1.AuditService/ReadSnapshot',
+                request_serializer=interbank_dot_v1_dot_audit__pb2.ReadSnapshotRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadSnapshotResponse.FromString,
                 _registered_method=True)
         self.ReadRecords = channel.unary_unary(
                 '/interbank.v1.AuditService/ReadRecords',
                 request_serializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsResponse.FromString,
                 _registered_method=True)
-        self.ReadLinks = channel.unary_unary(
-                '/interbank.v1.AuditService/ReadLinks',
-                request_serializer=interbank_dot_v1_dot_audit__pb2.ReadLinksRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadLinksResponse.FromString,
+        self.ReadChain = channel.unary_unary(
+                '/interbank.v1.AuditService/ReadChain',
+                request_serializer=interbank_dot_v1_dot_audit__pb2.ReadChainRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadChainResponse.FromString,
                 _registered_method=True)
-        self.ThawFile = channel.unary_unary(
-                '/interbank.v1.AuditService/ThawFile',
-                request_serializer=interbank_dot_v1_dot_audit__pb2.ThawFileRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_audit__pb2.ThawFileResponse.FromString,
+        self.ResumeCheckpoints = channel.unary_unary(
+                '/interbank.v1.AuditService/ResumeCheckpoints',
+                request_serializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsResponse.FromString,
                 _registered_method=True)
 
 
 class AuditServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
-    def ReadStanding(self, request, context):
-        """Records that change: accounts and holds at the moment of a cut (banks), contradictions (gateway).
+    def ReadSnapshot(self, request, context):
+        """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
+        contradictions, heuristic decisions and recoveries.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadRecords(self, request, context):
-        """Records that are written once: decisions (gateway), journal entries (banks).
+        """Returns append-only records: the gateway's decisions or a bank's journal entries.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadLinks(self, request, context):
-        """The hash chain over the records, with what the node has heard of other nodes' chains.
+    def ReadChain(self, request, context):
+        """Returns the hash chain over the records, with the node's checkpoints of its peers' chains.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ThawFile(self, request, context):
-        """Lets the node write to its database file again, which it had frozen at a cut.
+    def ResumeCheckpoints(self, request, context):
+        """Resumes the WAL checkpoints that a snapshot paused for a backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -90,25 +91,25 @@ class AuditServiceServicer(object):
 
 def add_AuditServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'ReadStanding': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadStanding,
-                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadStandingRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_audit__pb2.ReadStandingResponse.SerializeToString,
+            'ReadSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSnapshot,
+                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadSnapshotRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_audit__pb2.ReadSnapshotResponse.SerializeToString,
             ),
             'ReadRecords': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadRecords,
                     request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_audit__pb2.ReadRecordsResponse.SerializeToString,
             ),
-            'ReadLinks': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadLinks,
-                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadLinksRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_audit__pb2.ReadLinksResponse.SerializeToString,
+            'ReadChain': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadChain,
+                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadChainRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_audit__pb2.ReadChainResponse.SerializeToString,
             ),
-            'ThawFile': grpc.unary_unary_rpc_method_handler(
-                    servicer.ThawFile,
-                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ThawFileRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_audit__pb2.ThawFileResponse.SerializeToString,
+            'ResumeCheckpoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeCheckpoints,
+                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -122,7 +123,7 @@ class AuditService(object):
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
-    def ReadStanding(request,
+    def ReadSnapshot(request,
             target,
             options=(),
             channel_credentials=None,
@@ -135,9 +136,9 @@ class AuditService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.AuditService/ReadStanding',
-            interbank_dot_v1_dot_audit__pb2.ReadStandingRequest.SerializeToString,
-            interbank_dot_v1_dot_audit__pb2.ReadStandingResponse.FromString,
+            '/interbank.v1.AuditService/ReadSnapshot',
+            interbank_dot_v1_dot_audit__pb2.ReadSnapshotRequest.SerializeToString,
+            interbank_dot_v1_dot_audit__pb2.ReadSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -176,7 +177,7 @@ class AuditService(object):
             _registered_method=True)
 
     @staticmethod
-    def ReadLinks(request,
+    def ReadChain(request,
             target,
             options=(),
             channel_credentials=None,
@@ -189,9 +190,9 @@ class AuditService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.AuditService/ReadLinks',
-            interbank_dot_v1_dot_audit__pb2.ReadLinksRequest.SerializeToString,
-            interbank_dot_v1_dot_audit__pb2.ReadLinksResponse.FromString,
+            '/interbank.v1.AuditService/ReadChain',
+            interbank_dot_v1_dot_audit__pb2.ReadChainRequest.SerializeToString,
+            interbank_dot_v1_dot_audit__pb2.ReadChainResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -203,7 +204,7 @@ class AuditService(object):
             _registered_method=True)
 
     @staticmethod
-    def ThawFile(request,
+    def ResumeCheckpoints(request,
             target,
             options=(),
             channel_credentials=None,
@@ -216,9 +217,9 @@ class AuditService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.AuditService/ThawFile',
-            interbank_dot_v1_dot_audit__pb2.ThawFileRequest.SerializeToString,
-            interbank_dot_v1_dot_audit__pb2.ThawFileResponse.FromString,
+            '/interbank.v1.AuditService/ResumeCheckpoints',
+            interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsRequest.SerializeToString,
+            interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

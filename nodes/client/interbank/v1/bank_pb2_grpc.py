@@ -59,10 +59,10 @@ class BankServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_bank__pb2.ListInDoubtRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_bank__pb2.ListInDoubtResponse.FromString,
                 _registered_method=True)
-        self.AskGateway = channel.unary_unary(
-                '/interbank.v1.BankService/AskGateway',
-                request_serializer=interbank_dot_v1_dot_bank__pb2.AskGatewayRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_bank__pb2.AskGatewayResponse.FromString,
+        self.SendInquiry = channel.unary_unary(
+                '/interbank.v1.BankService/SendInquiry',
+                request_serializer=interbank_dot_v1_dot_bank__pb2.SendInquiryRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_bank__pb2.SendInquiryResponse.FromString,
                 _registered_method=True)
         self.GetTotals = channel.unary_unary(
                 '/interbank.v1.BankService/GetTotals',
@@ -76,51 +76,51 @@ class BankServiceServicer(object):
 
     def Transact(self, request_iterator, context):
         """One long-lived stream carries every payment of this bank. Each message, in either
-        direction, holds everything from one turn of the sender's loop. The bank sends first:
-        an opening message with everything that it holds in doubt.
+        direction, is one batch. The bank sends first: an opening message that lists its in-doubt
+        transactions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompareHeads(self, request, context):
-        """This bank's hash chain, and what it has heard of the gateway's. The gateway compares both
-        before it opens a stream, so that neither side accepts books that were cut or rebuilt.
+        """Compares each side's hash chain with the other side's checkpoint of it. The gateway calls
+        this before it opens a stream, to detect a database that is stale, truncated or rewritten.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBalances(self, request, context):
-        """The accounts of one user, who has at most one at each bank.
+        """Returns the balance of a user, who has at most one account at each bank.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTransactions(self, request, context):
-        """Everything that this bank knows about a payment id, for every epoch and payer.
+        """Returns this bank's transactions with a payment id, for all payers and epochs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListInDoubt(self, request, context):
-        """All holds whose decision this bank does not know, oldest first.
+        """Lists the in-doubt transactions, oldest first: prepared here, with the decision unknown.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def AskGateway(self, request, context):
-        """Makes the bank ask the gateway about all of these holds now.
+    def SendInquiry(self, request, context):
+        """Makes the bank request the decisions on all in-doubt transactions from the gateway now.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTotals(self, request, context):
-        """Totals of the accounts, which are compared with the journal.
+        """Returns the totals of the accounts, and verifies the balances against the journal.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -154,10 +154,10 @@ def add_BankServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_bank__pb2.ListInDoubtRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_bank__pb2.ListInDoubtResponse.SerializeToString,
             ),
-            'AskGateway': grpc.unary_unary_rpc_method_handler(
-                    servicer.AskGateway,
-                    request_deserializer=interbank_dot_v1_dot_bank__pb2.AskGatewayRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_bank__pb2.AskGatewayResponse.SerializeToString,
+            'SendInquiry': grpc.unary_unary_rpc_method_handler(
+                    servicer.SendInquiry,
+                    request_deserializer=interbank_dot_v1_dot_bank__pb2.SendInquiryRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_bank__pb2.SendInquiryResponse.SerializeToString,
             ),
             'GetTotals': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTotals,
@@ -311,7 +311,7 @@ class BankService(object):
             _registered_method=True)
 
     @staticmethod
-    def AskGateway(request,
+    def SendInquiry(request,
             target,
             options=(),
             channel_credentials=None,
@@ -324,9 +324,9 @@ class BankService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.BankService/AskGateway',
-            interbank_dot_v1_dot_bank__pb2.AskGatewayRequest.SerializeToString,
-            interbank_dot_v1_dot_bank__pb2.AskGatewayResponse.FromString,
+            '/interbank.v1.BankService/SendInquiry',
+            interbank_dot_v1_dot_bank__pb2.SendInquiryRequest.SerializeToString,
+            interbank_dot_v1_dot_bank__pb2.SendInquiryResponse.FromString,
             options,
             channel_credentials,
             insecure,

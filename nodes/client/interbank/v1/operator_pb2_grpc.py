@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class NodeServiceStub(object):
-    """On every node.
+    """Served by every node.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class NodeServiceStub(object):
 
 
 class NodeServiceServicer(object):
-    """On every node.
+    """Served by every node.
     """
 
     def GetStatus(self, request, context):
-        """Whether the node is ready, and a summary of what it is doing.
+        """Returns the node's readiness and a summary of its state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_NodeServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeService(object):
-    """On every node.
+    """Served by every node.
     """
 
     @staticmethod
@@ -102,7 +102,7 @@ class NodeService(object):
 
 
 class OperatorServiceStub(object):
-    """On the gateway.
+    """Served by the gateway.
     """
 
     def __init__(self, channel):
@@ -111,20 +111,20 @@ class OperatorServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.ShowPayment = channel.unary_unary(
-                '/interbank.v1.OperatorService/ShowPayment',
-                request_serializer=interbank_dot_v1_dot_operator__pb2.ShowPaymentRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_operator__pb2.ShowPaymentResponse.FromString,
+        self.TracePayment = channel.unary_unary(
+                '/interbank.v1.OperatorService/TracePayment',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.TracePaymentRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.TracePaymentResponse.FromString,
                 _registered_method=True)
-        self.TakeCut = channel.unary_unary(
-                '/interbank.v1.OperatorService/TakeCut',
-                request_serializer=interbank_dot_v1_dot_operator__pb2.TakeCutRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_operator__pb2.TakeCutResponse.FromString,
+        self.CreateSnapshot = channel.unary_unary(
+                '/interbank.v1.OperatorService/CreateSnapshot',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotResponse.FromString,
                 _registered_method=True)
-        self.JudgeInDoubt = channel.unary_unary(
-                '/interbank.v1.OperatorService/JudgeInDoubt',
-                request_serializer=interbank_dot_v1_dot_operator__pb2.JudgeInDoubtRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_operator__pb2.JudgeInDoubtResponse.FromString,
+        self.GetInDoubtStatus = channel.unary_unary(
+                '/interbank.v1.OperatorService/GetInDoubtStatus',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.GetInDoubtStatusRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.GetInDoubtStatusResponse.FromString,
                 _registered_method=True)
         self.ResolveInDoubt = channel.unary_unary(
                 '/interbank.v1.OperatorService/ResolveInDoubt',
@@ -139,42 +139,42 @@ class OperatorServiceStub(object):
 
 
 class OperatorServiceServicer(object):
-    """On the gateway.
+    """Served by the gateway.
     """
 
-    def ShowPayment(self, request, context):
-        """Everything that the gateway and the banks know about one payment id.
+    def TracePayment(self, request, context):
+        """Returns all records of a payment id, from the gateway and from the banks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def TakeCut(self, request, context):
-        """Takes a consistent cut: a moment at which every bank has carried out everything decided
-        until then. Does not delay payments. UNAVAILABLE while a bank is away.
+    def CreateSnapshot(self, request, context):
+        """Creates a consistent snapshot, in which every bank has applied exactly the same decisions.
+        Does not delay payments. Fails with UNAVAILABLE while a bank is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def JudgeInDoubt(self, request, context):
-        """What the gateway would answer a bank that holds these transactions in doubt.
+    def GetInDoubtStatus(self, request, context):
+        """Describes how the gateway would respond to a bank's inquiry about these transactions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResolveInDoubt(self, request, context):
-        """Settles by hand a transaction that no record settles: its epoch has not begun here, or its
-        record was lost. From then on this is the payment's outcome, for its payer as well.
-        FAILED_PRECONDITION if a record says the same or the opposite, or the payment is in flight.
+        """Records a heuristic decision on a transaction that the gateway cannot decide, because its
+        epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
+        Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CollectTotals(self, request, context):
-        """The totals of every bank, to check that no money was created or lost.
+        """Returns the totals of every bank, to check that no money was created or lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -183,20 +183,20 @@ class OperatorServiceServicer(object):
 
 def add_OperatorServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'ShowPayment': grpc.unary_unary_rpc_method_handler(
-                    servicer.ShowPayment,
-                    request_deserializer=interbank_dot_v1_dot_operator__pb2.ShowPaymentRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_operator__pb2.ShowPaymentResponse.SerializeToString,
+            'TracePayment': grpc.unary_unary_rpc_method_handler(
+                    servicer.TracePayment,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.TracePaymentRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.TracePaymentResponse.SerializeToString,
             ),
-            'TakeCut': grpc.unary_unary_rpc_method_handler(
-                    servicer.TakeCut,
-                    request_deserializer=interbank_dot_v1_dot_operator__pb2.TakeCutRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_operator__pb2.TakeCutResponse.SerializeToString,
+            'CreateSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateSnapshot,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotResponse.SerializeToString,
             ),
-            'JudgeInDoubt': grpc.unary_unary_rpc_method_handler(
-                    servicer.JudgeInDoubt,
-                    request_deserializer=interbank_dot_v1_dot_operator__pb2.JudgeInDoubtRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_operator__pb2.JudgeInDoubtResponse.SerializeToString,
+            'GetInDoubtStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetInDoubtStatus,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.GetInDoubtStatusRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.GetInDoubtStatusResponse.SerializeToString,
             ),
             'ResolveInDoubt': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveInDoubt,
@@ -217,11 +217,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OperatorService(object):
-    """On the gateway.
+    """Served by the gateway.
     """
 
     @staticmethod
-    def ShowPayment(request,
+    def TracePayment(request,
             target,
             options=(),
             channel_credentials=None,
@@ -234,9 +234,9 @@ class OperatorService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.OperatorService/ShowPayment',
-            interbank_dot_v1_dot_operator__pb2.ShowPaymentRequest.SerializeToString,
-            interbank_dot_v1_dot_operator__pb2.ShowPaymentResponse.FromString,
+            '/interbank.v1.OperatorService/TracePayment',
+            interbank_dot_v1_dot_operator__pb2.TracePaymentRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.TracePaymentResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -248,7 +248,7 @@ class OperatorService(object):
             _registered_method=True)
 
     @staticmethod
-    def TakeCut(request,
+    def CreateSnapshot(request,
             target,
             options=(),
             channel_credentials=None,
@@ -261,9 +261,9 @@ class OperatorService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.OperatorService/TakeCut',
-            interbank_dot_v1_dot_operator__pb2.TakeCutRequest.SerializeToString,
-            interbank_dot_v1_dot_operator__pb2.TakeCutResponse.FromString,
+            '/interbank.v1.OperatorService/CreateSnapshot',
+            interbank_dot_v1_dot_operator__pb2.CreateSnapshotRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.CreateSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -275,7 +275,7 @@ class OperatorService(object):
             _registered_method=True)
 
     @staticmethod
-    def JudgeInDoubt(request,
+    def GetInDoubtStatus(request,
             target,
             options=(),
             channel_credentials=None,
@@ -288,9 +288,9 @@ class OperatorService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.OperatorService/JudgeInDoubt',
-            interbank_dot_v1_dot_operator__pb2.JudgeInDoubtRequest.SerializeToString,
-            interbank_dot_v1_dot_operator__pb2.JudgeInDoubtResponse.FromString,
+            '/interbank.v1.OperatorService/GetInDoubtStatus',
+            interbank_dot_v1_dot_operator__pb2.GetInDoubtStatusRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.GetInDoubtStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,10 +44,10 @@ class PaymentServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_payment__pb2.LogoutRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payment__pb2.LogoutResponse.FromString,
                 _registered_method=True)
-        self.ListLogins = channel.unary_unary(
-                '/interbank.v1.PaymentService/ListLogins',
-                request_serializer=interbank_dot_v1_dot_payment__pb2.ListLoginsRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_payment__pb2.ListLoginsResponse.FromString,
+        self.ListSessions = channel.unary_unary(
+                '/interbank.v1.PaymentService/ListSessions',
+                request_serializer=interbank_dot_v1_dot_payment__pb2.ListSessionsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payment__pb2.ListSessionsResponse.FromString,
                 _registered_method=True)
         self.Pay = channel.unary_unary(
                 '/interbank.v1.PaymentService/Pay',
@@ -80,66 +80,66 @@ class PaymentServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Login(self, request, context):
-        """Exchanges a user's name and password for a token that is valid for at most an hour
-        and bound to the calling certificate. If new_password is set, it replaces the
-        password, and all other logins of the user end.
+        """Starts a session: exchanges a user name and password for a token that is valid for at
+        most an hour and bound to the client certificate. If new_password is set, it replaces
+        the password, and all other sessions of the user end.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Logout(self, request, context):
-        """Ends the login whose token the call carries, or all logins of its user.
+        """Ends the session of the call's token, or all sessions of its user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListLogins(self, request, context):
-        """The valid logins of the calling user, newest first.
+    def ListSessions(self, request, context):
+        """Lists the active sessions of the calling user, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pay(self, request, context):
-        """Moves money exactly once for each (user, payment_id). If the same request is sent
-        again, the answer is the recorded outcome. A different request with the same id is
-        refused with FAILED_PRECONDITION and the name of the field that differs. The top of
-        payment.proto says what each error means for the payment.
+        """Moves money exactly once for each (user, payment_id). A retry of the same request
+        returns the recorded outcome. A different request with the same idempotency key fails
+        with FAILED_PRECONDITION and the name of the field that differs. The comment at the top
+        of payment.proto explains what each error means for the payment.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PayMany(self, request_iterator, context):
-        """The same for many payments per message. Each gets one result, in any order, and a
-        bad item fails alone. The stream ends once the client has closed its side and every
-        payment has its result. If it ends earlier, with any code, the payments without a
-        result are unknown: send them again.
+        """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
+        payment does not affect the others. The stream ends once the client has closed its side
+        and every payment has a result. If it ends earlier, with any code, the outcome of the
+        payments without a result is unknown: retry them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPayment(self, request, context):
-        """One payment of the calling user, by its id; an auditor sees everyone's. NOT_FOUND
-        means that no such payment has arrived yet; one may still be on its way. The payee can
-        ask too, and names the payer, because different payers may use the same id.
+        """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
+        means that no such payment has arrived yet; it may still arrive. A payee should set
+        `payer`, because different payers may use the same payment_id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPayments(self, request, context):
-        """Completed payments of the calling user, newest first; an auditor names the user.
+        """Lists the completed payments of the calling user, newest first; an auditor names the user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBalance(self, request, context):
-        """Balances of the calling user, at one bank or at all banks; an auditor names the user.
+        """Returns the calling user's balances at one bank or at all; an auditor names the user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -158,10 +158,10 @@ def add_PaymentServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_payment__pb2.LogoutRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payment__pb2.LogoutResponse.SerializeToString,
             ),
-            'ListLogins': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListLogins,
-                    request_deserializer=interbank_dot_v1_dot_payment__pb2.ListLoginsRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_payment__pb2.ListLoginsResponse.SerializeToString,
+            'ListSessions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSessions,
+                    request_deserializer=interbank_dot_v1_dot_payment__pb2.ListSessionsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payment__pb2.ListSessionsResponse.SerializeToString,
             ),
             'Pay': grpc.unary_unary_rpc_method_handler(
                     servicer.Pay,
@@ -254,7 +254,7 @@ class PaymentService(object):
             _registered_method=True)
 
     @staticmethod
-    def ListLogins(request,
+    def ListSessions(request,
             target,
             options=(),
             channel_credentials=None,
@@ -267,9 +267,9 @@ class PaymentService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/interbank.v1.PaymentService/ListLogins',
-            interbank_dot_v1_dot_payment__pb2.ListLoginsRequest.SerializeToString,
-            interbank_dot_v1_dot_payment__pb2.ListLoginsResponse.FromString,
+            '/interbank.v1.PaymentService/ListSessions',
+            interbank_dot_v1_dot_payment__pb2.ListSessionsRequest.SerializeToString,
+            interbank_dot_v1_dot_payment__pb2.ListSessionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,15 +50,15 @@ class RegistryServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def RegisterBank(self, request, context):
-        """Tells the gateway where this bank listens. A bank can register only under the name in
-        its certificate. The gateway saves the address on disk and connects to it.
+        """Registers a bank's address. A bank can register only under the name in its certificate.
+        The gateway stores the address durably and connects to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetDecisions(self, request, context):
-        """Returns the decisions on transactions that a bank holds in doubt.
+        """The inquiry of two-phase commit: returns the decisions on a bank's in-doubt transactions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -371,8 +371,8 @@ class Line:
         self.name = name
         self.banks = banks
 
-    def take_cut(self, *, freeze_files):
-        assert freeze_files
+    def take_cut(self, *, pause_checkpoints):
+        assert pause_checkpoints
         self.frozen.clear()
         self.frozen.update(("gateway", *self.banks))
         return SimpleNamespace(banks=[SimpleNamespace(bank=bank) for bank in self.banks])
@@ -396,8 +396,8 @@ def test_a_live_backup_has_every_bank_or_fails_and_thaws_the_files(folder, monke
 
 def test_a_failed_cut_thaws_the_files(folder, monkeypatch):
     class Failing(Line):
-        def take_cut(self, *, freeze_files):
-            super().take_cut(freeze_files=freeze_files)
+        def take_cut(self, *, pause_checkpoints):
+            super().take_cut(pause_checkpoints=pause_checkpoints)
             raise Unavailable("SBI went away")
 
     monkeypatch.setattr(taking, "is_answering", lambda _: True)

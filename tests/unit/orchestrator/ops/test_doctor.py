@@ -218,7 +218,11 @@ def test_nodes_that_do_not_serve_or_that_warn_fail(folder, monkeypatch):
 @pytest.mark.parametrize(
     ("counters", "check", "advice"),
     [
-        ({"money": "FAILED: HDFC and SBI differ", "money_failed": True}, "money", "`cluster audit`"),
+        (
+            {"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True},
+            "money",
+            "`cluster audit`",
+        ),
         ({"in_doubt": 2, "oldest_in_doubt_ms": 12_000}, "in doubt", "`cluster indoubt ls`"),
     ],
 )

@@ -13,12 +13,12 @@ from tests.unit.orchestrator.described import node, stopped
 GATEWAY = {
     "committed": 5,
     "declined": 2,
-    "under_way": 1,
+    "in_flight": 1,
     "durations": [3, 0, 4, *[0] * (len(STEPS_MS) - 2)],
     "durations_sum_us": 13_500,
-    "money": "OK 38,000.00 INR",
-    "money_failed": False,
-    "money_age_ms": 2_500,
+    "balance_check": "OK 38,000.00 INR",
+    "balance_check_failed": False,
+    "balance_check_age_ms": 2_500,
 }
 
 
@@ -54,8 +54,8 @@ def test_lost_money_is_reported_and_nothing_before_the_first_check(monkeypatch, 
         nodes = [node("gateway", counters={**GATEWAY, **changed})]
         return read(monkeypatch, tmp_path, lambda _: nodes).get("interbank_money_conserved")
 
-    assert find(money_failed=True) == 0
-    assert find(money="") is None
+    assert find(balance_check_failed=True) == 0
+    assert find(balance_check="") is None
 
 
 def test_each_node_has_its_own_samples(monkeypatch, tmp_path):

@@ -124,16 +124,42 @@ def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
     [
         ({"warnings": ["users.json:3: is wrong"]}, {}, 16),
         ({}, {"warnings": ["HDFC.db was removed"], **DOWN}, 18),
-        ({"counters": {"money_unknown": "SBI is away"}}, {}, 16),
-        ({"counters": {"money_unknown": "SBI is away"}, "started_at": SOON}, {}, 0),
-        ({"counters": {"money_unknown": "SBI is away"}}, DOWN, 2),
-        ({"counters": {"money_unknown": "SBI is away", "money": "OK", "money_age_ms": 60_001}}, {}, 16),
+        ({"counters": {"balance_check_error": "SBI is away"}}, {}, 16),
+        ({"counters": {"balance_check_error": "SBI is away"}, "started_at": SOON}, {}, 0),
+        ({"counters": {"balance_check_error": "SBI is away"}}, DOWN, 2),
         (
-            {"counters": {"money_unknown": "SBI is away", "money": "OK", "money_age_ms": 60_001}},
+            {
+                "counters": {
+                    "balance_check_error": "SBI is away",
+                    "balance_check": "OK",
+                    "balance_check_age_ms": 60_001,
+                }
+            },
+            {},
+            16,
+        ),
+        (
+            {
+                "counters": {
+                    "balance_check_error": "SBI is away",
+                    "balance_check": "OK",
+                    "balance_check_age_ms": 60_001,
+                }
+            },
             {"started_at": SOON},
             0,
         ),
-        ({"counters": {"money_unknown": "SBI is away", "money": "OK", "money_age_ms": 60_000}}, {}, 0),
+        (
+            {
+                "counters": {
+                    "balance_check_error": "SBI is away",
+                    "balance_check": "OK",
+                    "balance_check_age_ms": 60_000,
+                }
+            },
+            {},
+            0,
+        ),
     ],
 )
 def test_warnings_have_an_exit_code_though_all_nodes_serve(gateway, bank, code):
@@ -171,10 +197,12 @@ def test_a_bank_elsewhere_that_was_away_when_the_gateways_key_was_revoked_is_rep
 
 
 def test_the_summary_says_whether_the_books_add_up():
-    sound = [node("gateway", counters={"money": "OK 38,000.00 INR", "money_failed": False})]
+    sound = [node("gateway", counters={"balance_check": "OK 38,000.00 INR", "balance_check_failed": False})]
     assert summarise(sound) == "1 of 1 serving | money OK 38,000.00 INR | 0 in doubt"
     assert exit_code(sound) == 0
-    failed = [node("gateway", counters={"money": "FAILED: HDFC and SBI differ", "money_failed": True})]
+    failed = [
+        node("gateway", counters={"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True})
+    ]
     assert "money FAILED: HDFC and SBI differ" in summarise(failed)
     assert (exit_code(failed), hint(failed)) == (8, "cluster audit")
 
@@ -183,14 +211,20 @@ def test_the_summary_says_whether_the_books_add_up():
     ("gateway", "said"),
     [
         ({"counters": {}}, ""),
-        ({"counters": {"money_unknown": "HDFC is away"}}, "money unknown: HDFC is away"),
-        ({"counters": {"money_unknown": "HDFC is away"}, "started_at": SOON}, ""),
+        ({"counters": {"balance_check_error": "HDFC is away"}}, "money unknown: HDFC is away"),
+        ({"counters": {"balance_check_error": "HDFC is away"}, "started_at": SOON}, ""),
         (
-            {"counters": {"money": "OK 1.00 INR", "money_unknown": "HDFC is away", "money_age_ms": 60_001}},
+            {
+                "counters": {
+                    "balance_check": "OK 1.00 INR",
+                    "balance_check_error": "HDFC is away",
+                    "balance_check_age_ms": 60_001,
+                }
+            },
             "money OK 1.00 INR at the last check, unknown now: HDFC is away",
         ),
         (
-            {"counters": {"money": "OK 1.00 INR"}, "is_answering": False},
+            {"counters": {"balance_check": "OK 1.00 INR"}, "is_answering": False},
             "money OK 1.00 INR at the last check, unknown now: the gateway does not answer",
         ),
         ({"state": "FATAL", "is_answering": False}, "money unknown: the gateway does not answer"),

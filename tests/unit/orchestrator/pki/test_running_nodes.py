@@ -24,7 +24,7 @@ def wait(monkeypatch, *, shown, pid=7, **certificate):
     "used",
     [
         {"shown": NEW, "serial": NEW},
-        {"shown": NEW, "serial": NEW, "has_older_lines": False},
+        {"shown": NEW, "serial": NEW, "has_stale_streams": False},
         {"shown": "old", "serial": "old", "pid": None},
     ],
 )
@@ -38,7 +38,7 @@ def test_a_node_is_done_once_it_uses_nothing_old_or_if_it_does_not_run(monkeypat
         {"shown": "old", "serial": NEW},
         {"shown": NEW, "serial": "old"},
         {"shown": NEW},
-        {"shown": NEW, "serial": NEW, "has_older_lines": True},
+        {"shown": NEW, "serial": NEW, "has_stale_streams": True},
     ],
 )
 def test_a_node_is_waited_for_while_it_uses_anything_old(monkeypatch, used):

@@ -107,29 +107,29 @@ async def test_a_banks_counters_and_the_reason_that_it_is_not_ready_are_reported
         instance="i1",
         not_ready_reason="the gateway is away",
         bank=pb.BankStatus(in_doubt=2, net_due_minor=-5, currency="INR"),
-        certificate=pb.CertificateStatus(serial="7f", has_older_lines=True),
+        certificate=pb.CertificateStatus(serial="7f", has_stale_streams=True),
     )
     prober.watch(bank.port)
     answer = await prober.hear("instance", "i1")
     assert (answer["is_ready"], answer["not_ready_reason"]) == (False, "the gateway is away")
     told = {"in_doubt": 2, "net_due_minor": -5, "gateway_is_connected": False}
     assert told.items() <= answer["detail"].items()
-    assert (answer["certificate"]["serial"], answer["certificate"]["has_older_lines"]) == ("7f", True)
+    assert (answer["certificate"]["serial"], answer["certificate"]["has_stale_streams"]) == ("7f", True)
 
 
 async def test_the_gateways_counters_and_refused_banks_are_reported(bank, prober):
-    status = pb.GatewayStatus(committed=7, banks=[pb.BankConnection(name="HDFC")], refused_banks=["HDFC"])
+    status = pb.GatewayStatus(committed=7, banks=[pb.BankConnectionStatus(name="HDFC")], diverged_banks=["HDFC"])
     bank.answer = pb.GetStatusResponse(instance="i1", gateway=status)
     prober.watch(bank.port, role="gateway")
     detail = (await prober.hear("instance"))["detail"]
-    assert (detail["committed"], detail["refused_banks"]) == (7, ["HDFC"])
+    assert (detail["committed"], detail["diverged_banks"]) == (7, ["HDFC"])
     assert "banks" not in detail
 
 
 @pytest.mark.parametrize(
     "lie",
     [
-        pb.GetStatusResponse(gateway=pb.GatewayStatus(money="does not add up", money_failed=True)),
+        pb.GetStatusResponse(gateway=pb.GatewayStatus(balance_check="does not add up", balance_check_failed=True)),
         pb.GetStatusResponse(certificate=pb.CertificateStatus(not_after={"seconds": 2**60})),
         pb.GetStatusResponse(bank=pb.BankStatus(currency="ZZZ")),
         pb.GetStatusResponse(version="\1" * 4_000_000),
