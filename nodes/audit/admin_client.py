@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 
 from interbank.connection import Answer, Connection
-from interbank.errors import Broken
+from interbank.errors import InternalError
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
@@ -43,7 +43,7 @@ class NodeInspector(Connection):
             if not page.next_start:
                 return
             if page.next_start <= start or not (page.accounts or page.holds):
-                raise Broken(f"{self._whom} sends endless pages of its accounts")
+                raise InternalError(f"{self._whom} sends endless pages of its accounts")
             start = page.next_start
 
     def records(self, until: int) -> Iterator[audit_pb2.ReadRecordsResponse]:
@@ -136,7 +136,7 @@ class BankInspector(NodeInspector):
         self._stub = bank_pb2_grpc.BankServiceStub(self._channel)
 
     def records(self, until: int) -> Iterator[audit_pb2.ReadRecordsResponse]:
-        """Like `NodeInspector.records`; raises `Broken` if the bank returns fewer than it said there are."""
+        """Like `NodeInspector.records`; raises `InternalError` if the bank returns fewer than it announced."""
         return self._require_all(super().records(until), lambda page: page.entries.sequences)
 
     def links(self, until: int, after: int = 0) -> Iterator[audit_pb2.ReadChainResponse]:
@@ -146,7 +146,7 @@ class BankInspector(NodeInspector):
     def _require_all(self, pages: Iterator[Answer], find: Callable[[Answer], Sequence[Any]]) -> Iterator[Answer]:
         for page in pages:
             if not find(page):
-                raise Broken(f"{self._whom} did not send all the records that it says it has")
+                raise InternalError(f"{self._whom} did not send all the records that it says it has")
             yield page
 
     def in_doubt(self) -> list[bank_pb2.HoldRecord]:
@@ -176,4 +176,4 @@ class BankInspector(NodeInspector):
         try:
             demand(said)
         except Unsound as error:
-            raise Broken(f"{self._whom} sent an invalid answer: {error}") from error
+            raise InternalError(f"{self._whom} sent an invalid answer: {error}") from error

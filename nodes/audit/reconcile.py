@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import compress
 from typing import NamedTuple
 
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from nodes.core.ledger import Entry, Hold, clearing_account
 from nodes.core.models import UNKNOWN_USER, Decision, Outcome, Payment, PaymentKey, TransactionKey
 from nodes.core.records import BankRecords, GatewayRecords, Told, read_decision, read_entry
@@ -27,7 +27,7 @@ class Finding(NamedTuple):
             payment_id, payer = self.key
             said = f"payment {format_payment_id(payment_id)} of {payer}: {said}"
         # A faulty bank's books may contain names with control characters, which could erase earlier findings.
-        return make_visible(f"{self.check}: {self.node}: {said}")
+        return escape_unprintable(f"{self.check}: {self.node}: {said}")
 
 
 class _Decided(NamedTuple):

@@ -13,8 +13,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import NamedTuple
 
-from interbank.errors import Broken, CutGone, NotFound
-from interbank.sanitize import make_visible
+from interbank.errors import InternalError, NotFound, SnapshotExpired
+from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.admin_client import BankInspector, NodeInspector, OperatorClient
@@ -72,7 +72,7 @@ def _read_cut(
     cut = gateway.take_cut(retain_state=True)
     try:
         return cut, _read_all(spools, cut, gateway, banks)
-    except CutGone:
+    except SnapshotExpired:
         # Others have taken several cuts in the meantime.
         if tries == 1:
             raise
@@ -132,7 +132,9 @@ def _open_gateway(epoch: int, until: int, read: _Read) -> GatewayRecords:
         return (columns for columns in pages if columns[0])
 
     contradictions = [
-        Contradiction(*read_key(found.transaction), make_visible(found.received), make_visible(found.recorded))
+        Contradiction(
+            *read_key(found.transaction), escape_unprintable(found.received), escape_unprintable(found.recorded)
+        )
         for page in read.standing
         for found in page.contradictions
     ]
@@ -166,7 +168,7 @@ def _open_bank(name: str, read: _Read) -> BankRecords:
             try:
                 sequences, payment_ids, *others = read_columns(page.entries)
             except ValueError as error:
-                raise Broken(f"{name} sent unreadable records: {error}") from error
+                raise InternalError(f"{name} sent unreadable records: {error}") from error
             if sequences:
                 # An opening has no payment; on disk it is NULL, too.
                 yield sequences, [payment_id or None for payment_id in payment_ids], *others

@@ -21,8 +21,8 @@ from nodes.security.users import Role
 from orchestrator.config.accounts import read_users
 from orchestrator.config.config import ClusterConfig
 from orchestrator.ops.operator_line import call_bank, call_gateway
-from orchestrator.output.amounts import show_amount
 from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import format_money
 from orchestrator.shell.connection import connect
 from orchestrator.supervisor.control import ask, follow
 
@@ -66,7 +66,7 @@ def find_cast(config: ClusterConfig) -> Cast:
     customers = [user for user in read_users(config) if user.role is Role.CUSTOMER and not user.is_disabled]
     payers = [user.name for user in customers if user.accounts.get(payer_bank, 0) >= _AMOUNT_MINOR]
     if not payers:
-        amount = show_amount(_AMOUNT_MINOR, config.currency)
+        amount = format_money(_AMOUNT_MINOR, config.currency)
         raise CommandError(f"no customer in {config.users.name} has {amount} at {payer_bank}")
     payees = [user.name for user in customers if payee_bank in user.accounts]
     if not payees:
@@ -113,7 +113,7 @@ class Demonstration:
     def _run_as(self, client: Client) -> None:
         cast, currency = self._cast, self._config.currency
         before = client.balances(cast.payer_bank).balances[0]
-        amount, has = show_amount(_AMOUNT_MINOR, currency), show_amount(before.available_minor, currency)
+        amount, has = format_money(_AMOUNT_MINOR, currency), format_money(before.available_minor, currency)
         self._step(f"{cast.payer} has {has} at {cast.payer_bank}")
         if before.available_minor < _AMOUNT_MINOR:
             raise DemonstrationFailed(f"{cast.payer} has only {has} at {cast.payer_bank}, and needs {amount}")
@@ -169,7 +169,7 @@ class Demonstration:
         with call_gateway(self._config) as gateway:
             self._wait(agree, "all banks answer, and agree on what they owe each other")
         currency = self._config.currency
-        owned = show_amount(sum_paid_in(positions)[currency], currency)
+        owned = format_money(sum_paid_in(positions)[currency], currency)
         self._step(f"all books add up: customers own {owned}, exactly what was paid in")
 
     def _wait(self, is_so: Callable[[], bool], what: str) -> None:

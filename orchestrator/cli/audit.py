@@ -12,8 +12,8 @@ import click
 
 from orchestrator.cli.options import books_option, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.counts import say_count
-from orchestrator.output.exit_codes import AUDIT_FAILED, FAILED
+from orchestrator.output.errors import AUDIT_FAILED, FAILED
+from orchestrator.output.formats import pluralize
 
 _EVERY_S = 5.0
 _ALARMS_SHOWN = 5
@@ -125,7 +125,7 @@ def _describe(report: Any, is_watched: bool) -> list[str]:
     from nodes.core.validation import format_payment_id
     from orchestrator.ops.auditing import describe_money
 
-    seen = f"{say_count(report.decisions, 'decision')}, {say_count(report.entries, 'entry', 'entries')}"
+    seen = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
     verdict = f"FAILED, findings: {len(report.findings)}" if report.findings else "all records agree"
     time_of_day = _time_of_day() if is_watched else ""
     resolved = [

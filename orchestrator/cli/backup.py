@@ -7,8 +7,8 @@ import click
 
 from orchestrator.cli.options import folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.counts import say_count
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
+from orchestrator.output.formats import pluralize
 
 
 @click.command()
@@ -38,9 +38,9 @@ def backup(*, into: Path | None, output: str, folder: ClusterFolder) -> None:
     into = (into or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
     report = take_backup(config, into)
     lines = [
-        f"{into} has {say_count(report.decisions, 'payment')}, money {describe_money(report)}; all records agree.",
+        f"{into} has {pluralize(report.decisions, 'payment')}, money {describe_money(report)}; all records agree.",
         "It contains keys and password hashes: protect it like the cluster itself. It does not contain logs.",
     ]
     if not find_users(config):
         lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
-    tell(output, "\n".join(lines), backup=str(into), decisions=report.decisions, entries=report.entries)
+    print_result(output, "\n".join(lines), backup=str(into), decisions=report.decisions, entries=report.entries)

@@ -16,7 +16,7 @@ from orchestrator.cli.options import (
     require_password,
     scratch_option,
 )
-from orchestrator.output.progress import Progress
+from orchestrator.output.console import Progress
 
 _DEFAULT = Sizes()
 
@@ -131,7 +131,7 @@ def bench(
     results = []
     try:
         with Progress() as progress:
-            for result in measure_all(targets, for_s, progress.say):
+            for result in measure_all(targets, for_s, progress.update):
                 progress.clear()
                 results.append(result)
     finally:

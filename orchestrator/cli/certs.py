@@ -8,8 +8,8 @@ import click
 
 from orchestrator.cli.options import DURATION, Group, complete_node, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder, require_certificates
+from orchestrator.output.console import print_result
 from orchestrator.output.errors import CommandError
-from orchestrator.output.outcome import tell
 
 if TYPE_CHECKING:
     from orchestrator.pki.certificates import Listed
@@ -38,7 +38,7 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
       cluster certs ls -o json
     """
     from orchestrator.config.config import load
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
     from orchestrator.pki.certificates import list_certificates, list_leaves
     from orchestrator.pki.handshake import find_shown_serial
 
@@ -70,7 +70,7 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
         )
         for row in listed
     ]
-    click.echo("\n".join(format_columns([head, *lines])))
+    click.echo("\n".join(render_table([head, *lines])))
 
 
 _NOT_REVOKED = "nothing is revoked yet: run the same command again, with a longer --wait if needed"
@@ -175,7 +175,7 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
         is_any = False
         for change in renew_leaves(config):
             is_any = True
-            tell(output, f"certificates: {change}", certificate=change.path.stem, why=change.why)
+            print_result(output, f"certificates: {change}", certificate=change.path.stem, why=change.why)
     if not is_any:
         click.echo("certificates: all are usable, and none expires within a week", err=True)
 
@@ -211,12 +211,12 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
         since = put_on_record(folder, identity)
         RunningNodes(folder, within_s=wait_s, elsewhere=config.elsewhere).wait_revoked(identity, since)
     said = f"{identity.path} is cut off; `cluster certs rotate {identity.name}` issues a successor"
-    tell(output, said, identity=identity.uri, before=since)
+    print_result(output, said, identity=identity.uri, before=since)
 
 
 def _tell(steps: "Iterator[Step]", output: str) -> None:
     for step in steps:
-        tell(output, step.said, certificate=step.certificate, serial=step.serial, step=step.said)
+        print_result(output, step.said, certificate=step.certificate, serial=step.serial, step=step.said)
 
 
 def _describe_shown(row: "Listed", shown: str) -> str:

@@ -11,7 +11,7 @@ from orchestrator.cli.chaos_matrix import matrix
 from orchestrator.cli.chaos_run import run
 from orchestrator.cli.options import DURATION, Group, complete_node, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
 from orchestrator.supervisor.control import ask, follow
 
 _SILENT_AFTER_S = 5.0
@@ -45,7 +45,7 @@ def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
       cluster chaos kill HDFC
     """
     ask(folder.control_socket, {"do": "kill", "node": node})
-    tell(output, f"{node} was killed; see it come back with `cluster status -w`", node=node, done="killed")
+    print_result(output, f"{node} was killed; see it come back with `cluster status -w`", node=node, done="killed")
 
 
 @chaos.command()
@@ -72,7 +72,7 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
     end = (
         f"`cluster chaos resume {node}` thaws it" if hold else "it will count as hung, and be killed and restarted"
     )
-    tell(output, f"{node} is frozen; {end}", node=node, done="paused", is_held=hold)
+    print_result(output, f"{node} is frozen; {end}", node=node, done="paused", is_held=hold)
 
 
 @chaos.command()
@@ -87,9 +87,9 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
       cluster chaos resume SBI
     """
     if ask(folder.control_socket, {"do": "resume", "node": node})["done"]:
-        tell(output, f"{node} continues", node=node, done="resumed")
+        print_result(output, f"{node} continues", node=node, done="resumed")
     else:
-        tell(output, f"{node} was not frozen", node=node, done="nothing")
+        print_result(output, f"{node} was not frozen", node=node, done="nothing")
 
 
 def _pause_for(node: str, for_s: float, output: str, folder: ClusterFolder) -> None:
@@ -99,9 +99,9 @@ def _pause_for(node: str, for_s: float, output: str, folder: ClusterFolder) -> N
     ):
         if not is_told:
             said = f"{node} is frozen for {for_s:g} s; Ctrl-C thaws it"
-            tell(output, said, node=node, done="paused", for_s=for_s)
+            print_result(output, said, node=node, done="paused", for_s=for_s)
         is_told = True
-    tell(output, f"{node} continues", node=node, done="resumed")
+    print_result(output, f"{node} continues", node=node, done="resumed")
 
 
 for _command in (crash, matrix, points, run, *chaos_links.COMMANDS):

@@ -8,8 +8,8 @@ import click
 
 from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.exit_codes import FAILED
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
+from orchestrator.output.errors import FAILED
 
 
 @click.command()
@@ -69,7 +69,7 @@ def crash(
         f"{node} will crash when it reaches {point}, which happens when {wanted.point.provoked_by}", err=True
     )
     found = crashing.run(wanted, within_s=wait_s)
-    tell(
+    print_result(
         output,
         found.said,
         node=node,
@@ -93,7 +93,7 @@ def points(*, pattern: str, output: str) -> None:
       cluster chaos points --match "bank.*" -o wide
     """
     from orchestrator.chaos.crash_registry import POINTS
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
 
     found = [point for point in POINTS if fnmatchcase(point.name, pattern)]
     if not found:
@@ -106,5 +106,5 @@ def points(*, pattern: str, output: str) -> None:
     rows += [
         (point.name, point.description, *((point.provoked_by,) if output == "wide" else ())) for point in found
     ]
-    for line in format_columns(rows):
+    for line in render_table(rows):
         click.echo(line)

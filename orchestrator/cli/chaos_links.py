@@ -13,8 +13,7 @@ import click
 
 from orchestrator.cli.options import DURATION, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.outcome import tell
-from orchestrator.output.text_table import format_columns
+from orchestrator.output.console import print_result, render_table
 from orchestrator.proxy.faults import Kind
 from orchestrator.supervisor.control import SupervisorNotRunning, ask, ask_nodes, follow
 
@@ -146,7 +145,7 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
 def describe_faults(faults: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return a line for each fault, in columns."""
     rows = [(fault["id"], fault["text"], f"{fault['left_s']:.1f} s left", fault["owner"]) for fault in faults]
-    return format_columns(rows)
+    return render_table(rows)
 
 
 @click.command()
@@ -167,7 +166,7 @@ def heal(*, fault_id: str | None, is_all: bool, output: str, folder: ClusterFold
     healed = ask(folder.control_socket, {"do": "heal", "id": fault_id or "*"})["healed"]
     if fault_id is not None and not healed:
         raise click.ClickException(f"there is no fault {fault_id!r}; see `cluster chaos ls`")
-    tell(output, f"healed: {', '.join(healed) or 'no fault was active'}", healed=healed)
+    print_result(output, f"healed: {', '.join(healed) or 'no fault was active'}", healed=healed)
 
 
 def _hold(
@@ -182,10 +181,10 @@ def _hold(
         if not fault:
             fault = answer["fault"]
             said = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"
-            tell(output, said, fault=fault, done="injected")
+            print_result(output, said, fault=fault, done="injected")
     if not fault:
         raise SupervisorNotRunning("the supervisor ended before it answered")
-    tell(output, f"healed: {fault['text']}", fault=fault, done="healed")
+    print_result(output, f"healed: {fault['text']}", fault=fault, done="healed")
 
 
 COMMANDS = (delay, drop, limit, cut, partition, reset, ls, heal)

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from orchestrator.cli.options import output_option
-from orchestrator.output.exit_codes import FAILED, OK
+from orchestrator.output.errors import FAILED, OK
 
 
 @click.command()

@@ -18,8 +18,8 @@ from orchestrator.cli.options import (
     scratch_option,
 )
 from orchestrator.config.config import ClusterConfig, load
-from orchestrator.output.counts import say_count
-from orchestrator.output.exit_codes import FAILED, OK
+from orchestrator.output.errors import FAILED, OK
+from orchestrator.output.formats import pluralize
 
 if TYPE_CHECKING:
     from orchestrator.chaos.run.campaign import Result
@@ -105,7 +105,7 @@ def run(
     from orchestrator.chaos.run.stage import set_up, take_over
 
     found = take_over(require_folder(file), user, require_password(user)) if here else None
-    click.echo(f"seed {plan.seed}, {plan.for_s:g} s, {say_count(len(plan.steps), 'fault')}", err=True)
+    click.echo(f"seed {plan.seed}, {plan.for_s:g} s, {pluralize(len(plan.steps), 'fault')}", err=True)
     with scratch_folder(scratch, "chaos") as folder:
         stage = found or set_up(folder, plan.banks)
         try:
@@ -172,11 +172,11 @@ def _show(result: "Result") -> None:
     click.echo(
         f"{figures.acknowledged:,} payments acknowledged, {figures.committed:,} committed; "
         f"{figures.settled:,} were unknown for a while; "
-        f"{say_count(sum(figures.deeds.values()), 'fault')}{undone}"
+        f"{pluralize(sum(figures.deeds.values()), 'fault')}{undone}"
     )
     if recovery := figures.recovery_s:
         click.echo(
             f"recovery after a kill, with nothing else broken: median {recovery[len(recovery) // 2]:.2f} s, "
-            f"maximum {recovery[-1]:.2f} s ({say_count(len(recovery), 'kill')})"
+            f"maximum {recovery[-1]:.2f} s ({pluralize(len(recovery), 'kill')})"
         )
     click.echo(click.style("PASSED", fg="green") if result.is_passed else click.style("FAILED", fg="red"))

@@ -8,7 +8,7 @@ import click
 
 from orchestrator.cli.options import folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.exit_codes import FAILED, OK
+from orchestrator.output.errors import FAILED, OK
 
 _UP_WITHIN_S = 30.0
 

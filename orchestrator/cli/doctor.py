@@ -7,7 +7,7 @@ import click
 
 from orchestrator.cli.options import folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.exit_codes import FAILED, OK
+from orchestrator.output.errors import FAILED, OK
 
 
 @click.command()
@@ -24,7 +24,7 @@ def doctor(*, output: str, folder: ClusterFolder) -> None:
       cluster doctor -o json
     """
     from orchestrator.ops.doctor import examine
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
 
     findings = list(examine(folder))
     if output == "json":
@@ -34,5 +34,5 @@ def doctor(*, output: str, folder: ClusterFolder) -> None:
             (finding.verdict, finding.check, finding.found + (f"; {finding.advice}" if finding.advice else ""))
             for finding in findings
         ]
-        click.echo("\n".join(format_columns(rows)))
+        click.echo("\n".join(render_table(rows)))
     sys.exit(FAILED if any(finding.verdict == "fail" for finding in findings) else OK)

@@ -10,9 +10,8 @@ import click
 from nodes.common.failpoints import failpoint, obey
 from orchestrator.cli.options import folder_option, output_option, require_here
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.counts import name_some
-from orchestrator.output.outcome import tell
-from orchestrator.output.progress import Progress
+from orchestrator.output.console import Progress, print_result
+from orchestrator.output.formats import summarize_names
 from orchestrator.supervisor.control import Nodes
 from orchestrator.supervisor.lock import alone
 from orchestrator.supervisor.stopping import stop_cluster
@@ -54,7 +53,7 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     for name in config.elsewhere if config is not None else ():
         end = "delete its books there, since this cluster no longer exists" if wipe else "it was not stopped there"
         said += f"\n{name} runs elsewhere: {end}."
-    tell(output, said, was_up=was_up, is_wiped=wipe)
+    print_result(output, said, was_up=was_up, is_wiped=wipe)
 
 
 def _is_meant(folder: ClusterFolder) -> bool:
@@ -69,7 +68,7 @@ def _is_meant(folder: ClusterFolder) -> bool:
 def _stop(folder: ClusterFolder) -> bool:
     try:
         with Progress() as progress:
-            return stop_cluster(folder.control_socket, watch=lambda nodes: progress.say(_describe(nodes)))
+            return stop_cluster(folder.control_socket, watch=lambda nodes: progress.update(_describe(nodes)))
     except KeyboardInterrupt:
         click.echo("The cluster is still going down: `cluster up` starts it again.", err=True)
         raise
@@ -77,7 +76,7 @@ def _stop(folder: ClusterFolder) -> bool:
 
 def _describe(nodes: Nodes) -> str:
     left = [node["name"] for node in nodes if node["state"] == "STOPPING"]
-    return f"waiting for {name_some(left) or 'the supervisor'} to end"
+    return f"waiting for {summarize_names(left) or 'the supervisor'} to end"
 
 
 def _find_config(folder: ClusterFolder) -> "ClusterConfig | None":

@@ -6,7 +6,7 @@ import click
 
 from orchestrator.cli.options import complete_node, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
 
 
 @click.command()
@@ -42,4 +42,4 @@ def export(*, bank: str, target: Path | None, output: str, folder: ClusterFolder
             f"\n{books} is left from when the bank ran here: if it has the bank's books, move it to state/"
             " there before the first start; otherwise delete it."
         )
-    tell(output, said, bank=bank, written=str(start.parent), start=str(start))
+    print_result(output, said, bank=bank, written=str(start.parent), start=str(start))

@@ -9,9 +9,8 @@ import click
 
 from orchestrator.cli.options import PAYMENT_ID, Group, by_option, complete_node, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.errors import CommandError
-from orchestrator.output.exit_codes import FAILED, OK
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
+from orchestrator.output.errors import FAILED, OK, CommandError
 
 
 @click.group(cls=Group)
@@ -36,8 +35,8 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
     from nodes.core.validation import format_payment_id
     from orchestrator.config.config import load
     from orchestrator.ops.in_doubt import list_in_doubt
-    from orchestrator.output.amounts import show_amount
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
+    from orchestrator.output.formats import format_money
 
     held, silent = list_in_doubt(load(folder.config))
     if output == "json":
@@ -47,10 +46,10 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
         rows = [("BANK", "ID", "PAYER", "EPOCH", "AGE", "AMOUNT", "GATEWAY")]
         for bank, hold, said in held:
             age = f"{max(0.0, time.time() - hold.at_us / 1_000_000):.1f} s"
-            amount = show_amount(hold.amount_minor, hold.currency)
+            amount = format_money(hold.amount_minor, hold.currency)
             who = format_payment_id(hold.key.payment_id), hold.key.payer, str(hold.key.epoch)
             rows.append((bank, *who, age, amount, said))
-        for line in format_columns(rows) if held else [] if silent else ["Nothing is in doubt."]:
+        for line in render_table(rows) if held else [] if silent else ["Nothing is in doubt."]:
             click.echo(line)
     for bank, why in silent.items():
         click.echo(f"cannot tell what {bank} holds: {why}", err=True)
@@ -76,7 +75,7 @@ def retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder) -> None
 
     counts, silent = ask_gateway(load(folder.config), banks)
     for bank, (asked, answered) in counts.items():
-        tell(
+        print_result(
             output, f"{bank}: asked about {asked}, answered: {answered}", bank=bank, asked=asked, answered=answered
         )
     if silent:
@@ -114,7 +113,7 @@ def resolve(
     for payer in resolve_in_doubt(load(folder.config), bank, payment_id, is_commit=is_commit, who=who, why=why):
         settled = "committed" if is_commit else "aborted"
         said = f"{bank}: the payment {payment_id} of {payer} is resolved as {settled}"
-        tell(output, said, bank=bank, payment_id=payment_id, payer=payer, outcome=settled)
+        print_result(output, said, bank=bank, payment_id=payment_id, payer=payer, outcome=settled)
 
 
 def _make_document(bank: str, hold: Any, said: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from orchestrator.cli.options import output_option
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
 
 _CHECKOUT = Path(__file__).parent.parent.parent
 _FILES = ("cluster.yaml", "users.json")
@@ -33,7 +33,7 @@ def init(*, folder: Path, output: str) -> None:
         (folder / name).write_bytes(_read_template(name))
     written = [str(folder / name) for name in _FILES]
     said = f"Wrote {' and '.join(written)}.\nEdit the ports and users as needed, then run `cluster up` there."
-    tell(output, said, written=written)
+    print_result(output, said, written=written)
 
 
 def _read_template(name: str) -> bytes:

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import click
 
-from orchestrator.output.exit_codes import CANNOT_TELL, FAILED, INTERRUPTED, OK
+from orchestrator.output.errors import FAILED, INTERRUPTED, OK, STATUS_UNKNOWN
 
 COMMANDS = {
     "init": ("init:init", "Write a cluster.yaml and a users.json to start with."),
@@ -101,7 +101,7 @@ def main() -> None:
     # click drops colours when output is piped, but ignores NO_COLOR.
     color = False if os.environ.get("NO_COLOR") else None
     # `status` reports the nodes' health as its exit code, so a failure of the command itself needs another code.
-    own_code = CANNOT_TELL if _find_command(sys.argv[1:]) == "status" else None
+    own_code = STATUS_UNKNOWN if _find_command(sys.argv[1:]) == "status" else None
     failed = own_code or FAILED
     try:
         code = cluster.main(prog_name="cluster", standalone_mode=False, color=color)

@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from interbank.names import is_address
 from nodes.core.validation import Malformed, parse_payment_id
 from orchestrator.config.folder import ClusterFolder, find_config
-from orchestrator.output.durations import parse_duration
+from orchestrator.output.formats import parse_duration
 
 _SENTENCE_MAX = 1000
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from orchestrator.cli.options import PAYMENT_ID, Group, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
 
@@ -31,8 +31,8 @@ def list_(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
       cluster payment ls --of alice -n 1000
     """
     from orchestrator.ops.log_lines import read_back
-    from orchestrator.output.amounts import show_amount
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
+    from orchestrator.output.formats import format_money
 
     account = f'"{user}@' if user else ""
     lines = read_back(folder.logs / "transactions.json", "gateway", words=account)
@@ -48,13 +48,13 @@ def list_(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
             line["payment_id"],
             line["payer"],
             line["payee"],
-            show_amount(line["amount_minor"], line["currency"]),
+            format_money(line["amount_minor"], line["currency"]),
             f"{line['outcome']}: {line['reason'].replace('_', ' ')}" if line["reason"] else line["outcome"],
         )
         for line in found
     ]
     head = "TIME", "ID", "PAYER", "PAYEE", "AMOUNT", "OUTCOME"
-    click.echo("\n".join(format_columns([head, *rows])) if rows else "No payments.")
+    click.echo("\n".join(render_table([head, *rows])) if rows else "No payments.")
 
 
 @payment.command()
@@ -101,7 +101,7 @@ def explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
     from orchestrator.config.config import load
     from orchestrator.ops.explain import conclude, make_timeline
     from orchestrator.ops.tracing import gather_evidence
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
 
     for evidence in gather_evidence(load(folder.config), payment_id):
         moments, sentence = make_timeline(evidence), conclude(evidence)
@@ -109,7 +109,7 @@ def explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
             timeline = [{"at": _time(at_us), "who": who, "what": what} for at_us, who, what in moments]
             click.echo(json.dumps({"payment_id": payment_id, "timeline": timeline, "conclusion": sentence}))
             continue
-        for line in format_columns([(_time(at_us), who, what) for at_us, who, what in moments]):
+        for line in render_table([(_time(at_us), who, what) for at_us, who, what in moments]):
             click.echo(line)
         click.echo(sentence)
 
@@ -117,12 +117,12 @@ def explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
 def _describe(trace: Any) -> list[str]:
     from interbank.v1 import bank_pb2
     from orchestrator.ops.explain import describe_outcome
-    from orchestrator.output.amounts import show_amount
-    from orchestrator.output.text_table import format_columns
+    from orchestrator.output.console import render_table
+    from orchestrator.output.formats import format_money
 
     payment = trace.payment
     lines = [
-        f"{show_amount(payment.amount_minor, payment.currency)}"
+        f"{format_money(payment.amount_minor, payment.currency)}"
         f" from {payment.payer_account} to {payment.payee_account}",
     ]
     asked, decided = (_time(each.ToMicroseconds()) for each in (payment.created_at, payment.decided_at))
@@ -130,11 +130,11 @@ def _describe(trace: Any) -> list[str]:
     rows = [("gateway:", said)]
     for bank in trace.banks:
         if bank.error:
-            rows.append((f"{bank.bank}:", f"cannot be asked: {make_visible(bank.error)}"))
+            rows.append((f"{bank.bank}:", f"cannot be asked: {escape_unprintable(bank.error)}"))
         for known in bank.transactions:
             state = bank_pb2.TransactionState.Name(known.state).removeprefix("TRANSACTION_STATE_").lower()
             rows.append((f"{bank.bank}:", f"{state} at {_time(known.at_us)}, epoch {known.key.epoch}"))
-    return lines + format_columns(rows) + ([] if rows[1:] else ["no bank has a record of it"])
+    return lines + render_table(rows) + ([] if rows[1:] else ["no bank has a record of it"])
 
 
 def _time(at_us: int) -> str:

@@ -12,7 +12,7 @@ import psutil
 
 from orchestrator.cli.options import folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.text_table import format_columns
+from orchestrator.output.console import render_table
 from orchestrator.supervisor.control import ask
 
 _HEADER = ("NAME", "PID", "STATE", "STARTED", "THREADS", "FILES", "CPU", "RSS", "COMMAND")
@@ -51,7 +51,7 @@ def ps(*, output: str, folder: ClusterFolder) -> None:
         click.echo(json.dumps({"processes": [row._asdict() for row in rows]}, indent=2))
         return
     end = None if output == "wide" else -1
-    click.echo("\n".join(format_columns([cells[:end] for cells in (_HEADER, *map(_show, rows))])))
+    click.echo("\n".join(render_table([cells[:end] for cells in (_HEADER, *map(_show, rows))])))
     for node in answer["nodes"]:
         if node["state"] == "ELSEWHERE":
             click.echo(f"{node['name']} runs elsewhere, at {node['address']}", err=True)

@@ -10,9 +10,8 @@ import click
 
 from orchestrator.cli.options import books_option, by_option, complete_node, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.errors import CommandError
-from orchestrator.output.interrupts import sigterm_as_ctrl_c
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import alone, is_held
 from orchestrator.supervisor.processes import command_module
@@ -81,7 +80,7 @@ def recover(
             f"{node} runs elsewhere: stop it, delete state/{node}.db-wal there if it exists, and move"
             f" {paths[node]} to state/ there before you start it."
         )
-    tell(output, "\n".join(lines), **done)
+    print_result(output, "\n".join(lines), **done)
 
 
 def _command_gateway(folder: ClusterFolder, books: Mapping[str, Path]) -> Iterator[str]:

@@ -8,8 +8,7 @@ from orchestrator.cli.options import DURATION, complete_node, folder_option, out
 from orchestrator.config.accounts import read_users
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.outcome import tell
-from orchestrator.output.progress import Progress
+from orchestrator.output.console import Progress, print_result
 from orchestrator.supervisor.control import Node, Nodes, ask, ask_nodes
 from orchestrator.supervisor.starting import lines_before_end, wait_for
 from orchestrator.supervisor.version_check import REPLACED, is_replaced
@@ -43,7 +42,7 @@ def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, fold
     here = [each["name"] for each in nodes if each["state"] != "ELSEWHERE"]
     for name in [node] if node is not None else list(reversed(here)):
         found = _restart_one(folder, name, starts.get(name, 0), wait_s)
-        tell(output, f"{name} was restarted (process {found['pid']})", node=name, pid=found["pid"])
+        print_result(output, f"{name} was restarted (process {found['pid']})", node=name, pid=found["pid"])
     # A bank that has lost its gateway serves again only once it has reached the new one.
     served = _ready(nodes)
     now = wait_for(folder.control_socket, lambda now: not _find_lost(now, served), within_s=wait_s)
@@ -76,7 +75,7 @@ def _restart_one(folder: ClusterFolder, name: str, starts: int, wait_s: float) -
 
         def watch(nodes: Nodes) -> None:
             node = find(nodes)
-            progress.say(f"waiting for {name} ({node['state']}): {node['reason']}".removesuffix(": "))
+            progress.update(f"waiting for {name} ({node['state']}): {node['reason']}".removesuffix(": "))
 
         found = find(wait_for(folder.control_socket, is_settled, within_s=wait_s, watch=watch))
     if not found["is_ready"]:

@@ -6,8 +6,8 @@ import click
 
 from orchestrator.cli.options import folder_option, output_option, require_here
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.counts import say_count
-from orchestrator.output.outcome import tell
+from orchestrator.output.console import print_result
+from orchestrator.output.formats import pluralize
 
 
 @click.command()
@@ -39,7 +39,7 @@ def restore(ctx: click.Context, *, saved: Path, output: str, folder: ClusterFold
     report, kept, has_settings = restore_backup(folder, saved)
     what = "Books, settings and certificates" if has_settings else "The books"
     lines = [
-        f"{what} are from {saved}: {say_count(report.decisions, 'payment')}, money {describe_money(report)}.",
+        f"{what} are from {saved}: {pluralize(report.decisions, 'payment')}, money {describe_money(report)}.",
         "Everything after that backup is lost; clients resend only payments that have no final answer.",
     ]
     if has_settings:
@@ -49,4 +49,4 @@ def restore(ctx: click.Context, *, saved: Path, output: str, folder: ClusterFold
         )
     lines.append(f"The previous files are in {kept}. Next: `cluster up`.")
     facts = {"decisions": report.decisions, "entries": report.entries, "has_settings": has_settings}
-    tell(output, "\n".join(lines), kept=str(kept), **facts)
+    print_result(output, "\n".join(lines), kept=str(kept), **facts)

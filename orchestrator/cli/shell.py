@@ -9,7 +9,7 @@ import click
 
 from orchestrator.cli.options import DURATION, folder_option, output_option, password_option
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.output.exit_codes import OK
+from orchestrator.output.errors import OK
 
 if TYPE_CHECKING:
     from orchestrator.shell.passwords import Passwords

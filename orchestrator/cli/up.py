@@ -18,9 +18,9 @@ from orchestrator.config.config import ClusterConfig, advise_export, load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.status import BANK_DOWN, GATEWAY_DOWN, exit_code, list_warnings
 from orchestrator.ops.status_view import show_status
-from orchestrator.output.counts import name_some
+from orchestrator.output.console import Progress
 from orchestrator.output.errors import CommandError
-from orchestrator.output.progress import Progress
+from orchestrator.output.formats import summarize_names
 from orchestrator.supervisor.books_gone import require_books
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, ask, ask_nodes, ask_supervisor
 from orchestrator.supervisor.lock import alone
@@ -217,7 +217,7 @@ def _wait_until_settled(folder: ClusterFolder, wait_s: float) -> Nodes:
                 folder.control_socket,
                 _is_settled,
                 within_s=wait_s,
-                watch=lambda nodes: progress.say(_describe(nodes)),
+                watch=lambda nodes: progress.update(_describe(nodes)),
             )
     except KeyboardInterrupt:
         click.echo(
@@ -247,7 +247,7 @@ def _is_settled(nodes: Nodes) -> bool:
 
 def _describe(nodes: Nodes) -> str:
     late = [node for node in nodes if not node["is_ready"] and node["state"] != "ELSEWHERE"]
-    return "waiting for " + name_some([f"{node['name']} ({node['state']})" for node in late])
+    return "waiting for " + summarize_names([f"{node['name']} ({node['state']})" for node in late])
 
 
 def _tell_of_absent(nodes: Nodes) -> None:

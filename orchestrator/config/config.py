@@ -25,8 +25,8 @@ from interbank.names import (
 )
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.config.yaml_text import Mistake, YamlDocument
-from orchestrator.output.durations import parse_duration
 from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import parse_duration
 from orchestrator.proxy.addresses import GATEWAY, Link, make_links
 
 _DURATION_MAX_S = 3600.0

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from nodes.common.failpoints import failpoint
 from nodes.storage.sqlite.database import sync_folder
-from orchestrator.output.errors import naming
+from orchestrator.output.errors import errors_with_path
 
 _HALF_WRITTEN = ".part"
 
@@ -18,7 +18,7 @@ def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     beside.unlink(missing_ok=True)
     descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
-        with naming(path), os.fdopen(descriptor, "wb") as file:
+        with errors_with_path(path), os.fdopen(descriptor, "wb") as file:
             os.fchmod(file.fileno(), mode)
             file.write(content)
             file.flush()

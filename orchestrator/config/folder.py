@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from interbank.names import is_bank_name
-from orchestrator.output.errors import CommandError, naming
+from orchestrator.output.errors import CommandError, errors_with_path
 from orchestrator.proxy.addresses import GATEWAY
 
 CONFIG_NAME = "cluster.yaml"
@@ -24,7 +24,7 @@ def find_config() -> Path:
     In a folder with a cluster's books only its own cluster.yaml counts, even if it is missing: any other
     would start a different cluster.
     """
-    with naming(Path()):  # this folder may have been deleted
+    with errors_with_path(Path()):  # this folder may have been deleted
         here = Path.cwd() / CONFIG_NAME
     if _is_there(ClusterFolder(here.parent).database("gateway")):
         return here

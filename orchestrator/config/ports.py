@@ -5,7 +5,7 @@ import socket
 
 import psutil
 
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from orchestrator.proxy.addresses import split_address
 
 _NO_IPV6 = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
@@ -42,7 +42,7 @@ def _name_holder(port: int) -> str:
         for connection in sorted(found, key=lambda each: each.status != psutil.CONN_LISTEN):
             if connection.pid:
                 process = psutil.Process(connection.pid)
-                command = make_visible(" ".join(process.cmdline()[:4]))
+                command = escape_unprintable(" ".join(process.cmdline()[:4]))
                 return f" by process {process.pid} ({command[:80] or process.name()})"
     except psutil.Error:
         return _OF_ANOTHER

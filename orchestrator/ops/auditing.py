@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from interbank import Item, Outbox, PaymentRequest, State
+from interbank import Outbox, OutboxItem, OutboxState, PaymentRequest
 from interbank.money import format_amount
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from nodes.audit.checks import Report, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_books
@@ -21,11 +21,11 @@ from orchestrator.output.errors import CommandError
 
 _LOOKS = 3
 _OUTCOMES = {
-    State.COMMITTED: Outcome.COMMITTED,
-    State.DECLINED: Outcome.DECLINED,
-    State.REFUSED: None,
-    State.EXPIRED: None,
-    State.CANCELLED: None,
+    OutboxState.COMMITTED: Outcome.COMMITTED,
+    OutboxState.DECLINED: Outcome.DECLINED,
+    OutboxState.REJECTED: None,
+    OutboxState.EXPIRED: None,
+    OutboxState.CANCELLED: None,
 }
 """The outcome that an item's final state claims; None means that it was never paid."""
 
@@ -93,7 +93,7 @@ def describe_money(report: Report) -> str:
     """Return whether the books of all banks add up, and the totals."""
     money = report.money.items()
     amounts = ", ".join(f"{format_amount(sums.paid_in, currency)} {currency}" for currency, sums in money)
-    return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {make_visible(amounts)}"
+    return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {escape_unprintable(amounts)}"
 
 
 def read_told(outbox: Path) -> list[Told]:
@@ -102,7 +102,7 @@ def read_told(outbox: Path) -> list[Told]:
     return [note_told(item.user, item.request, _OUTCOMES[item.state]) for item in items]
 
 
-def read_items(outbox: Path) -> list[Item]:
+def read_items(outbox: Path) -> list[OutboxItem]:
     """Return everything in this outbox, which may be on a read-only disk; nothing if it does not exist."""
     with make_writable(outbox) as file:
         return Outbox(file).all_items()

@@ -24,8 +24,7 @@ from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.auditing import audit_files, read_told
 from orchestrator.ops.doctor import DISK_FULL
 from orchestrator.ops.operator_line import call_bank, call_gateway
-from orchestrator.output.errors import CommandError, naming
-from orchestrator.output.interrupts import sigterm_as_ctrl_c
+from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import undisturbed
 from orchestrator.supervisor.starting import is_answering
@@ -165,7 +164,7 @@ def find_users(config: ClusterConfig) -> Path | None:
 def copy_file(source: Path, copy: Path) -> None:
     """Copy a file durably, readable only by its owner; ``copy`` must not exist."""
     descriptor = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with naming(copy), os.fdopen(descriptor, "wb") as to, source.open("rb") as file:
+    with errors_with_path(copy), os.fdopen(descriptor, "wb") as to, source.open("rb") as file:
         shutil.copyfileobj(file, to, _CHUNK_BYTES)
         to.flush()
         os.fsync(to.fileno())

@@ -15,7 +15,7 @@ from orchestrator.config.files import find_half_written
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.drift import find_drift, find_new_settings, find_stray_files
 from orchestrator.ops.status import IN_DOUBT_TOO_LONG, exit_code, is_down, list_warnings, summarise
-from orchestrator.output.exit_codes import AUDIT_FAILED
+from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.supervisor.control import Nodes, SupervisorTimeout
 from orchestrator.supervisor.version_check import REPLACED, is_replaced
 

@@ -10,12 +10,12 @@ from datetime import datetime
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from interbank import Item, State
-from interbank.sanitize import make_visible
+from interbank import OutboxItem, OutboxState
+from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2
 from nodes.core.models import Outcome, Reason
 from orchestrator.ops.log_lines import LogLine
-from orchestrator.output.amounts import show_amount
+from orchestrator.output.formats import format_money
 
 _TROUBLE = ("exited", "kill", "backoff", "fatal", "not-ready", "chaos", "fault", "stopped")
 """Supervisor events that may explain why a node did not answer."""
@@ -54,7 +54,7 @@ class Evidence:
     """Everything known about one user's payment; ``silent`` lists who could not be asked, with the reason."""
 
     payment_id: str
-    item: Item | None = None
+    item: OutboxItem | None = None
     trace: Any = None
     """The gateway's `PaymentTrace`; None if it has no record."""
     banks: Sequence[Any] = ()
@@ -87,7 +87,7 @@ def make_timeline(evidence: Evidence) -> list[Moment]:
     before = {event.who: event for event in events if event.at_us < first}
     ordered = sorted(dict.fromkeys([*filter(_is_trouble, before.values()), *moments]), key=_AT_US)
     # Log lines quote banks.
-    return [moment._replace(what=make_visible(moment.what)) for moment in ordered]
+    return [moment._replace(what=escape_unprintable(moment.what)) for moment in ordered]
 
 
 def conclude(evidence: Evidence) -> str:
@@ -120,7 +120,7 @@ def conclude(evidence: Evidence) -> str:
 
 def _by_hand(evidence: Evidence) -> str:
     settled = evidence.trace.resolution
-    return f"an operator settled it ({make_visible(settled)})" if settled else ""
+    return f"an operator settled it ({escape_unprintable(settled)})" if settled else ""
 
 
 def _doubt_lone_bank(evidence: Evidence) -> str:
@@ -148,9 +148,9 @@ def _conclude_without_decision(evidence: Evidence) -> str:
         return f"It is in doubt: {_and(held)} voted yes, and {said}."
     if item is None:
         return f"Its outcome is unknown{away}." if away else "No attempt to pay it is on record."
-    if item.state is State.NEVER_SENT:
+    if item.state is OutboxState.NEVER_SENT:
         return f"It has not begun: it waits in the outbox{away}."
-    if item.state is State.UNKNOWN:
+    if item.state is OutboxState.UNKNOWN:
         said = "the client asks again until the gateway answers"
         return f"It was sent, but the client does not know its outcome{away}; {said}."
     why = f" ({item.reason})" if item.reason else ""
@@ -163,9 +163,9 @@ def _find_end(evidence: Evidence) -> str:
     if posted:
         return f"It was paid: {_and(posted)} posted it, which only the gateway can have decided"
     item = evidence.item
-    if item is None or item.state not in (State.COMMITTED, State.DECLINED):
+    if item is None or item.state not in (OutboxState.COMMITTED, OutboxState.DECLINED):
         return ""
-    how = "paid" if item.state is State.COMMITTED else f"not paid ({item.reason.replace('_', ' ')})"
+    how = "paid" if item.state is OutboxState.COMMITTED else f"not paid ({item.reason.replace('_', ' ')})"
     return f"It was {how}: the client was told so, which is final"
 
 
@@ -181,7 +181,7 @@ def _silence_of(why: str | None, judged: str) -> str:
 def _why_declined(evidence: Evidence) -> str:
     payment = evidence.trace.payment
     payer_bank, payee_bank = _banks_of(payment)[0], _banks_of(payment)[-1]
-    amount = show_amount(payment.amount_minor, payment.currency)
+    amount = format_money(payment.amount_minor, payment.currency)
     if payment.reason == Reason.BANK_UNAVAILABLE:
         return f"not all votes arrived before its deadline ({_trouble_of(evidence, _banks_of(payment))})"
     reasons = {
@@ -211,7 +211,9 @@ def _trouble_of(evidence: Evidence, banks: Iterable[str]) -> str:
             elif moment.what.startswith(_WELL) or " has connected, " in moment.what:
                 lasting.pop(bank, None)
     silent = [
-        f"{bank} cannot be asked: {make_visible(why)}" for bank, why in evidence.silent.items() if bank in wanted
+        f"{bank} cannot be asked: {escape_unprintable(why)}"
+        for bank, why in evidence.silent.items()
+        if bank in wanted
     ]
     return [*lasting.values(), *seen, *silent, "no reason is on record"][0]
 
@@ -237,11 +239,11 @@ def _and(names: Sequence[str]) -> str:
 # -- moments --------------------------------------------------------------------
 
 
-def _of_client(item: Item | None) -> list[Moment]:
+def _of_client(item: OutboxItem | None) -> list[Moment]:
     if item is None:
         return []
     request = item.request
-    amount = show_amount(request.amount_minor, request.currency)
+    amount = format_money(request.amount_minor, request.currency)
     what = f"saved in the outbox: {amount} from {request.payer_account} to {request.payee_account}"
     return [Moment(int(item.saved_at * 1_000_000), "client", what)]
 

@@ -16,7 +16,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from orchestrator.output.times import format_time
+from orchestrator.output.formats import format_time
 
 _TIME = re.compile(r'(?:"ts"|"time"|^{"at"): ?"([0-9T:.Z-]+)"')
 _ROTATED_MAX = 9

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import apsw
 
-from interbank import Item, Outbox
+from interbank import Outbox, OutboxItem
 from nodes.audit.checks import Report
 from nodes.storage.sqlite.database import DatabaseUnusable, sync_folder
 from nodes.storage.sqlite.reader import read_own_passwords
@@ -24,8 +24,7 @@ from orchestrator.config.accounts import read_users
 from orchestrator.config.config import ClusterConfig, load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.backup import audit_copy, copy_file, copy_settings, find_users, require_agreement
-from orchestrator.output.errors import CommandError
-from orchestrator.output.interrupts import sigterm_as_ctrl_c
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import alone, is_held
 
@@ -150,7 +149,7 @@ def _keep_waiting(made: Path, here: Path) -> None:
         )
 
 
-def _find_ended(items: Iterable[Item]) -> set[tuple[str, str]]:
+def _find_ended(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:
     return {(item.user, item.request.payment_id) for item in items if item.state.is_final}
 
 

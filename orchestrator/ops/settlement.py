@@ -13,8 +13,8 @@ from nodes.rpc.codec import read_clearing
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.operator_line import call_gateway
-from orchestrator.output.counts import say_count
-from orchestrator.output.text_table import format_columns
+from orchestrator.output.console import render_table
+from orchestrator.output.formats import pluralize
 
 _COLUMNS_MAX = 10
 _LOOKS = 3
@@ -46,9 +46,9 @@ class Settlement(NamedTuple):
                 owed = ["-" if other == bank else _show(-due_to.get(other, 0), currency) for other in others]
                 rows.append([bank, *owed, _show(nets[-1], currency), currency])
             rows.append(["sum", *("" for _ in others), _show(sum(nets), currency), currency])
-            lines += format_columns(rows)
+            lines += render_table(rows)
         when = f"from {self.since} to {self.at}" if self.since else f"at {self.at}"
-        return [*lines, f"{when}, {say_count(self.decisions, 'decision')}"]
+        return [*lines, f"{when}, {pluralize(self.decisions, 'decision')}"]
 
     def make_document(self) -> list[dict[str, Any]]:
         """Return the format that `read_settlement` reads: an entry for each bank and currency."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from interbank.money import format_amount
 from orchestrator.config.config import advise_export
-from orchestrator.output.exit_codes import AUDIT_FAILED
+from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.supervisor.control import Node, Nodes
 
 GATEWAY_DOWN = 1

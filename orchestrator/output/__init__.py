@@ -1,1 +1,1 @@
-"""Shared output of commands: exit codes, errors, tables, amounts, progress, report pages."""
+"""What all commands share: errors and exit codes (`errors`), values as text (`formats`), tables (`console`)."""

@@ -1,6 +1,6 @@
 """Sends a user's queued payments in the background while the shell is open.
 
-`Delivery` sends waiting payments in order. After any trouble, a round starts with a query that moves no
+`OutboxSender` sends waiting payments in order. After any trouble, a round starts with a query that moves no
 money. So nothing is sent while the gateway is unavailable, and payments queued by then stay *never sent* and
 can still be cancelled; an expired login is also renewed before it is needed. Between queries tenacity waits
 with capped exponential back-off and full jitter.
@@ -20,14 +20,14 @@ from tenacity import Retrying, retry_if_exception_type, wait_random_exponential
 from interbank import (
     Client,
     ClientError,
-    Delivery,
-    Item,
-    NotAllowed,
+    DeliveryError,
     Outbox,
+    OutboxItem,
+    OutboxSender,
     OutcomeUnknown,
+    PermissionDenied,
     Unauthenticated,
     Unavailable,
-    Undelivered,
 )
 from nodes.storage.sqlite.database import DatabaseUnusable
 
@@ -56,12 +56,12 @@ class Courier:
         *,
         is_logged_in: bool,
         log_in_again: Callable[[], bool],
-        on_change: Callable[[Item | None], bool],
+        on_change: Callable[[OutboxItem | None], bool],
     ) -> None:
         self.user = user
         self.trouble = ""
         self.is_login_needed = False
-        self._delivery = Delivery(outbox, client, user, self._on_report)
+        self._delivery = OutboxSender(outbox, client, user, self._on_report)
         self._client = client
         self._log_in_again = log_in_again
         self._on_change = on_change
@@ -142,7 +142,7 @@ class Courier:
                         self._note(item.reason)
                 if self._on_change(None):
                     self._again.set()  # Another shell has saved it since.
-        except Undelivered as error:
+        except DeliveryError as error:
             if not isinstance(error.__cause__, Unauthenticated):
                 self._note(str(error))
             elif not self._is_stopping:
@@ -177,14 +177,14 @@ class Courier:
 
     def _touch(self) -> None:
         # A user who may not list payments may still pay, or will be told why not.
-        with suppress(NotAllowed):
+        with suppress(PermissionDenied):
             self._client.payments(1)
 
     def _pause(self, seconds: float) -> None:
         self._again.wait(seconds)
         self._again.clear()
 
-    def _on_report(self, item: Item, reason: str) -> None:
+    def _on_report(self, item: OutboxItem, reason: str) -> None:
         if not item.state.is_final:
             self._note(reason)
             return

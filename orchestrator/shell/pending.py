@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from interbank import Item, Outbox, PaymentRequest, State
+from interbank import Outbox, OutboxItem, OutboxState, PaymentRequest
 from nodes.common.failpoints import failpoint
 from nodes.storage.sqlite.database import DatabaseUnusable
 
@@ -13,18 +13,18 @@ class WaitingPayments:
     """The waiting payments of one user at a time. The courier's thread uses them as well."""
 
     def __init__(self, outbox: Outbox) -> None:
-        self.tell: Callable[[Item], None] = lambda _: None
+        self.tell: Callable[[OutboxItem], None] = lambda _: None
         """Called, mostly on another thread, for each that has ended; not for the one that is being made."""
         self.is_saved = False
         """Whether the payment that is being made is in the outbox; until then it is lost if the shell ends."""
         self._outbox = outbox
         self._user = ""
-        self._items: dict[str, Item] = {}
+        self._items: dict[str, OutboxItem] = {}
         self._paying_id = ""
         self._lock = threading.Lock()
 
     @property
-    def items(self) -> tuple[Item, ...]:
+    def items(self) -> tuple[OutboxItem, ...]:
         """All of them, in the order in which they were saved."""
         return tuple(sorted(self._items.values(), key=lambda item: item.saved_at))
 
@@ -42,9 +42,9 @@ class WaitingPayments:
         for item in items:
             if item is not None:
                 self.tell(item)
-        return any(item.state is State.NEVER_SENT for item in waiting.values())
+        return any(item.state is OutboxState.NEVER_SENT for item in waiting.values())
 
-    def note_change(self, ended: Item | None) -> bool:
+    def note_change(self, ended: OutboxItem | None) -> bool:
         """Tell of the payment that the courier has sent, without reading the whole outbox, which may be long."""
         if ended is None:
             return self.look()
@@ -55,7 +55,7 @@ class WaitingPayments:
             self.tell(ended)
         return False
 
-    def cancel(self, payment_id: str) -> Item:
+    def cancel(self, payment_id: str) -> OutboxItem:
         """Cancel a payment that was never sent."""
         with self._lock:
             item = self._outbox.cancel(self._user, payment_id)
@@ -64,7 +64,7 @@ class WaitingPayments:
 
     # -- the payment that is being made -----------------------------------------
 
-    def save(self, request: PaymentRequest) -> Item:
+    def save(self, request: PaymentRequest) -> OutboxItem:
         """Save a new payment in the outbox."""
         self._paying_id = request.payment_id
         failpoint("client.payment.unsaved")
@@ -75,7 +75,7 @@ class WaitingPayments:
         failpoint("client.payment.saved-untold")
         return item
 
-    def find_saved(self) -> Item | None:
+    def find_saved(self) -> OutboxItem | None:
         """Return its state; the user sees it now, so its end is not told again."""
         with self._lock:
             item = self._outbox.find(self._user, self._paying_id)

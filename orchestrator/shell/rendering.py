@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from interbank import ActiveLogin, Balance, Balances, Item, PaymentRequest, PaymentView, State
-from orchestrator.output.amounts import show_amount
-from orchestrator.output.text_table import format_columns
+from interbank import ActiveSession, Balance, Balances, OutboxItem, OutboxState, PaymentRequest, PaymentView
+from orchestrator.output.console import render_table
+from orchestrator.output.formats import format_money
 from orchestrator.shell.parser import name_as_typed
 from orchestrator.shell.results import (
     Listed,
@@ -23,13 +23,13 @@ from orchestrator.shell.results import (
 from orchestrator.shell.statement import Period, Statement
 
 _STATES = {
-    State.NEVER_SENT: "never sent",
-    State.UNKNOWN: "sent, answer unknown",
-    State.COMMITTED: "paid",
-    State.DECLINED: "failed",
-    State.REFUSED: "refused",
-    State.EXPIRED: "expired",
-    State.CANCELLED: "cancelled",
+    OutboxState.NEVER_SENT: "never sent",
+    OutboxState.UNKNOWN: "sent, answer unknown",
+    OutboxState.COMMITTED: "paid",
+    OutboxState.DECLINED: "failed",
+    OutboxState.REJECTED: "refused",
+    OutboxState.EXPIRED: "expired",
+    OutboxState.CANCELLED: "cancelled",
 }
 
 _NO_ACCOUNTS = "No accounts. `cluster up` opens those that are new in users.json."
@@ -54,7 +54,7 @@ def render_text(result: Result) -> list[str]:  # noqa: PLR0911 - one return a ki
         case LoggedInAt(logins):
             return _show_logins(logins)
         case Balances(balances, away):
-            lines = format_columns([_show_balance(balance) for balance in balances])
+            lines = render_table([_show_balance(balance) for balance in balances])
             lines += [f"{bank} is away; its balance is unknown." for bank in away]
             return lines or [_NO_ACCOUNTS]
         case Sent(item, trouble):
@@ -100,25 +100,25 @@ def render_json(result: Result) -> dict[str, Any]:  # noqa: PLR0911 - one return
             return {"outbox": [_item_fields(item) for item in items]}
 
 
-def describe_waiting(items: Sequence[Item], what_next: str) -> list[str]:
+def describe_waiting(items: Sequence[OutboxItem], what_next: str) -> list[str]:
     """Return lines that list the waiting payments and say what happens next; none if nothing waits."""
     return [f"These payments are waiting, and {what_next}:", *_show_items(items)] if items else []
 
 
-def describe_item(item: Item, trouble: str = "") -> str:
+def describe_item(item: OutboxItem, trouble: str = "") -> str:
     """Describe the state of a payment in a sentence, and what it waits for."""
     request = item.request
-    what = f"{show_amount(request.amount_minor, request.currency)} to {request.payee_account}"
+    what = f"{format_money(request.amount_minor, request.currency)} to {request.payee_account}"
     payment_id = request.payment_id
     match item.state:
-        case State.COMMITTED:
+        case OutboxState.COMMITTED:
             return f"Paid {what} from {request.payer_account}.  {payment_id}"
-        case State.NEVER_SENT:
+        case OutboxState.NEVER_SENT:
             return f"Queued as {payment_id}, {what}: {_describe_wait(request, trouble)}"
-        case State.UNKNOWN:
+        case OutboxState.UNKNOWN:
             why = f" ({name_as_typed(trouble)})" if trouble else ""
             return f"Sent, answer unknown: {payment_id}, {what}{why}; do not repeat it: the shell will ask again."
-        case State.CANCELLED:
+        case OutboxState.CANCELLED:
             return f"Cancelled {what}.  {payment_id}"
         case _:
             return f"Not paid, {what}: {_STATES[item.state]}: {_describe_reason(item.reason)}.  {payment_id}"
@@ -138,22 +138,22 @@ def _describe_wait(request: PaymentRequest, trouble: str) -> str:
     return f"{name_as_typed(trouble) or 'other payments are ahead of it'}; it will be sent after that."
 
 
-def _show_logins(logins: Sequence[ActiveLogin]) -> list[str]:
+def _show_logins(logins: Sequence[ActiveSession]) -> list[str]:
     rows = [
         (_local(login.since), _local(login.expires_at), login.certificate, "this one" if login.is_current else "")
         for login in logins
     ]
-    return format_columns([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
+    return render_table([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
 
 
 def _show_balance(balance: Balance) -> tuple[str, str, str]:
-    held = f"({show_amount(balance.held_minor, balance.currency)} held)" if balance.held_minor else ""
-    return balance.account, show_amount(balance.available_minor, balance.currency), held
+    held = f"({format_money(balance.held_minor, balance.currency)} held)" if balance.held_minor else ""
+    return balance.account, format_money(balance.available_minor, balance.currency), held
 
 
 def _show_payments(payments: Sequence[PaymentView], user: str) -> list[str]:
     head = ("TIME", "ID", "DIRECTION", "COUNTERPARTY", "AMOUNT", "OUTCOME", "MEMO")
-    return format_columns([head, *(_show_payment(view, user) for view in payments)])
+    return render_table([head, *(_show_payment(view, user) for view in payments)])
 
 
 def _show_payment(view: PaymentView, user: str) -> tuple[str, ...]:
@@ -169,7 +169,7 @@ def _show_payment(view: PaymentView, user: str) -> tuple[str, ...]:
         view.payment_id,
         f"{direction} {own.partition('@')[2] if own.startswith(f'{user}@') else own}",
         counterparty,
-        show_amount(view.amount_minor, view.currency),
+        format_money(view.amount_minor, view.currency),
         outcome,
         view.memo,
     )
@@ -182,8 +182,8 @@ def _show_statement(statement: Statement, period: Period) -> list[str]:
             _local(payment.decided_at or payment.created_at),
             payment.payment_id,
             payment.payee_account if change_minor < 0 else payment.payer_account,
-            ("+" if change_minor > 0 else "") + show_amount(change_minor, currency),
-            show_amount(balance_minor, currency),
+            ("+" if change_minor > 0 else "") + format_money(change_minor, currency),
+            format_money(balance_minor, currency),
             payment.memo,
         )
         for payment, change_minor, balance_minor in movements
@@ -191,32 +191,32 @@ def _show_statement(statement: Statement, period: Period) -> list[str]:
     last = "so far" if period.ends > datetime.now(UTC) else "after"
     return [
         f"{account}, from {period.begins:%Y-%m-%d %H:%M %z} to {period.ends:%Y-%m-%d %H:%M %z}",
-        *format_columns(
+        *render_table(
             [
                 ("TIME", "ID", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"),
-                ("before", "", "", "", show_amount(before_minor, currency), ""),
+                ("before", "", "", "", format_money(before_minor, currency), ""),
                 *rows,
-                (last, "", "", "", show_amount(after_minor, currency), ""),
+                (last, "", "", "", format_money(after_minor, currency), ""),
             ]
         ),
     ]
 
 
-def _show_items(items: Sequence[Item]) -> list[str]:
+def _show_items(items: Sequence[OutboxItem]) -> list[str]:
     rows = [
         (
             _local(datetime.fromtimestamp(item.saved_at).astimezone()),
             item.request.payment_id,
             f"to {item.request.payee_account} from {item.request.payer_account}",
-            show_amount(item.request.amount_minor, item.request.currency),
+            format_money(item.request.amount_minor, item.request.currency),
             _STATES[item.state] + (f": {_describe_reason(item.reason)}" if item.reason else ""),
         )
         for item in items
     ]
-    return format_columns(rows)
+    return render_table(rows)
 
 
-def _item_fields(item: Item) -> dict[str, Any]:
+def _item_fields(item: OutboxItem) -> dict[str, Any]:
     request = item.request
     return {
         **{name: getattr(request, name) for name in type(request).__slots__},
@@ -225,7 +225,7 @@ def _item_fields(item: Item) -> dict[str, Any]:
     }
 
 
-def _login_fields(login: ActiveLogin) -> dict[str, Any]:
+def _login_fields(login: ActiveSession) -> dict[str, Any]:
     times = {"since": _utc(login.since), "expires_at": _utc(login.expires_at)}
     return {**times, "certificate": login.certificate, "is_current": login.is_current}
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from interbank import ActiveLogin, Balances, Item, PaymentView, Session
+from interbank import ActiveSession, Balances, OutboxItem, PaymentView, SessionInfo
 from orchestrator.shell.statement import Period, Statement
 
 
@@ -10,8 +10,8 @@ from orchestrator.shell.statement import Period, Statement
 class LoggedIn:
     """The user is logged in; the ``waiting`` payments will be sent."""
 
-    session: Session
-    waiting: tuple[Item, ...]
+    session: SessionInfo
+    waiting: tuple[OutboxItem, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class LoggedOut:
     """The login has ended; the ``waiting`` payments are sent after the next one."""
 
     user: str
-    waiting: tuple[Item, ...]
+    waiting: tuple[OutboxItem, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +40,14 @@ class PasswordChanged:
 class LoggedInAt:
     """The user's active logins."""
 
-    logins: tuple[ActiveLogin, ...]
+    logins: tuple[ActiveSession, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Sent:
     """The current state of a payment, final or waiting; ``trouble`` says what it waits for."""
 
-    item: Item
+    item: OutboxItem
     trouble: str = ""
 
 
@@ -72,7 +72,7 @@ class Stated:
 class Outboxed:
     """Outbox items. ``was_sent`` if the command was to send them; ``trouble`` says why some still wait."""
 
-    items: tuple[Item, ...]
+    items: tuple[OutboxItem, ...]
     was_sent: bool = False
     trouble: str = ""
 

@@ -16,13 +16,13 @@ from typing import TypeVar
 
 from interbank import (
     Client,
-    Item,
     Outbox,
+    OutboxItem,
+    OutboxState,
     OutcomeUnknown,
     Page,
     PaymentRequest,
     PaymentView,
-    State,
     Unauthenticated,
     Unavailable,
     new_payment_id,
@@ -340,9 +340,9 @@ class ShellSession:
             return Sent(self.waiting.find_saved() or item, courier.trouble)
         except DatabaseUnusable as error:
             # With only an error the user would pay again, while this payment is sent once the outbox can be read.
-            return Sent(replace(item, state=State.UNKNOWN), str(error))
+            return Sent(replace(item, state=OutboxState.UNKNOWN), str(error))
 
-    def find_same(self, command: Pay) -> Item | None:
+    def find_same(self, command: Pay) -> OutboxItem | None:
         """Return a payment that differs only in its id, and is still waiting or was made a moment ago.
 
         The user may be repeating it in the belief that it was lost, even if it has completed in the meantime.
@@ -350,7 +350,7 @@ class ShellSession:
         user = self._require_courier().user
         request = self._write_request(user, command)
         for item in reversed(self._outbox.items(user)):
-            is_new = item.state is State.COMMITTED and time.time() - item.saved_at < _MOMENT_S
+            is_new = item.state is OutboxState.COMMITTED and time.time() - item.saved_at < _MOMENT_S
             is_same = replace(item.request, payment_id=request.payment_id) == request
             if is_same and (is_new or not item.state.is_final):
                 return item

@@ -3,7 +3,6 @@
 import io
 import json
 import os
-import shutil
 import sys
 import threading
 import time
@@ -13,11 +12,10 @@ from pathlib import Path
 
 import click
 
-from interbank import CannotCancel, ClientError, Item, State
+from interbank import CannotCancel, ClientError, OutboxItem, OutboxState
 from nodes.storage.sqlite.database import DatabaseUnusable
-from orchestrator.output.errors import CommandError
-from orchestrator.output.exit_codes import DECLINED, FAILED, OK, QUEUED, USAGE
-from orchestrator.output.text_table import fold
+from orchestrator.output.console import fit_terminal
+from orchestrator.output.errors import DECLINED, FAILED, OK, QUEUED, USAGE, CommandError
 from orchestrator.shell import parser as language
 from orchestrator.shell.commands import (
     Choose,
@@ -54,7 +52,7 @@ class Terminal:
         self._is_typed = is_typed
         self._ask = ask
         self._ends: dict[str | int, int] = {}  # exit codes of failed lines and of payments, in their order
-        self._ended_since: list[Item] = []  # after a program was told that they wait
+        self._ended_since: list[OutboxItem] = []  # after a program was told that they wait
         session.waiting.tell = self._tell
 
     @property
@@ -161,7 +159,7 @@ class Terminal:
             if self._is_json:
                 click.echo(json.dumps(render_json(result), ensure_ascii=False))
             else:
-                click.echo("\n".join(_fit(render_text(result))))
+                click.echo("\n".join(fit_terminal(render_text(result))))
         except OSError as error:
             if not isinstance(result, Sent):
                 raise
@@ -179,13 +177,13 @@ class Terminal:
                 return self._note_ends(items)
         return OK
 
-    def _note_ends(self, items: Sequence[Item]) -> int:
+    def _note_ends(self, items: Sequence[OutboxItem]) -> int:
         """Record the exit codes of ``items``; return the first that is not OK."""
         ends: dict[str | int, int] = {item.request.payment_id: _judge(item) for item in items}
         self._ends |= ends
         return next(filter(None, ends.values()), OK)
 
-    def _tell(self, item: Item) -> None:
+    def _tell(self, item: OutboxItem) -> None:
         """Report a payment that has ended in the background."""
         if item.request.payment_id in self._ends:
             self._note_ends([item])
@@ -311,7 +309,9 @@ def run_interactive(terminal: Terminal, session: ShellSession, history: Path, ba
         except EOFError:
             break
     session.close()
-    for line in _fit(describe_waiting(session.waiting.items, f"are sent when {session.user} logs in again")):
+    for line in fit_terminal(
+        describe_waiting(session.waiting.items, f"are sent when {session.user} logs in again")
+    ):
         click.echo(line)
 
 
@@ -329,14 +329,6 @@ def _write_no_more() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _fit(lines: list[str]) -> list[str]:
-    """Fold lines to the width of the terminal; leave them whole for a program."""
-    if not sys.stdout.isatty():
-        return lines
-    columns = shutil.get_terminal_size().columns
-    return [part for line in lines for part in fold(line, columns)]
-
-
 def _describe_session(session: ShellSession) -> str:
     who = session.user if session.is_logged_in else f"{session.user or 'nobody'} (not logged in)"
     line = session.trouble or ("connected" if session.is_logged_in else "-")
@@ -345,9 +337,9 @@ def _describe_session(session: ShellSession) -> str:
     return f" {who} | {line} | {len(session.waiting.items)} queued"
 
 
-def _judge(item: Item) -> int:
-    if item.state in (State.COMMITTED, State.CANCELLED):
+def _judge(item: OutboxItem) -> int:
+    if item.state in (OutboxState.COMMITTED, OutboxState.CANCELLED):
         return OK
-    if item.state is State.DECLINED:
+    if item.state is OutboxState.DECLINED:
         return DECLINED
     return FAILED if item.state.is_final else QUEUED

@@ -15,7 +15,7 @@ from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
 from nodes.common.failpoints import failpoint
-from orchestrator.output.times import format_time
+from orchestrator.output.formats import format_time
 
 Entry = dict[str, str]
 Report = Callable[[str, str, str], None]

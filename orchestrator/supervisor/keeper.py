@@ -16,7 +16,7 @@ from typing import Any
 from uuid import uuid4
 
 from nodes.common.failpoints import failpoint
-from orchestrator.output.times import format_time
+from orchestrator.output.formats import format_time
 from orchestrator.supervisor.events import Report
 from orchestrator.supervisor.health import Health, read_health
 from orchestrator.supervisor.plan import Launch

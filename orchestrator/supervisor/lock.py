@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
-from orchestrator.output.errors import CommandError, naming
+from orchestrator.output.errors import CommandError, errors_with_path
 
 _RETRY_S = 0.02
 _OTHERS_END_WITHIN_S = 10.0
@@ -51,7 +51,7 @@ def hold(path: Path, *, within_s: float = 0.0) -> Iterator[None]:
             )
         time.sleep(_RETRY_S)
     try:
-        with naming(path):
+        with errors_with_path(path):
             _write_owner(fd)
         yield
     finally:

@@ -14,7 +14,7 @@ import grpc
 
 from interbank.money import EXPONENTS
 from interbank.names import PeerKind
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from interbank.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_tls, reload_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import complain
@@ -140,7 +140,7 @@ def _read_status(status: operator_pb2.GetStatusResponse, role: str) -> dict[str,
 
 
 def _make_short(words: str) -> str:
-    return make_visible(words[:_WORDS_MAX])
+    return escape_unprintable(words[:_WORDS_MAX])
 
 
 def _read_counters(status: Any, role: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ In the folder of a cluster:
         save(request)                                    # before the first send
         result = client.pay(request)                     # committed, or declined with a reason
 
-There are three outcomes. `PaymentResult` means committed or declined, for good. `Refused` is as good as
+There are three outcomes. `PaymentResult` means committed or declined, for good. `Rejected` is as good as
 declined, unless an earlier send is still unanswered. Every other error leaves the outcome *unknown*: the
 payment may or may not have happened. The caller then has one duty: send the same request again, with the same
 id, or look the payment up by id and payer (others may have used the same id). `NotFound` from such a lookup is
@@ -21,9 +21,9 @@ final only five minutes after the last send, because the request may still be in
 therefore be on disk before it is sent. `errors` lists every error that a call can raise, and which of them
 mean that it has begun nothing.
 
-`Outbox` and `Delivery` do exactly that: they save payments, send them in order, retry with increasing delays,
+`Outbox` and `OutboxSender` do exactly that: they save payments, send them in order, retry with increasing delays,
 and report how each ended. Any number of processes may save, and any may deliver, each through a `Client` or a
-`SharedClient`:
+`ThreadedClient`:
 
     outbox = Outbox(Path("outbox.db"))
     outbox.save("alice", request)
@@ -37,10 +37,10 @@ A login expires after an hour. Calls then raise `Unauthenticated`, and nothing w
 payments logs in as itself. It must check more than the outcome, since anyone can pay any amount under any id:
 
     view = client.payment(request.payment_id, payer="alice")    # NotFound: not paid so far
-    is_paid = view.outcome == "committed" and view.fulfils(request)
+    is_paid = view.outcome == "committed" and view.fulfills(request)
 
 A program with many concurrent payments uses one of two other clients, which batch concurrent requests on one
-stream: `AsyncClient` for tasks of an event loop, `SharedClient` for threads. A single payment is sent
+stream: `AsyncClient` for tasks of an event loop, `ThreadedClient` for threads. A single payment is sent
 immediately; among many, each costs a tenth of a separate call. Outcomes, errors and the caller's duty are the
 same. Each client belongs to one user, so a program with many users needs one per user. After one of these two
 was used, no client works in processes forked from that process, and gRPC may abort even a forked process that
@@ -57,72 +57,73 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from interbank.async_client import AsyncClient
     from interbank.client import Client
-    from interbank.delivery import Delivery, Undelivered
     from interbank.errors import (
-        Broken,
+        ClientClosed,
         ClientError,
-        Closed,
-        Contradicted,
-        IdUsed,
-        Malformed,
-        NotAllowed,
+        DataLoss,
+        IdempotencyConflict,
+        InternalError,
+        InvalidRequest,
         NotFound,
         NotStarted,
         OutcomeUnknown,
         Overloaded,
-        Refused,
+        PermissionDenied,
+        Rejected,
         TlsError,
         Unauthenticated,
         Unavailable,
     )
-    from interbank.names import PeerKind
-    from interbank.outbox import CannotCancel, Item, Outbox, State
-    from interbank.payments import (
-        ActiveLogin,
+    from interbank.models import (
+        ActiveSession,
         Balance,
         Balances,
         Page,
         PaymentRequest,
         PaymentResult,
         PaymentView,
-        Session,
+        SessionInfo,
         new_payment_id,
     )
-    from interbank.shared_client import SharedClient
+    from interbank.names import PeerKind
+    from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
+    from interbank.outbox_sender import DeliveryError, OutboxSender
+    from interbank.threaded_client import ThreadedClient
     from interbank.tls import CertificateError, TlsFiles, load_tls
 
 _MODULES = (
     "interbank.async_client",
     "interbank.client",
-    "interbank.delivery",
+    "interbank.outbox_sender",
     "interbank.errors",
     "interbank.outbox",
-    "interbank.payments",
-    "interbank.shared_client",
+    "interbank.models",
+    "interbank.threaded_client",
     "interbank.names",
     "interbank.tls",
 )
 
 __all__ = [
-    "ActiveLogin",
+    "ActiveSession",
     "AsyncClient",
     "Balance",
     "Balances",
-    "Broken",
     "CannotCancel",
     "CertificateError",
     "Client",
+    "ClientClosed",
     "ClientError",
-    "Closed",
-    "Contradicted",
-    "Delivery",
-    "IdUsed",
-    "Item",
-    "Malformed",
-    "NotAllowed",
+    "DataLoss",
+    "DeliveryError",
+    "IdempotencyConflict",
+    "InternalError",
+    "InvalidRequest",
     "NotFound",
     "NotStarted",
     "Outbox",
+    "OutboxItem",
+    "OutboxSender",
+    "OutboxState",
     "OutcomeUnknown",
     "Overloaded",
     "Page",
@@ -130,15 +131,14 @@ __all__ = [
     "PaymentResult",
     "PaymentView",
     "PeerKind",
-    "Refused",
-    "Session",
-    "SharedClient",
-    "State",
+    "PermissionDenied",
+    "Rejected",
+    "SessionInfo",
+    "ThreadedClient",
     "TlsError",
     "TlsFiles",
     "Unauthenticated",
     "Unavailable",
-    "Undelivered",
     "load_tls",
     "new_payment_id",
 ]

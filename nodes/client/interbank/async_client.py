@@ -20,9 +20,9 @@ from google.protobuf.message import Message
 from interbank.client import PAY_TIMEOUT_S
 from interbank.connection import require_address
 from interbank.errors import (
+    ClientClosed,
     ClientError,
-    Closed,
-    Malformed,
+    InvalidRequest,
     NotStarted,
     OutcomeUnknown,
     Overloaded,
@@ -32,14 +32,13 @@ from interbank.errors import (
     explain_refused,
 )
 from interbank.fork_guard import note_use
-from interbank.names import Identity, PeerKind
-from interbank.payments import (
+from interbank.models import (
     Balances,
     Page,
     PaymentRequest,
     PaymentResult,
     PaymentView,
-    Session,
+    SessionInfo,
     read_balances,
     read_page,
     read_payment,
@@ -47,6 +46,7 @@ from interbank.payments import (
     read_session,
     write_payment,
 )
+from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
@@ -121,14 +121,14 @@ class AsyncClient:
     def _join_loop(self) -> None:
         """Bind to the caller's event loop; whatever was in flight on a previous loop ended with that loop."""
         if self._is_closed:
-            raise Closed("this client was closed: make another")
+            raise ClientClosed("this client was closed: make another")
         note_use()
         loop = asyncio.get_running_loop()
         if self._loop is loop:
             return
         if self._loop is not None and not self._loop.is_closed():
-            raise Closed(
-                "this client is in use on another event loop: make another, or a `SharedClient` for all threads"
+            raise ClientClosed(
+                "this client is in use on another event loop: make another, or a `ThreadedClient` for all threads"
             )
         if self._loop is not None:
             # Drop these before opening another: gRPC releases ended loops only with its last channel.
@@ -162,7 +162,7 @@ class AsyncClient:
             await self._end_stream()
             await self._channel.close()
 
-    async def log_in(self, user: str, password: str) -> Session:
+    async def log_in(self, user: str, password: str) -> SessionInfo:
         """Log in, and log in again automatically whenever the login expires."""
         self._join_loop()
         await self._end_stream()
@@ -232,9 +232,9 @@ class AsyncClient:
     def _ask(self, request: PaymentRequest) -> _Asked:
         asked = _Asked(request)
         if asked.message.ByteSize() > _ITEM_BYTES_MAX:
-            raise Malformed(f"the payment has more than {_ITEM_BYTES_MAX} bytes", ())
+            raise InvalidRequest(f"the payment has more than {_ITEM_BYTES_MAX} bytes", ())
         if len(request.payment_id) > PAYMENT_ID_ECHOED_MAX:  # its refusal would find no caller
-            raise Malformed("payment_id: must be a UUID", [("payment_id", "must be a UUID")])
+            raise InvalidRequest("payment_id: must be a UUID", [("payment_id", "must be a UUID")])
         self._asked[request.payment_id] = asked
         self._waiting.append(asked)
         self._gathered.set()
@@ -407,7 +407,7 @@ class AsyncClient:
             if self._metadata is over and self._credentials[0]:
                 await self._renew()
 
-    async def _renew(self) -> Session:
+    async def _renew(self) -> SessionInfo:
         credentials = user, password = self._credentials
         tls = self._tls
         try:

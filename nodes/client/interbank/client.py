@@ -4,15 +4,15 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from interbank.connection import Answer, Connection
-from interbank.errors import Malformed, Unauthenticated
-from interbank.payments import (
-    ActiveLogin,
+from interbank.errors import InvalidRequest, Unauthenticated
+from interbank.models import (
+    ActiveSession,
     Balances,
     Page,
     PaymentRequest,
     PaymentResult,
     PaymentView,
-    Session,
+    SessionInfo,
     read_balances,
     read_login,
     read_page,
@@ -49,7 +49,7 @@ class Client(Connection):
         super()._open()
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
 
-    def log_in(self, user: str, password: str) -> Session:
+    def log_in(self, user: str, password: str) -> SessionInfo:
         """Log in; the token never leaves this object.
 
         Raises `Overloaded` after too many wrong passwords with this certificate, for any user.
@@ -57,7 +57,7 @@ class Client(Connection):
         self._login = Login()  # the previous user can pay no more, even if this login fails
         return self._log_in(pb.LoginRequest(user=user, password=password))
 
-    def change_password(self, password: str, new_password: str) -> Session:
+    def change_password(self, password: str, new_password: str) -> SessionInfo:
         """Replace the present password. All other logins of the user end.
 
         After `OutcomeUnknown` or `Unavailable` either password may be valid: try to log in with both.
@@ -65,10 +65,10 @@ class Client(Connection):
         if not self._login.user:
             raise Unauthenticated("nobody is logged in on this client")
         if not new_password:  # in the request, it would mean that the present one stays
-            raise Malformed("new_password: must not be empty", [("new_password", "must not be empty")])
+            raise InvalidRequest("new_password: must not be empty", [("new_password", "must not be empty")])
         return self._log_in(pb.LoginRequest(user=self._login.user, password=password, new_password=new_password))
 
-    def _log_in(self, request: pb.LoginRequest) -> Session:
+    def _log_in(self, request: pb.LoginRequest) -> SessionInfo:
         answer = self._call(lambda: self._stub.Login, request, acts_once=bool(request.new_password))
         self._login = Login(answer.user, (("authorization", f"Bearer {answer.token}"),))
         return read_session(answer)
@@ -78,7 +78,7 @@ class Client(Connection):
         login, self._login = self._login, Login()  # first, since another thread may log in somebody else
         self._call(lambda: self._stub.Logout, pb.LogoutRequest(everywhere=everywhere), metadata=login.metadata)
 
-    def logins(self) -> tuple[ActiveLogin, ...]:
+    def logins(self) -> tuple[ActiveSession, ...]:
         """Return the user's valid logins, newest first."""
         answer = self._ask(lambda: self._stub.ListSessions, pb.ListSessionsRequest())
         return tuple(map(read_login, answer.sessions))
@@ -115,7 +115,7 @@ class Client(Connection):
         """Return one payment; an auditor names the user.
 
         A payee names the ``payer``, since anyone can pay under the id of an order, and must check that the payment
-        `fulfils` what was agreed: the payer may have paid only 0.01.
+        `fulfills` what was agreed: the payer may have paid only 0.01.
         """
         request = pb.GetPaymentRequest(payment_id=payment_id, user=user, payer=payer)
         return read_payment(self._ask(lambda: self._stub.GetPayment, request).payment)

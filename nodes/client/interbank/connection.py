@@ -6,7 +6,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from interbank.errors import GATEWAY, Closed, NotStarted, Unavailable, explain
+from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, explain
 from interbank.fork_guard import require_unforked
 from interbank.names import Identity, PeerKind, is_address
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
@@ -98,7 +98,7 @@ class Connection:
         except ValueError:  # gRPC's way to say that another thread has closed the channel; nothing is sent
             if not self._is_closed:
                 raise
-        raise Closed("this client was closed: make another")
+        raise ClientClosed("this client was closed: make another")
 
     def _leave_revoked(self) -> None:
         """Switch to a new channel if the node's certificate was revoked: its holder cannot answer on that."""

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from google.rpc.error_details_pb2 import BadRequest, RetryInfo
 from google.rpc.status_pb2 import Status
 
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from interbank.v1 import payment_pb2 as pb
 from nodes.rpc.errors import CERTIFICATE
 
@@ -67,19 +67,19 @@ class Unauthenticated(ClientError):
     """The login is missing, expired, or wrong: log in (again)."""
 
 
-class Refused(ClientError):
+class Rejected(ClientError):
     """The gateway will never accept this request: a payment in it was not begun, and never will be."""
 
 
-class NotAllowed(Refused):
+class PermissionDenied(Rejected):
     """This user, or this certificate, is not authorized."""
 
 
-class NotFound(Refused):
+class NotFound(Rejected):
     """It does not exist, or is not this user's. A payment that was looked up may still arrive."""
 
 
-class Malformed(Refused):
+class InvalidRequest(Rejected):
     """The request is not well-formed; ``violations`` are (field, what is wrong)."""
 
     def __init__(self, message: str, violations: Sequence[tuple[str, str]] = ()) -> None:
@@ -87,29 +87,29 @@ class Malformed(Refused):
         self.violations = violations
 
 
-class IdUsed(Refused):
+class IdempotencyConflict(Rejected):
     """The payment id is taken by another payment: use a new id."""
 
 
-class CutGone(ClientError):
+class SnapshotExpired(ClientError):
     """The node no longer keeps the books of that cut: take another."""
 
 
-class Closed(ClientError):
+class ClientClosed(ClientError):
     """This client was closed, or cannot be used in this process or event loop; nothing was sent."""
 
 
-class Broken(ClientError):
+class InternalError(ClientError):
     """The other side failed unexpectedly; its log has the details."""
 
 
-class Contradicted(Broken):
+class DataLoss(InternalError):
     """A bank's record of this payment contradicts the gateway's: only the operator can tell the outcome."""
 
 
 def explain(error: grpc.RpcError, who: str = GATEWAY) -> ClientError:
     """Convert gRPC's error from a call to ``who``."""
-    code, details = error.code(), make_visible(error.details() or "")
+    code, details = error.code(), escape_unprintable(error.details() or "")
     retry_after_s = _read_retry_after_s(error)
     if code is grpc.StatusCode.UNAVAILABLE and retry_after_s is None:
         return _explain_unavailable(details, who)
@@ -120,7 +120,9 @@ def explain_refused(refused: pb.PayError) -> ClientError:
     """Convert the refusal of a single payment in a batch, as `explain` does for a whole call."""
     violations = [(violation.field, violation.description) for violation in refused.violations]
     code = _CODES.get(refused.code, grpc.StatusCode.UNKNOWN)
-    return _explain_code(code, make_visible(refused.message), violations, refused.retry_after_ms / 1000 or None)
+    return _explain_code(
+        code, escape_unprintable(refused.message), violations, refused.retry_after_ms / 1000 or None
+    )
 
 
 def _explain_code(
@@ -134,7 +136,7 @@ def _explain_code(
     if code in _TURNED_AWAY:
         return _TURNED_AWAY[code](details, retry_after_s)
     if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE):
-        return Malformed(details, violations)
+        return InvalidRequest(details, violations)
     if code is grpc.StatusCode.PERMISSION_DENIED and any(field == CERTIFICATE for field, _ in violations):
         return TlsError(details)
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -142,8 +144,8 @@ def _explain_code(
     if code is grpc.StatusCode.CANCELLED and said in ("", code.name):
         # For a call cancelled by this side, gRPC's details say so.
         return OutcomeUnknown(f"{who} dropped the call")
-    kind = _KINDS.get(code, Broken)
-    return kind(details if kind is not Broken else f"{code.name}: {details}")
+    kind = _KINDS.get(code, InternalError)
+    return kind(details if kind is not InternalError else f"{code.name}: {details}")
 
 
 _TURNED_AWAY: dict[grpc.StatusCode, type[NotStarted]] = {
@@ -154,11 +156,11 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _KINDS: dict[grpc.StatusCode, type[ClientError]] = {
     grpc.StatusCode.CANCELLED: OutcomeUnknown,
     grpc.StatusCode.UNAUTHENTICATED: Unauthenticated,
-    grpc.StatusCode.PERMISSION_DENIED: NotAllowed,
+    grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
     grpc.StatusCode.NOT_FOUND: NotFound,
-    grpc.StatusCode.FAILED_PRECONDITION: IdUsed,
-    grpc.StatusCode.ABORTED: CutGone,
-    grpc.StatusCode.DATA_LOSS: Contradicted,
+    grpc.StatusCode.FAILED_PRECONDITION: IdempotencyConflict,
+    grpc.StatusCode.ABORTED: SnapshotExpired,
+    grpc.StatusCode.DATA_LOSS: DataLoss,
 }
 
 

@@ -9,7 +9,7 @@ Each item is in one of three conditions:
     final                    committed, declined, refused (the gateway will never accept
                              it), expired or cancelled
 
-A user's items are ordered by when they were saved; `interbank.delivery` keeps that order.
+A user's items are ordered by when they were saved; `interbank.outbox_sender` keeps that order.
 
 Several shells may share one outbox. The database file is locked while open, so each operation
 opens and closes it; a process that finds it open waits.
@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from interbank.errors import IdUsed
-from interbank.payments import PaymentRequest, write_payment
+from interbank.errors import IdempotencyConflict
+from interbank.models import PaymentRequest, write_payment
 from nodes.common.failpoints import failpoint
 from nodes.storage.sqlite.database import (
     CorruptDatabase,
@@ -39,7 +39,7 @@ from nodes.storage.sqlite.database import (
 EXPIRES_AFTER_S = 24 * 3600
 _BUSY_WAIT_S = 10.0
 
-UNDER_WAY_S_MAX = 300.0
+IN_FLIGHT_MAX_S = 300.0
 """A request has arrived by then or never will: no connection keeps bytes for longer."""
 
 _SCHEMA_VERSION = 2
@@ -67,21 +67,21 @@ _UPGRADES = {
 }
 
 
-class State(IntEnum):
+class OutboxState(IntEnum):
     """The state of an item."""
 
     NEVER_SENT = 1
     UNKNOWN = 2
     COMMITTED = 3
     DECLINED = 4
-    REFUSED = 5
+    REJECTED = 5
     EXPIRED = 6
     CANCELLED = 7
 
     @property
     def is_final(self) -> bool:
         """Whether the state can no longer change."""
-        return self > State.UNKNOWN
+        return self > OutboxState.UNKNOWN
 
 
 class CannotCancel(Exception):
@@ -91,17 +91,17 @@ class CannotCancel(Exception):
 class Earlier(NamedTuple):
     """An item's state before a send; ``sent_at``, on the ``uptime`` clock, is the last unanswered send."""
 
-    state: State
+    state: OutboxState
     sent_at: float | None
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class OutboxItem:
     """One payment in the outbox. ``reason`` explains the state, if needed; ``saved_at`` is in Unix seconds."""
 
     user: str
     request: PaymentRequest
-    state: State
+    state: OutboxState
     reason: str
     saved_at: float
 
@@ -122,19 +122,19 @@ class Outbox:
         self._clock = clock
         self._uptime = uptime
 
-    def save(self, user: str, request: PaymentRequest) -> Item:
+    def save(self, user: str, request: PaymentRequest) -> OutboxItem:
         """Save a payment; call this before the first send.
 
-        If it is already there, return it with its state. Raises `IdUsed` if the id belongs to another payment, and
+        Returns an existing item as it is. Raises `IdempotencyConflict` if the id belongs to another payment, and
         `Malformed` if the payment cannot be written into a message.
         """
         request = _as_sent(request)
-        item = Item(user, request, State.NEVER_SENT, "", self._clock())
+        item = OutboxItem(user, request, OutboxState.NEVER_SENT, "", self._clock())
         with self._open() as connection:
             # With the file locked, since another process may save the same payment at the same time.
             for known in _read_items(connection, _ONE, (user, request.payment_id)):
                 if known.request != request:
-                    raise IdUsed("this payment id is in the outbox for another payment; use a new id")
+                    raise IdempotencyConflict("this payment id is in the outbox for another payment; use a new id")
                 return known
             failpoint("client.outbox.unsaved")
             connection.execute(
@@ -155,13 +155,13 @@ class Outbox:
             failpoint("client.outbox.saved")
         return item
 
-    def mark_sent(self, item: Item) -> Earlier:
+    def mark_sent(self, item: OutboxItem) -> Earlier:
         """Record that a send begins, after which the payment may have happened; return the earlier state.
 
         An item that has ended (for example, was cancelled) or has expired is not changed and must not be sent.
-        If it expires only now, the returned state is `State.EXPIRED`, and the caller must settle it.
+        If it expires only now, the returned state is `OutboxState.EXPIRED`, and the caller must settle it.
         """
-        earlier = self._set(item, State.UNKNOWN, "", self._uptime())
+        earlier = self._set(item, OutboxState.UNKNOWN, "", self._uptime())
         if earlier is None:
             raise DatabaseUnusable(
                 f"payment {item.request.payment_id} is no longer in the outbox, and is not sent:"
@@ -169,7 +169,7 @@ class Outbox:
             )
         return earlier
 
-    def unmark_sent(self, item: Item, earlier: Earlier) -> None:
+    def unmark_sent(self, item: OutboxItem, earlier: Earlier) -> None:
         """Record that a send began nothing: restore the ``earlier`` state.
 
         A send from before the last reboot is dated now: by the new uptime it might otherwise count
@@ -180,22 +180,22 @@ class Outbox:
 
     def may_yet_arrive(self, earlier: Earlier) -> bool:
         """Tell whether an unanswered send may still be on its way to the gateway."""
-        return earlier.sent_at is not None and self._uptime() - earlier.sent_at < UNDER_WAY_S_MAX
+        return earlier.sent_at is not None and self._uptime() - earlier.sent_at < IN_FLIGHT_MAX_S
 
-    def settle(self, item: Item, state: State, reason: str) -> Earlier | None:
+    def settle(self, item: OutboxItem, state: OutboxState, reason: str) -> Earlier | None:
         """Record how an item ended; return its earlier state, None if it disappeared with its file.
 
         An item that has already ended stays as it is.
         """
         return self._set(item, state, reason, None)
 
-    def cancel(self, user: str, payment_id: str) -> Item:
+    def cancel(self, user: str, payment_id: str) -> OutboxItem:
         """Cancel an item that was never sent; raises `CannotCancel` for any other."""
         with self._open() as connection:
             connection.execute(
                 "UPDATE item SET state = ?, reason = 'cancelled by the user'"
                 " WHERE user = ? AND payment_id = ? AND state = ?",
-                (int(State.CANCELLED), user, payment_id, int(State.NEVER_SENT)),
+                (int(OutboxState.CANCELLED), user, payment_id, int(OutboxState.NEVER_SENT)),
             )
             is_done = connection.changes() == 1
             failpoint("client.outbox.cancelled")
@@ -203,35 +203,35 @@ class Outbox:
         if item is None:
             raise CannotCancel(f"there is no payment {payment_id} of {user} in the outbox")
         if not is_done:
-            said = "was sent; ask for its outcome" if item.state is State.UNKNOWN else "has ended already"
+            said = "was sent; ask for its outcome" if item.state is OutboxState.UNKNOWN else "has ended already"
             raise CannotCancel(f"the payment {payment_id} {said}")
         return item
 
-    def find(self, user: str, payment_id: str) -> Item | None:
+    def find(self, user: str, payment_id: str) -> OutboxItem | None:
         """Return one item of a user, or None."""
         items = self._select(_ONE, (user, payment_id))
         return items[0] if items else None
 
-    def items(self, user: str, limit: int = 50) -> list[Item]:
+    def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
         """Return a user's newest items and all older unfinished ones, oldest first."""
         # Scans the table from its end: the only index with all of a user's items is ordered by payment id.
         newest = "SELECT number FROM item NOT INDEXED WHERE user = ? ORDER BY number DESC LIMIT ?"
         tail = f"WHERE number IN ({newest}) OR user = ? AND state <= 2 ORDER BY number"
         return self._select(tail, (user, limit, user))
 
-    def waiting(self, user: str) -> list[Item]:
+    def waiting(self, user: str) -> list[OutboxItem]:
         """Return unfinished items in the order they were saved."""
         return self._select("WHERE user = ? AND state <= 2 ORDER BY number", (user,))
 
-    def is_expired(self, item: Item) -> bool:
+    def is_expired(self, item: OutboxItem) -> bool:
         """Tell whether an item has waited too long without being sent."""
-        return item.state is State.NEVER_SENT and self._clock() - item.saved_at > EXPIRES_AFTER_S
+        return item.state is OutboxState.NEVER_SENT and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
-    def is_overdue(self, item: Item) -> bool:
+    def is_overdue(self, item: OutboxItem) -> bool:
         """Tell whether an item would have expired if it had not been sent; now only the gateway can tell."""
-        return item.state is State.UNKNOWN and self._clock() - item.saved_at > EXPIRES_AFTER_S
+        return item.state is OutboxState.UNKNOWN and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
-    def all_items(self) -> list[Item]:
+    def all_items(self) -> list[OutboxItem]:
         """Return every item of every user, in the order they were saved."""
         return self._select("ORDER BY number", ())
 
@@ -241,7 +241,7 @@ class Outbox:
             _read_items(connection, "", ())  # Reports damage for this file rather than for the copy.
             copy_database(connection, path)
 
-    def _set(self, item: Item, state: State, reason: str, sent_at: float | None) -> Earlier | None:
+    def _set(self, item: OutboxItem, state: OutboxState, reason: str, sent_at: float | None) -> Earlier | None:
         """Change an item that has not ended; return its earlier state, None if it disappeared with its file.
 
         The file is locked throughout.
@@ -253,9 +253,9 @@ class Outbox:
             found: Any = connection.execute(query, key).fetchone()
             if found is None:
                 return None
-            earlier = Earlier(State(found[0]), found[1])
-            if state is State.UNKNOWN and self.is_expired(replace(item, state=earlier.state)):
-                return Earlier(State.EXPIRED, None)
+            earlier = Earlier(OutboxState(found[0]), found[1])
+            if state is OutboxState.UNKNOWN and self.is_expired(replace(item, state=earlier.state)):
+                return Earlier(OutboxState.EXPIRED, None)
             connection.execute(
                 "UPDATE item SET state = ?, reason = ?, sent_at = ?"
                 " WHERE user = ? AND payment_id = ? AND state <= 2",
@@ -264,7 +264,7 @@ class Outbox:
             failpoint("client.outbox.changed")
         return earlier
 
-    def _select(self, tail: str, bindings: tuple[Any, ...]) -> list[Item]:
+    def _select(self, tail: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
         if not self.path.exists():
             return []
         with self._open() as connection:
@@ -309,13 +309,13 @@ def _as_sent(request: PaymentRequest) -> PaymentRequest:
     )
 
 
-def _read_items(connection: apsw.Connection, tail: str, bindings: tuple[Any, ...]) -> list[Item]:
+def _read_items(connection: apsw.Connection, tail: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
     rows = connection.execute(f"SELECT * FROM item {tail}", bindings).fetchall()  # noqa: S608 - our own text
     return [_read(row) for row in rows]
 
 
-def _read(row: tuple[Any, ...]) -> Item:
+def _read(row: tuple[Any, ...]) -> OutboxItem:
     _, user, payment_id, payer_account, payee_account, amount_minor, currency, memo, *rest = row
     state, reason, saved_at, _ = rest
     request = PaymentRequest(payment_id, payer_account, payee_account, amount_minor, currency, memo)
-    return Item(user, request, State(state), reason, saved_at)
+    return OutboxItem(user, request, OutboxState(state), reason, saved_at)

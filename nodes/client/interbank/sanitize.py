@@ -4,7 +4,7 @@ JOINERS = "\u200c\u200d"
 """Zero-width characters that control how adjacent letters join; Marathi, Persian and emoji need them."""
 
 
-def make_visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Return the text with unprintable characters escaped as in Python."""
     if text.isprintable():
         return text

@@ -5,7 +5,7 @@ from typing import Any
 
 from orchestrator.chaos.bench.measuring import Result
 from orchestrator.chaos.bench.meter import Cost
-from orchestrator.output.text_table import format_columns
+from orchestrator.output.console import render_table
 
 _MB = 2**20
 _HEADINGS = (
@@ -17,7 +17,7 @@ _PROCESS_HEADINGS = ("PROCESS", "CPU US/PAYMENT", "CPU", "MB", "FSYNCS", "PAYMEN
 
 def format_table(results: Sequence[Result], *, is_wide: bool) -> list[str]:
     """Return a line for each load, then what did not commit; if wide, also each process of each load."""
-    lines = [*format_columns(make_rows(results)), *list_others(results)]
+    lines = [*render_table(make_rows(results)), *list_others(results)]
     if is_wide:
         for result in results:
             lines += ["", *_format_processes(result)]
@@ -63,7 +63,7 @@ def _largest_rss_bytes(result: Result, role: str) -> int:
 
 def _format_processes(result: Result) -> list[str]:
     rows = [_PROCESS_HEADINGS, *(_format_cost(cost, result) for cost in result.costs)]
-    return [result.load.title, *format_columns(rows)]
+    return [result.load.title, *render_table(rows)]
 
 
 def _format_cost(cost: Cost, result: Result) -> tuple[str, ...]:

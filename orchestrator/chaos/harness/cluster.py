@@ -18,7 +18,7 @@ from nodes.security.passwords import hash_password
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.output.interrupts import sigterm_as_ctrl_c
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.processes import Lifeline
 
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterable, Iterator
 
-from interbank import Client, ClientError, Outbox, State
+from interbank import Client, ClientError, Outbox, OutboxState
 from nodes.core.models import Outcome
 from nodes.core.settlement import find_imbalances, sum_paid_in
 from nodes.rpc.codec import read_clearing
@@ -86,7 +86,7 @@ def find_shell_faults(ground: Ground, memo: str, said: str, *, is_saved: bool) -
         if not state.is_final:
             yield f"the outbox still has {payment_id} as {state.name.lower()}"
         wanted = ends.pop(payment_id, None)
-        if (state.name.lower() if state in (State.COMMITTED, State.DECLINED) else None) != wanted:
+        if (state.name.lower() if state in (OutboxState.COMMITTED, OutboxState.DECLINED) else None) != wanted:
             yield f"the outbox has {payment_id} as {state.name.lower()}, the gateway as {wanted}"
     yield from (f"{payment_id} was made, but the outbox does not have it" for payment_id in ends)
 

@@ -6,15 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
 
-from interbank import (
-    Client,
-    ClientError,
-    PaymentRequest,
-    PaymentResult,
-    Refused,
-    Unauthenticated,
-    new_payment_id,
-)
+from interbank import Client, ClientError, PaymentRequest, PaymentResult, Rejected, Unauthenticated, new_payment_id
 from orchestrator.chaos.matrix.ground import BANKS, PAYERS, POOR, Ground
 from orchestrator.output.errors import CommandError
 
@@ -125,7 +117,7 @@ class _Payer(threading.Thread):
             except Unauthenticated:
                 with suppress(ClientError):
                     self.client.log_in(self.user, self._password)
-            except Refused as error:  # a valid payment must never be refused
+            except Rejected as error:  # a valid payment must never be refused
                 self.failure = f"{self.user} is told of {request.payment_id}: {error}"
                 return
             except ClientError:

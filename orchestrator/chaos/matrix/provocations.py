@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
-from interbank import ClientError, Item, Outbox, PaymentRequest, new_payment_id
-from interbank.delivery import lock_path
+from interbank import ClientError, Outbox, OutboxItem, PaymentRequest, new_payment_id
+from interbank.outbox_sender import lock_path
 from nodes.core.validation import parse_payment_id
 from orchestrator.chaos.crash_registry import Provocation
 from orchestrator.chaos.matrix import calls
@@ -225,7 +225,7 @@ def _wait_for_an_answer_too_long(scene: Scene) -> Steps:
     scene.shell("outbox send")
 
 
-def _age(scene: Scene, item: Item) -> None:
+def _age(scene: Scene, item: OutboxItem) -> None:
     with closing(sqlite3.connect(scene.ground.folder.outbox)) as connection, connection:
         aged = "UPDATE item SET saved_at = saved_at - ?1, sent_at = sent_at - ?1 WHERE payment_id = ?2"
         connection.execute(aged, (_A_DAY_AND_AN_HOUR_S, item.request.payment_id))

@@ -21,7 +21,7 @@ from random import Random
 from typing import NamedTuple
 
 from interbank import Client, ClientError, PaymentRequest, Unauthenticated, new_payment_id
-from interbank.errors import NotFound, Refused
+from interbank.errors import NotFound, Rejected
 from orchestrator.chaos.run.history import (
     COMMITTED,
     DECLINED,
@@ -167,7 +167,7 @@ class Caller:
         try:
             result = self._log_in().pay(request)
             outcome, detail = result.outcome if result.outcome in OUTCOMES else UNKNOWN, result.reason
-        except Refused as error:
+        except Rejected as error:
             outcome, detail = REFUSED, str(error)
         except ClientError as error:
             detail = f"{type(error).__name__}: {error}"

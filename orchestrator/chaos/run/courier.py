@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from random import Random
 
-from interbank import Client, ClientError, Delivery, Outbox, PaymentRequest, Undelivered, new_payment_id
+from interbank import Client, ClientError, DeliveryError, Outbox, OutboxSender, PaymentRequest, new_payment_id
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 
@@ -64,7 +64,7 @@ def _save_on(outbox: Outbox, user: str, banks: list[str], is_over: threading.Eve
 
 
 def _deliver_on(client: Client, outbox: Outbox, user: str, password: str, is_over: threading.Event) -> None:
-    delivery = Delivery(outbox, client, user)
+    delivery = OutboxSender(outbox, client, user)
     never = threading.Event()
     is_logged_in = False
     gives_up_s = float("inf")
@@ -78,7 +78,7 @@ def _deliver_on(client: Client, outbox: Outbox, user: str, password: str, is_ove
                 client.log_in(user, password)
             is_logged_in = True
             delivery.deliver_all(until=never, patience_s=_PATIENCE_S)
-        except (ClientError, Undelivered):
+        except (ClientError, DeliveryError):
             is_logged_in = False
         time.sleep(_PAUSE_S)
 

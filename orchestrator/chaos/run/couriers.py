@@ -5,19 +5,19 @@ import threading
 import time
 from pathlib import Path
 
-from interbank import Item, Outbox, State
+from interbank import Outbox, OutboxItem, OutboxState
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, REFUSED, UNKNOWN, Attempt
 from orchestrator.supervisor.processes import clean_environment, command_module, open_output
 
 _OUTCOMES = {
-    State.NEVER_SENT: UNKNOWN,
-    State.UNKNOWN: UNKNOWN,
-    State.COMMITTED: COMMITTED,
-    State.DECLINED: DECLINED,
-    State.REFUSED: REFUSED,
-    State.EXPIRED: REFUSED,
-    State.CANCELLED: REFUSED,
+    OutboxState.NEVER_SENT: UNKNOWN,
+    OutboxState.UNKNOWN: UNKNOWN,
+    OutboxState.COMMITTED: COMMITTED,
+    OutboxState.DECLINED: DECLINED,
+    OutboxState.REJECTED: REFUSED,
+    OutboxState.EXPIRED: REFUSED,
+    OutboxState.CANCELLED: REFUSED,
 }
 
 
@@ -113,7 +113,7 @@ class Couriers:
             return False
 
 
-def read_item(item: Item) -> Attempt:
+def read_item(item: OutboxItem) -> Attempt:
     """Return an outbox's record of a payment as an attempt, whose times are unknown."""
     reason = item.reason or item.state.name.lower()
     return Attempt(item.user, item.request, 0.0, 0.0, _OUTCOMES[item.state], reason)

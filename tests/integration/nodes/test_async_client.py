@@ -16,15 +16,15 @@ from interbank import (
     AsyncClient,
     Client,
     ClientError,
-    Delivery,
-    Malformed,
+    InvalidRequest,
     NotFound,
     Outbox,
+    OutboxSender,
+    OutboxState,
     OutcomeUnknown,
     Overloaded,
     PaymentRequest,
-    SharedClient,
-    State,
+    ThreadedClient,
     new_payment_id,
 )
 from interbank.names import PeerKind
@@ -186,7 +186,7 @@ async def test_all_kinds_of_client_show_the_same(nodes):
         return client.payment(paid.payment_id), client.payments(1), client.balances("ICICI")
 
     paid = request()
-    with dialled(nodes, Client) as alone, dialled(nodes, SharedClient) as shared:
+    with dialled(nodes, Client) as alone, dialled(nodes, ThreadedClient) as shared:
         for client in (alone, shared):
             client.log_in("alice", "alice123")
         alone.pay(paid)
@@ -207,7 +207,7 @@ async def test_a_payee_can_tell_the_agreed_payment_from_anothers_under_the_same_
             with dialled(nodes, Client) as payer:
                 payer.log_in(user, f"{user}123")
                 payer.pay(paid)
-            assert (await shop.payment(agreed.payment_id, payer=user)).fulfils(agreed) == is_it
+            assert (await shop.payment(agreed.payment_id, payer=user)).fulfills(agreed) == is_it
 
 
 async def test_an_ended_login_is_renewed_once_for_all_callers(nodes):
@@ -241,10 +241,10 @@ def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(nodes
 
 
 def test_threads_share_one_stream(nodes):
-    with dialled(nodes, SharedClient) as client, ThreadPoolExecutor(8) as threads:
+    with dialled(nodes, ThreadedClient) as client, ThreadPoolExecutor(8) as threads:
         client.log_in("alice", "alice123")
         results = list(threads.map(client.pay, [request() for _ in range(80)]))
-        with pytest.raises(Malformed):
+        with pytest.raises(InvalidRequest):
             client.pay(request(0))
     assert [result.outcome for result in results] == ["committed"] * 80
 
@@ -252,10 +252,10 @@ def test_threads_share_one_stream(nodes):
 def test_an_outbox_is_delivered_through_a_client_of_threads(nodes, tmp_path):
     outbox = Outbox(tmp_path / "outbox.db")
     outbox.save("alice", request())
-    with dialled(nodes, SharedClient) as client:
+    with dialled(nodes, ThreadedClient) as client:
         client.log_in("alice", "alice123")
-        [ended] = Delivery(outbox, client, "alice").deliver_all(until=threading.Event())
-    assert ended.state is State.COMMITTED
+        [ended] = OutboxSender(outbox, client, "alice").deliver_all(until=threading.Event())
+    assert ended.state is OutboxState.COMMITTED
 
 
 @pytest.fixture
@@ -287,7 +287,7 @@ def test_a_closed_client_leaves_no_connection_whatever_became_of_its_calls(nodes
 
 
 def test_a_closed_client_of_threads_leaves_no_connection_though_a_call_has_failed(nodes, collected_never):
-    with dialled(nodes, SharedClient) as client:
+    with dialled(nodes, ThreadedClient) as client:
         client.log_in("alice", "alice123")
         with pytest.raises(NotFound):
             client.payment(new_payment_id())

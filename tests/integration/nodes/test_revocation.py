@@ -15,7 +15,7 @@ from interbank import (
     Client,
     OutcomeUnknown,
     PaymentRequest,
-    SharedClient,
+    ThreadedClient,
     TlsError,
     new_payment_id,
 )
@@ -155,7 +155,7 @@ def trusting(nodes, tmp_path):
     return tls, lambda: put_in_place(files.revoked, json.dumps({"revoked": [row]}).encode())
 
 
-@pytest.mark.parametrize("kind", [Client, SharedClient])
+@pytest.mark.parametrize("kind", [Client, ThreadedClient])
 def test_a_client_tells_no_password_to_whoever_has_the_gateways_revoked_key(nodes, trusting, kind):
     tls, revoke_gateway = trusting
     with kind(nodes.addresses["gateway"], tls) as client:

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 import apsw
 
-from interbank.outbox import CannotCancel, Item, Outbox, State
-from interbank.payments import PaymentRequest
+from interbank.models import PaymentRequest
+from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_turn
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
@@ -157,7 +157,7 @@ class OutboxSubject:
     def __init__(self, path: Path) -> None:
         path.touch()  # the outbox checks that it exists; its contents are elsewhere
         self._outbox = _TunedOutbox(path)
-        self._items: list[Item] = []
+        self._items: list[OutboxItem] = []
 
     def begin(self) -> None:
         """Do nothing: an outbox is opened when it is needed."""
@@ -174,7 +174,7 @@ class OutboxSubject:
             case 0:
                 self._outbox.mark_sent(item)
             case 1:
-                self._outbox.settle(item, random.choice((State.COMMITTED, State.DECLINED)), "so it is")
+                self._outbox.settle(item, random.choice((OutboxState.COMMITTED, OutboxState.DECLINED)), "so it is")
             case _:
                 try:
                     self._outbox.cancel("alice", item.request.payment_id)

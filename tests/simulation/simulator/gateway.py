@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from interbank.errors import NotAllowed, NotFound
-from interbank.payments import PaymentView
+from interbank.errors import NotFound, PermissionDenied
+from interbank.models import PaymentView
 from interbank.v1 import bank_pb2 as pb
 from nodes.core import authorization as authority
 from nodes.core.authorization import Authority
@@ -105,7 +105,7 @@ class Gateway:
         """Receive a client's request, and refuse it if the user is suspended."""
         call: Call = message.body
         if call.payment.payer in self._world.suspended:
-            self._world.network.send(GATEWAY, message.sender, "answer", (call, NotAllowed("suspended")))
+            self._world.network.send(GATEWAY, message.sender, "answer", (call, PermissionDenied("suspended")))
         else:
             payment = call.payment
             login = Authority(payment.payer, authority.fingerprint(payment[:-1]), self._world.now_ms * 1000)
@@ -121,10 +121,10 @@ class Gateway:
         else:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, found))
 
-    def _find(self, call: Call) -> PaymentView | NotAllowed | None:
+    def _find(self, call: Call) -> PaymentView | PermissionDenied | None:
         key = call.payment.key
         if call.payment.payer in self._world.suspended:
-            return NotAllowed("suspended")
+            return PermissionDenied("suspended")
         if key in self.coordinator.open:
             return _view(self.coordinator.open[key].payment, Outcome.PENDING, Reason.NONE)
         for decision in self.store.decisions_of(call.payment.payment_id):

@@ -31,7 +31,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from interbank.outbox import State
+from interbank.outbox import OutboxState
 from nodes.core.ledger import clearing_account, find_other_bank
 from nodes.core.models import Decision, Outcome, PaymentKey
 from nodes.core.validation import format_payment_id
@@ -196,11 +196,11 @@ def i9_entries_name_both_sides(evidence: Evidence) -> None:
 
 
 _OUTCOMES: dict[int, set[Outcome | None]] = {
-    State.COMMITTED: {Outcome.COMMITTED},
-    State.DECLINED: {Outcome.DECLINED},
-    State.REFUSED: {None},
-    State.EXPIRED: {None},
-    State.CANCELLED: {None},
+    OutboxState.COMMITTED: {Outcome.COMMITTED},
+    OutboxState.DECLINED: {Outcome.DECLINED},
+    OutboxState.REJECTED: {None},
+    OutboxState.EXPIRED: {None},
+    OutboxState.CANCELLED: {None},
 }
 """For each final state of a payment in an outbox, the possible outcomes on the gateway's record for it."""
 
@@ -220,9 +220,9 @@ def i12_the_outbox_tells_the_truth(evidence: Evidence) -> None:
         made = evidence.decisions.get(payment.key)
         outcome = made.outcome if made is not None and made.payment == payment else None
         demand(outcome in _OUTCOMES[state], "I12 an end is what the gateway has on record", (payment, saved, made))
-        is_refused = state != State.REFUSED or payment in witness.told_refusals
+        is_refused = state != OutboxState.REJECTED or payment in witness.told_refusals
         demand(is_refused, "I12 nothing is given up that was not refused", payment)
-        is_wanted = state != State.CANCELLED or item in witness.cancelled
+        is_wanted = state != OutboxState.CANCELLED or item in witness.cancelled
         demand(is_wanted, "I12 nobody cancels what is another's", payment)
 
 

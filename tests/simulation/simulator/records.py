@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from interbank.outbox import State
+from interbank.outbox import OutboxState
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Decision, Outcome, Payment, Reason, TransactionKey, make
 from tests.simulation.simulator.disk import Disk
@@ -36,7 +36,7 @@ class SavedPayment(NamedTuple):
     @property
     def is_final(self) -> bool:
         """Whether its state can no longer change."""
-        return State(self.state).is_final
+        return OutboxState(self.state).is_final
 
 
 def read_decisions(disk: Disk) -> list[Decision]:

@@ -1,6 +1,6 @@
 """A user's shell as a simulated process: the real outbox and the real delivery, on an in-memory disk.
 
-`Delivery` calls its client, which blocks. Here the schedule continues during that call. The call returns when its
+`OutboxSender` blocks on its client. Here the schedule continues during that call. The call returns when its
 answer has arrived, when it has timed out, or when the shell is killed.
 """
 
@@ -14,11 +14,10 @@ import apsw
 
 from interbank import outbox as client_outbox
 from interbank.client import Client
-from interbank.delivery import Delivery, Undelivered
 from interbank.errors import (
-    Broken,
     ClientError,
-    IdUsed,
+    IdempotencyConflict,
+    InternalError,
     NotFound,
     NotStarted,
     OutcomeUnknown,
@@ -27,8 +26,9 @@ from interbank.errors import (
     Unauthenticated,
     Unavailable,
 )
-from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, State
-from interbank.payments import PaymentRequest, PaymentResult, PaymentView
+from interbank.models import PaymentRequest, PaymentResult, PaymentView
+from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, OutboxState
+from interbank.outbox_sender import DeliveryError, OutboxSender
 from nodes.core.coordinator import Answer, BankAway, BankUnknown, Contradicted, Decided, Differs
 from nodes.core.coordinator import Overloaded as GatewayOverloaded
 from nodes.core.models import Payment
@@ -59,7 +59,7 @@ class DiskOutbox(Outbox):
         yield self._disk.connection
 
 
-class LoneDelivery(Delivery):
+class LoneDelivery(OutboxSender):
     """The real delivery, without the lock between processes, since each user has only one shell here."""
 
     @contextmanager
@@ -113,7 +113,7 @@ class Shell(Client):
             is_new = self.outbox.find(self.user, request.payment_id) is None
             try:
                 self._world.witness.saved(self.outbox.save(self.user, request), is_new=is_new)
-            except IdUsed:
+            except IdempotencyConflict:
                 self._world.witness.cannot_save(request, self.outbox.find(self.user, request.payment_id))
             else:
                 self._world.witness.promises.append(read_request(request))
@@ -125,7 +125,7 @@ class Shell(Client):
         with self._in_danger():
             earlier = self.outbox.find(self.user, payment_id)
             try:
-                self._world.witness.shown(self.outbox.cancel(self.user, payment_id), State.CANCELLED)
+                self._world.witness.shown(self.outbox.cancel(self.user, payment_id), OutboxState.CANCELLED)
             except CannotCancel:
                 self._world.witness.cannot_cancel(payment, earlier)
 
@@ -134,7 +134,7 @@ class Shell(Client):
         if self.is_delivering or not self._has_saved:
             return
         self.is_delivering = True
-        with self._in_danger(), suppress(Undelivered):
+        with self._in_danger(), suppress(DeliveryError):
             for item in self._delivery.deliver_all(until=self._patience):
                 self._world.witness.shown(item)
         self.is_delivering = self.is_killed = False
@@ -206,7 +206,7 @@ def _explain(answer: Answer) -> ClientError:
     """Return the error that the client library would raise for this answer."""
     match answer:
         case Differs(field):
-            return IdUsed(f"{field} differs")
+            return IdempotencyConflict(f"{field} differs")
         case BankUnknown(bank, _):
             return NotFound(f"there is no bank {bank}")
         case BankAway(bank):
@@ -214,6 +214,6 @@ def _explain(answer: Answer) -> ClientError:
         case GatewayOverloaded():
             return Overloaded("too many payments are in flight")
         case Contradicted(bank):
-            return Broken(f"{bank} has it otherwise")
+            return InternalError(f"{bank} has it otherwise")
         case _:
             raise AssertionError(answer)

@@ -6,7 +6,7 @@ A shell that waits for an answer lets the schedule go on, so most of these event
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from interbank.payments import PaymentRequest
+from interbank.models import PaymentRequest
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.callers import draw_payment
 from tests.simulation.simulator.network import GATEWAY, USERS, Message

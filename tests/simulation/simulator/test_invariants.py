@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from interbank.outbox import State
+from interbank.outbox import OutboxState
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.validation import format_payment_id
@@ -39,7 +39,7 @@ def _keep_books(*journal, holds=(), wrong=()):
     )
 
 
-def _gather(*, decisions=(_DECISION,), state=State.COMMITTED, **changed):
+def _gather(*, decisions=(_DECISION,), state=OutboxState.COMMITTED, **changed):
     """Return the evidence after one payment. ``changed`` replaces a bank's books or an observation."""
     witness = Witness(SimpleNamespace())
     witness.decided[_PAYMENT.key] = _DECISION
@@ -71,9 +71,9 @@ _BROKEN = [
     ("i10_everything_comes_to_an_end", {"ICICI": _keep_books()}),
     ("i11_nothing_is_held_for_ever", {"HDFC": _keep_books(_DEBIT, holds=[_HOLD])}),
     ("i12_the_outbox_tells_the_truth", {"state": None}),
-    ("i12_the_outbox_tells_the_truth", {"state": State.DECLINED}),
-    ("i12_the_outbox_tells_the_truth", {"ended": {_ITEM: State.DECLINED}}),
-    ("i12_every_item_ends", {"state": State.UNKNOWN}),
+    ("i12_the_outbox_tells_the_truth", {"state": OutboxState.DECLINED}),
+    ("i12_the_outbox_tells_the_truth", {"ended": {_ITEM: OutboxState.DECLINED}}),
+    ("i12_every_item_ends", {"state": OutboxState.UNKNOWN}),
 ]
 
 

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from interbank.errors import NotAllowed, NotStarted, TlsError, Unauthenticated
-from interbank.outbox import EXPIRES_AFTER_S, Item, State
-from interbank.payments import PaymentRequest
+from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthenticated
+from interbank.models import PaymentRequest
+from interbank.outbox import EXPIRES_AFTER_S, OutboxItem, OutboxState
 from nodes.bank import batch as bank_turn
 from nodes.core.coordinator import BankUnknown, Decided, Differs
 from nodes.core.hash_chain import Head
@@ -132,7 +132,7 @@ class Witness:
         """Record what a client is told."""
         if isinstance(answer, Decided):
             self.told_decisions.add((call.payment, answer.decision))
-        elif isinstance(answer, Differs | BankUnknown | NotAllowed):
+        elif isinstance(answer, Differs | BankUnknown | PermissionDenied):
             self.told_refusals.add(call.payment)
 
     @contextmanager
@@ -154,7 +154,7 @@ class Witness:
         payment_id = format_payment_id(payment.payment_id)
         for saved in read_outbox(self._world.disks[user], [user]):
             if saved.payment_id == payment_id:
-                is_marked = saved.state == State.UNKNOWN
+                is_marked = saved.state == OutboxState.UNKNOWN
                 demand(is_marked, "I12 what is sent was marked as sent before", (user, payment, saved))
                 is_in_time = payment in self._sent or self._waited_s(saved.saved_at) <= EXPIRES_AFTER_S
                 demand(is_in_time, "I12 nothing is sent first after it has expired", payment)
@@ -170,37 +170,37 @@ class Witness:
         if user in self._sent_last:
             self._sent.add(self._sent_last[user])
 
-    def reported(self, item: Item, _: str) -> None:
+    def reported(self, item: OutboxItem, _: str) -> None:
         """Check what a shell tells its user about a payment."""
-        is_due = item.state is not State.EXPIRED or self._waited_s(item.saved_at) > EXPIRES_AFTER_S
+        is_due = item.state is not OutboxState.EXPIRED or self._waited_s(item.saved_at) > EXPIRES_AFTER_S
         demand(is_due, "I12 nothing expires before its time", item)
         saved = self.shown(item)
         is_kept = not item.state.is_final or saved.reason == item.reason
         demand(is_kept, "I12 the outbox has on record why a payment ended", (item, saved))
 
-    def saved(self, item: Item, *, is_new: bool) -> None:
+    def saved(self, item: OutboxItem, *, is_new: bool) -> None:
         """Check what a shell says it has saved. From then on it may wait for a day."""
         self.shown(item)
         is_in_time = not is_new or self._waited_s(item.saved_at) == 0
         demand(is_in_time, "I12 the outbox has on record when a payment was saved", item)
 
-    def shown(self, item: Item, wanted: State | None = None) -> SavedPayment:
+    def shown(self, item: OutboxItem, wanted: OutboxState | None = None) -> SavedPayment:
         """Check the state that a shell shows for a payment, which should be ``wanted``; return its record."""
         demand(wanted in (None, item.state), "I12 who cancels a payment is told if it was not", item)
         rows = read_outbox(self._world.disks[item.user], [item.user])
         saved = next(row for row in rows if row.payment_id == item.request.payment_id)
         demand(saved.state == item.state, "I12 a user is told how a payment stands in the outbox", (item, saved))
-        if item.state is State.DECLINED:
+        if item.state is OutboxState.DECLINED:
             why = self.decided[read_request(item.request).key].reason.name.lower()
             demand(item.reason == why, "I12 a user is told why a payment was declined", (item, why))
         return saved
 
-    def cannot_save(self, request: PaymentRequest, item: Item | None) -> None:
+    def cannot_save(self, request: PaymentRequest, item: OutboxItem | None) -> None:
         """Check that a shell refuses to save a payment only if its user has another one under that id."""
         is_used = item is not None and item.request != request
         demand(is_used, "I7 only an id that its user has used is refused", (request, item))
 
-    def cannot_cancel(self, payment: Payment, earlier: Item | None) -> None:
+    def cannot_cancel(self, payment: Payment, earlier: OutboxItem | None) -> None:
         """Check that a shell refuses to cancel a payment only if it had ended or may have been sent."""
         was_over = earlier is None or earlier.state.is_final
         demand(was_over or payment in self._sent, "I12 what has never left can be cancelled", earlier)

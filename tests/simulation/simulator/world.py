@@ -10,7 +10,7 @@ from typing import Protocol
 
 import apsw
 
-from interbank.outbox import UNDER_WAY_S_MAX
+from interbank.outbox import IN_FLIGHT_MAX_S
 from nodes.bank import snapshot as accounts_at_cut
 from nodes.core import participant
 from nodes.storage.sqlite import bank as bank_store
@@ -157,7 +157,7 @@ class World:
     def let_time_pass(self, step_ms: int) -> None:
         """Advance the clock. The gateway takes a turn then."""
         self.now_ms += step_ms
-        if self.now_ms - self._calls_since_ms >= UNDER_WAY_S_MAX * 1000:
+        if self.now_ms - self._calls_since_ms >= IN_FLIGHT_MAX_S * 1000:
             self.network.lose_calls()
             self._calls_since_ms = self.now_ms
         self.note("time")

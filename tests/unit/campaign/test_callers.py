@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from interbank import PaymentResult
-from interbank.errors import IdUsed, NotFound, OutcomeUnknown, Unauthenticated
-from interbank.payments import Balance, Balances
+from interbank.errors import IdempotencyConflict, NotFound, OutcomeUnknown, Unauthenticated
+from interbank.models import Balance, Balances
 from orchestrator.chaos.run import callers
 from orchestrator.chaos.run.callers import OPENING_MINOR, BankCaller, OwnCaller, Storm, StormCaller, Surroundings
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, REFUSED, UNKNOWN, Attempt, Look
@@ -34,7 +34,7 @@ class Gateway:
 
     def pay(self, request):
         if self.bodies.setdefault(request.payment_id, request) != request:
-            raise IdUsed("amount_minor differs")
+            raise IdempotencyConflict("amount_minor differs")
         answer = self.answers.pop(0) if self.answers else COMMITTED
         if isinstance(answer, Exception):
             raise answer
@@ -92,7 +92,7 @@ def test_an_expired_login_is_renewed(around):
     assert around.connect().logins == 2
 
 
-@pytest.mark.parametrize("refusal", [IdUsed("payee differs"), NotFound("bank-0 has no account")])
+@pytest.mark.parametrize("refusal", [IdempotencyConflict("payee differs"), NotFound("bank-0 has no account")])
 def test_a_refusal_is_recorded_and_not_hidden_by_another_attempt(around, refusal):
     own = make(OwnCaller, around, refusal)
     own.turn()

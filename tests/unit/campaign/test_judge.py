@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import pytest
 
-from interbank import Item, PaymentRequest, State
+from interbank import OutboxItem, OutboxState, PaymentRequest
 from nodes.audit.checks import Report
 from nodes.audit.reconcile import Finding
 from orchestrator.chaos.run.couriers import read_item
@@ -239,30 +239,30 @@ def test_whatever_did_not_end_in_time_is_found(case):
 @pytest.mark.parametrize(
     ("state", "checks"),
     [
-        (State.COMMITTED, set()),
-        (State.DECLINED, {"told"}),
-        (State.REFUSED, {"reasons"}),
-        (State.EXPIRED, {"reasons"}),
-        (State.UNKNOWN, {"ended"}),
-        (State.NEVER_SENT, {"ended"}),
+        (OutboxState.COMMITTED, set()),
+        (OutboxState.DECLINED, {"told"}),
+        (OutboxState.REJECTED, {"reasons"}),
+        (OutboxState.EXPIRED, {"reasons"}),
+        (OutboxState.UNKNOWN, {"ended"}),
+        (OutboxState.NEVER_SENT, {"ended"}),
     ],
 )
 def test_an_outbox_must_have_the_recorded_outcome(case, state, checks):
     request = PaymentRequest(case.paid.payment_id, "alice@ICICI", "bob@HDFC", 100, "INR")
     case.lines[0:2] = []
-    reason = "insufficient_funds" if state is State.DECLINED else ""
-    case.lines.append(read_item(Item("alice", request, state, reason, 0.0)))
+    reason = "insufficient_funds" if state is OutboxState.DECLINED else ""
+    case.lines.append(read_item(OutboxItem("alice", request, state, reason, 0.0)))
     assert set(case.failed()) == checks
 
 
 def test_a_valid_payment_refused_to_an_outbox_is_found_though_it_is_on_no_record(case):
     request = PaymentRequest(str(uuid4()), "alice@ICICI", "bob@HDFC", 100, "INR")
-    case.lines.append(read_item(Item("alice", request, State.REFUSED, "bob has no account", 0.0)))
+    case.lines.append(read_item(OutboxItem("alice", request, OutboxState.REJECTED, "bob has no account", 0.0)))
     assert case.failed() == {"reasons": f"alice: payment {request.payment_id} was refused: bob has no account"}
 
 
-@pytest.mark.parametrize("state", [State.COMMITTED, State.DECLINED])
+@pytest.mark.parametrize("state", [OutboxState.COMMITTED, OutboxState.DECLINED])
 def test_an_outbox_must_not_have_an_outcome_that_nobody_decided(case, state):
     request = PaymentRequest(str(uuid4()), "alice@ICICI", "bob@HDFC", 100, "INR")
-    case.lines.append(read_item(Item("alice", request, state, "insufficient_funds", 0.0)))
+    case.lines.append(read_item(OutboxItem("alice", request, state, "insufficient_funds", 0.0)))
     assert set(case.failed()) == {"told"}

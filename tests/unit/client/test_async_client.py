@@ -14,15 +14,15 @@ import pytest
 
 from interbank import (
     AsyncClient,
-    Malformed,
+    InvalidRequest,
     OutcomeUnknown,
     PaymentRequest,
-    SharedClient,
+    ThreadedClient,
     Unauthenticated,
     async_client,
     new_payment_id,
 )
-from interbank.errors import Closed, NotStarted, Overloaded
+from interbank.errors import ClientClosed, NotStarted, Overloaded
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
 from nodes.rpc.context import REQUEST_ID_KEY
@@ -442,7 +442,7 @@ async def test_a_payment_requested_during_a_logout_does_not_log_the_user_in_agai
 
 
 def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
-    shared = SharedClient("nowhere:1", TLS)
+    shared = ThreadedClient("nowhere:1", TLS)
     gateway.is_reachable = False
 
     def pay(number):
@@ -462,7 +462,7 @@ def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
 
 
 def test_a_thread_that_is_paying_when_its_client_is_closed_gets_an_error(gateway):
-    shared = SharedClient("nowhere:1", TLS)
+    shared = ThreadedClient("nowhere:1", TLS)
     with ThreadPoolExecutor(1) as thread:
         paying = thread.submit(shared.pay, request(1))
         wait_until(lambda: gateway.streams and gateway.streams[0].sent, "a payment under way")
@@ -472,7 +472,7 @@ def test_a_thread_that_is_paying_when_its_client_is_closed_gets_an_error(gateway
 
 
 def test_a_thread_that_is_logging_in_when_its_client_is_closed_gets_an_error(gateway):
-    shared = SharedClient("nowhere:1", TLS)
+    shared = ThreadedClient("nowhere:1", TLS)
     has_come = threading.Event()
 
     async def answer_never(*_, **__):
@@ -489,19 +489,19 @@ def test_a_thread_that_is_logging_in_when_its_client_is_closed_gets_an_error(gat
 
 
 def test_a_closed_or_forked_shared_client_says_so_and_blocks_no_thread(gateway):
-    shared = SharedClient("nowhere:1", TLS)
+    shared = ThreadedClient("nowhere:1", TLS)
     shared.log_in("alice", "pw")
     shared._pid += 1
-    with pytest.raises(Closed, match="another process"):
+    with pytest.raises(ClientClosed, match="another process"):
         shared.pay(request(1))
     shared._pid -= 1
     told: list[Exception] = []
 
     def pay_on():
-        while not (told and isinstance(told[-1], Closed)):
+        while not (told and isinstance(told[-1], ClientClosed)):
             try:
                 shared.pay(request(1))
-            except (OutcomeUnknown, Closed) as error:
+            except (OutcomeUnknown, ClientClosed) as error:
                 told.append(error)
 
     threads = [threading.Thread(target=pay_on, daemon=True) for _ in range(8)]
@@ -690,7 +690,7 @@ async def test_closing_the_client_fails_a_pending_login_without_cancelling_its_t
 async def test_a_closed_client_says_so_whatever_is_called(client):
     await client.close()
     for ask in (lambda: client.pay(request(1)), lambda: client.log_in("alice", "pw"), client.log_out):
-        with pytest.raises(Closed, match="make another"):
+        with pytest.raises(ClientClosed, match="make another"):
             await ask()
     await client.close()
 
@@ -718,7 +718,7 @@ def test_a_client_works_in_the_next_event_loop_once_its_last_one_has_ended(gatew
 
 
 async def test_a_client_refuses_a_second_event_loop_while_its_own_is_running(client):
-    with pytest.raises(Closed, match="another event loop"):
+    with pytest.raises(ClientClosed, match="another event loop"):
         await asyncio.to_thread(asyncio.run, client.pay(request(1)))
 
 
@@ -742,19 +742,19 @@ async def test_a_client_refuses_a_second_event_loop_while_its_own_is_running(cli
 async def test_a_payment_that_would_break_the_stream_for_others_is_refused_before_it_is_sent(
     client, gateway, wrong
 ):
-    with pytest.raises(Malformed):
+    with pytest.raises(InvalidRequest):
         await client.pay(replace(request(1), **wrong))
     assert gateway.streams == []
 
 
 def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_end(gateway):
     """Even with a client made after the fork, gRPC used to crash or hang there."""
-    shared = SharedClient("nowhere:1", TLS)
+    shared = ThreadedClient("nowhere:1", TLS)
     shared.log_in("alice", "pw")
     with shared._closing:  # as if another thread were making a call
         pid = os.fork()
         if not pid:
-            of_its_own = SharedClient("nowhere:1", TLS)
+            of_its_own = ThreadedClient("nowhere:1", TLS)
             told = [_is_told_of_the_fork(client.log_in) for client in (shared, of_its_own)]
             shared.close()
             of_its_own.close()
@@ -773,6 +773,6 @@ def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_e
 def _is_told_of_the_fork(log_in) -> bool:
     try:
         log_in("alice", "pw")
-    except Closed as error:
+    except ClientClosed as error:
         return 'start it with "spawn"' in str(error)
     return False

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from interbank.errors import Broken, CutGone
+from interbank.errors import InternalError, SnapshotExpired
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2
 from nodes.audit import remote as book_lines
@@ -49,7 +49,7 @@ def test_a_bank_that_announces_more_than_it_shows_ends_the_audit_and_is_named():
         ReadChain=lambda _: pb.ReadChainResponse(),
     )
     for pages in (bank.standing(1), bank.records(2**62), bank.links(2**62)):
-        with pytest.raises(Broken, match="SBI"):
+        with pytest.raises(InternalError, match="SBI"):
             list(pages)
 
 
@@ -59,12 +59,12 @@ def test_a_cut_whose_books_are_gone_is_taken_again_a_limited_number_of_times(mon
 
     def read(_, cut, *__):
         if cut < 3:
-            raise CutGone("its books are not kept any more")
+            raise SnapshotExpired("its books are not kept any more")
         return "all of it"
 
     monkeypatch.setattr(book_lines, "_read_all", read)
     gateway = SimpleNamespace(take_cut=lambda **_: taken.append(0) or len(taken))
-    with pytest.raises(CutGone):
+    with pytest.raises(SnapshotExpired):
         book_lines._read_cut(None, gateway, {}, 1)
     assert book_lines._read_cut(None, gateway, {}, 2) == (3, "all of it")
 
@@ -73,14 +73,14 @@ def test_a_bank_with_unreadable_records_is_named():
     page = pb.ReadRecordsResponse(entries=pb.EntryRecords(sequences=[1, 2], payment_ids=[b""]))
     with Spool(pb.ReadRecordsResponse, [page], 1_000) as records, Spool(pb.ReadChainResponse, (), 1_000) as links:
         books = book_lines._open_bank("SBI", book_lines._Read([], records, links))
-        with pytest.raises(Broken, match="SBI sent unreadable records"):
+        with pytest.raises(InternalError, match="SBI sent unreadable records"):
             list(books.entries())
 
 
 def test_an_impossible_hold_is_not_shown():
     key = bank_pb2.TransactionKey(payment_id=bytes(16), payer="\x1b[2J", epoch=1)
     held = bank_pb2.ListInDoubtResponse(holds=[bank_pb2.HoldRecord(key=key)])
-    with pytest.raises(Broken, match="SBI sent an invalid answer: payer"):
+    with pytest.raises(InternalError, match="SBI sent an invalid answer: payer"):
         call_bank(ListInDoubt=lambda _: held).in_doubt()
 
 

@@ -15,17 +15,17 @@ import pytest
 from interbank import (
     AsyncClient,
     Client,
-    Malformed,
-    NotAllowed,
+    InvalidRequest,
     PaymentRequest,
-    SharedClient,
+    PermissionDenied,
+    ThreadedClient,
     Unavailable,
     connection,
     new_payment_id,
 )
 from interbank import client as client_module
 from interbank.client import Login
-from interbank.errors import Closed, Unauthenticated
+from interbank.errors import ClientClosed, Unauthenticated
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
 from nodes.audit.admin_client import BankInspector
@@ -85,7 +85,7 @@ def test_a_payment_that_may_have_arrived_is_unknown_and_not_sent_again():
 )
 def test_a_payment_refused_for_the_old_certificate_is_sent_again_with_the_new_one(first):
     assert Renewed(first, COMMITTED).pay(request()).outcome == "committed"
-    with pytest.raises(NotAllowed):
+    with pytest.raises(PermissionDenied):
         Renewed(first, Failed(CODE.PERMISSION_DENIED, "not yours")).pay(request())
 
 
@@ -95,7 +95,7 @@ def test_a_call_that_moves_no_money_is_repeated_after_any_error():
 
 @pytest.mark.parametrize("wrong", [{"amount_minor": 10.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
 def test_values_that_no_message_can_hold_are_malformed(wrong):
-    with pytest.raises(Malformed):
+    with pytest.raises(InvalidRequest):
         Renewed().pay(request(**wrong))
 
 
@@ -171,7 +171,7 @@ def test_a_password_change_that_may_have_succeeded_is_not_repeated():
 def test_an_empty_new_password_is_refused():
     """In the request it would mean none: the gateway answered as if the password had been changed."""
     client = Renewed(pb.LoginResponse(user="alice"))
-    with pytest.raises(Malformed, match="new_password"):
+    with pytest.raises(InvalidRequest, match="new_password"):
         client.change_password("alice123", "")
     assert len(client.answers) == 1
 
@@ -217,7 +217,7 @@ def test_a_closed_client_says_so():
     client = Renewed(COMMITTED)
     client._channel = SimpleNamespace(close=lambda: None)
     client.close()
-    with pytest.raises(Closed):
+    with pytest.raises(ClientClosed):
         client.pay(request())
 
 
@@ -226,7 +226,7 @@ def test_an_inspector_that_is_closed_while_pages_are_read_says_so(monkeypatch):
     monkeypatch.setattr(connection, "dial_blocking", lambda *_, **__: grpc.insecure_channel("localhost:1"))
     inspector = BankInspector("HDFC", "localhost:1", SimpleNamespace(identity=Identity("test", PeerKind.OPERATOR)))
     inspector.close()
-    with pytest.raises(Closed):
+    with pytest.raises(ClientClosed):
         next(inspector.records(until=1))
 
 
@@ -239,11 +239,11 @@ def test_a_call_whose_client_is_closed_by_another_thread_says_so():
         raise ValueError("Cannot invoke RPC on closed channel!")
 
     client._stub = SimpleNamespace(GetBalance=answer)
-    with pytest.raises(Closed):
+    with pytest.raises(ClientClosed):
         client.balances()
 
 
-@pytest.mark.parametrize("make", [Client, AsyncClient, SharedClient])
+@pytest.mark.parametrize("make", [Client, AsyncClient, ThreadedClient])
 @pytest.mark.parametrize("address", ["http://localhost:50052", "localhost"])
 def test_an_invalid_address_is_refused_at_once_and_not_reported_as_away(make, address):
     with pytest.raises(ValueError, match=r"is not host:port, such as localhost:50052"):

@@ -11,28 +11,28 @@ from threading import Event
 import pytest
 
 from interbank import (
-    Closed,
-    Contradicted,
-    Delivery,
-    Malformed,
-    NotAllowed,
+    ClientClosed,
+    DataLoss,
+    DeliveryError,
+    InvalidRequest,
     NotFound,
     Outbox,
+    OutboxSender,
+    OutboxState,
     OutcomeUnknown,
     PaymentRequest,
     PaymentResult,
     PaymentView,
-    State,
+    PermissionDenied,
     TlsError,
     Unauthenticated,
     Unavailable,
-    Undelivered,
     new_payment_id,
 )
-from interbank import delivery as delivery_module
-from interbank.delivery import judge, lock_path
-from interbank.errors import Broken, IdUsed, NotStarted, Overloaded
-from interbank.outbox import EXPIRES_AFTER_S, UNDER_WAY_S_MAX
+from interbank import outbox_sender as delivery_module
+from interbank.errors import IdempotencyConflict, InternalError, NotStarted, Overloaded
+from interbank.outbox import EXPIRES_AFTER_S, IN_FLIGHT_MAX_S
+from interbank.outbox_sender import judge, lock_path
 from nodes.storage.sqlite.database import DatabaseUnusable
 
 COMMITTED = PaymentResult("id", "committed", "", replayed=False)
@@ -86,25 +86,25 @@ def save(outbox, count=1):
 
 
 def deliver(outbox, gateway, **options):
-    return Delivery(outbox, gateway, "alice").deliver_all(until=options.pop("until", Event()), **options)
+    return OutboxSender(outbox, gateway, "alice").deliver_all(until=options.pop("until", Event()), **options)
 
 
 def test_an_item_whose_sends_began_nothing_can_still_be_cancelled(outbox):
     [item] = save(outbox)
     told = []
-    delivery = Delivery(
+    delivery = OutboxSender(
         outbox, Gateway(*[NotStarted("SBI is away")] * 9), "alice", lambda each, _: told.append(each.state)
     )
     assert delivery.deliver_all(until=Event(), patience_s=0.0) == []
-    assert told == [State.NEVER_SENT]
-    assert outbox.cancel("alice", item.request.payment_id).state is State.CANCELLED
+    assert told == [OutboxState.NEVER_SENT]
+    assert outbox.cancel("alice", item.request.payment_id).state is OutboxState.CANCELLED
 
 
 def test_an_item_stays_unknown_even_if_the_next_send_begins_nothing(outbox):
     [item] = save(outbox)
     for error in (OutcomeUnknown("late"), NotStarted("SBI is away")):
         deliver(outbox, Gateway(error, error), patience_s=0.0)
-    assert outbox.find("alice", item.request.payment_id).state is State.UNKNOWN
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 
 
 def test_users_do_not_wait_for_the_items_of_others(outbox):
@@ -112,7 +112,7 @@ def test_users_do_not_wait_for_the_items_of_others(outbox):
     of_bob = outbox.save("bob", PaymentRequest(new_payment_id(), "bob@HDFC", "alice@ICICI", 100, "INR"))
     gateway, ended = Gateway(COMMITTED), []
     gateway.meanwhile = lambda: ended.extend(
-        Delivery(outbox, Gateway(COMMITTED), "bob").deliver_all(until=Event(), patience_s=0.0)
+        OutboxSender(outbox, Gateway(COMMITTED), "bob").deliver_all(until=Event(), patience_s=0.0)
     )
     deliver(outbox, gateway)
     assert [each.request for each in ended] == [of_bob.request]
@@ -121,17 +121,17 @@ def test_users_do_not_wait_for_the_items_of_others(outbox):
 @pytest.mark.parametrize(
     ("answer", "state"),
     [
-        (COMMITTED, State.COMMITTED),
-        (DECLINED, State.DECLINED),
-        (Malformed("memo", []), State.REFUSED),
-        (NotAllowed("not yours"), State.REFUSED),
-        (NotFound("no bank"), State.REFUSED),
-        (IdUsed("used"), State.REFUSED),
+        (COMMITTED, OutboxState.COMMITTED),
+        (DECLINED, OutboxState.DECLINED),
+        (InvalidRequest("memo", []), OutboxState.REJECTED),
+        (PermissionDenied("not yours"), OutboxState.REJECTED),
+        (NotFound("no bank"), OutboxState.REJECTED),
+        (IdempotencyConflict("used"), OutboxState.REJECTED),
         (PENDING, None),
         (Unavailable("away"), None),
         (Overloaded("busy"), None),
         (OutcomeUnknown("late"), None),
-        (Broken("INTERNAL"), None),
+        (InternalError("INTERNAL"), None),
     ],
 )
 def test_only_a_certain_outcome_is_final(answer, state):
@@ -141,16 +141,16 @@ def test_only_a_certain_outcome_is_final(answer, state):
 @pytest.mark.parametrize("error", [Unauthenticated("over"), TlsError("another CA")])
 def test_an_error_that_no_retry_can_fix_ends_the_round_and_keeps_the_item(outbox, error):
     [item] = save(outbox)
-    with pytest.raises(Undelivered):
+    with pytest.raises(DeliveryError):
         deliver(outbox, Gateway(error))
     assert [each.request for each in outbox.waiting("alice")] == [item.request]
 
 
 def test_an_item_that_a_closed_client_did_not_send_can_be_cancelled(outbox):
     [item] = save(outbox)
-    with pytest.raises(Undelivered):
-        deliver(outbox, Gateway(Closed("make another")))
-    assert outbox.cancel("alice", item.request.payment_id).state is State.CANCELLED
+    with pytest.raises(DeliveryError):
+        deliver(outbox, Gateway(ClientClosed("make another")))
+    assert outbox.cancel("alice", item.request.payment_id).state is OutboxState.CANCELLED
 
 
 def test_an_unknown_item_is_repeated_under_its_id_before_the_next_is_sent(outbox):
@@ -158,15 +158,15 @@ def test_an_unknown_item_is_repeated_under_its_id_before_the_next_is_sent(outbox
     gateway = Gateway(OutcomeUnknown("late"), Unavailable("away"), COMMITTED, DECLINED)
     ended = deliver(outbox, gateway)
     assert gateway.sent == [first.request.payment_id] * 3 + [second.request.payment_id]
-    assert [item.state for item in ended] == [State.COMMITTED, State.DECLINED]
+    assert [item.state for item in ended] == [OutboxState.COMMITTED, OutboxState.DECLINED]
 
 
 def test_an_item_that_needs_an_operator_delays_no_other_and_is_sent_again_next_round(outbox):
     first, second = save(outbox, 2)
-    came = deliver(outbox, Gateway(Contradicted("HDFC has it on record otherwise"), COMMITTED))
+    came = deliver(outbox, Gateway(DataLoss("HDFC has it on record otherwise"), COMMITTED))
     assert [(each.request, each.state) for each in came] == [
-        (first.request, State.UNKNOWN),
-        (second.request, State.COMMITTED),
+        (first.request, OutboxState.UNKNOWN),
+        (second.request, OutboxState.COMMITTED),
     ]
     assert [each.request for each in deliver(outbox, Gateway(COMMITTED))] == [first.request]
 
@@ -174,16 +174,16 @@ def test_an_item_that_needs_an_operator_delays_no_other_and_is_sent_again_next_r
 @pytest.mark.parametrize(
     ("looked_up", "state"),
     [
-        (recorded("committed"), State.COMMITTED),
-        (recorded("declined"), State.DECLINED),
-        (recorded("committed", amount_minor=99), State.REFUSED),
-        (recorded("committed", payee_account="carol@ICICI"), State.REFUSED),
-        (recorded("committed", memo="another"), State.REFUSED),
+        (recorded("committed"), OutboxState.COMMITTED),
+        (recorded("declined"), OutboxState.DECLINED),
+        (recorded("committed", amount_minor=99), OutboxState.REJECTED),
+        (recorded("committed", payee_account="carol@ICICI"), OutboxState.REJECTED),
+        (recorded("committed", memo="another"), OutboxState.REJECTED),
     ],
 )
 def test_a_refusal_after_an_unknown_send_is_looked_up_first(outbox, looked_up, state):
     save(outbox)
-    [ended] = deliver(outbox, Gateway(OutcomeUnknown("late"), NotAllowed("no more"), looked_up=looked_up))
+    [ended] = deliver(outbox, Gateway(OutcomeUnknown("late"), PermissionDenied("no more"), looked_up=looked_up))
     assert ended.state is state
 
 
@@ -191,25 +191,25 @@ def test_a_payment_whose_memo_the_gateway_has_lost_still_matches_its_request(out
     """Such a payment was once reported as refused, and a shop took it for unpaid."""
     request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR", "order 17")
     outbox.mark_sent(outbox.save("alice", request))
-    [ended] = deliver(outbox, Gateway(NotAllowed("an auditor now"), looked_up=recorded("committed")))
-    assert ended.state is State.COMMITTED
+    [ended] = deliver(outbox, Gateway(PermissionDenied("an auditor now"), looked_up=recorded("committed")))
+    assert ended.state is OutboxState.COMMITTED
 
 
 def test_a_refusal_is_not_final_while_an_earlier_send_may_still_arrive(outbox):
     """A delayed send was once carried out after its user had been told that it never would be."""
     save(outbox)
-    answers = OutcomeUnknown("late"), NotAllowed("suspended"), NotAllowed("suspended"), COMMITTED
+    answers = OutcomeUnknown("late"), PermissionDenied("suspended"), PermissionDenied("suspended"), COMMITTED
     [ended] = deliver(outbox, Gateway(*answers, looked_up=NotFound("none")))
-    assert ended.state is State.COMMITTED
+    assert ended.state is OutboxState.COMMITTED
 
 
 def test_a_leap_of_the_clock_does_not_make_a_refusal_final_too_early(outbox):
     """A payment to a bank added a moment later was once committed after its user was told of a refusal."""
     [item] = save(outbox)
     outbox.mark_sent(item)
-    leapt = Outbox(outbox.path, clock=lambda: time.time() + 2 * UNDER_WAY_S_MAX)
+    leapt = Outbox(outbox.path, clock=lambda: time.time() + 2 * IN_FLIGHT_MAX_S)
     [ended] = deliver(leapt, Gateway(NotFound("no bank"), COMMITTED, looked_up=NotFound("none")))
-    assert ended.state is State.COMMITTED
+    assert ended.state is OutboxState.COMMITTED
 
 
 def test_an_earlier_send_that_could_arrive_after_the_gateway_had_looked_keeps_a_refusal_from_being_final(outbox):
@@ -219,21 +219,21 @@ def test_an_earlier_send_that_could_arrive_after_the_gateway_had_looked_keeps_a_
     class Slow(Gateway):
         def payment(self, *asked, **more):
             nonlocal uptime_s
-            uptime_s += UNDER_WAY_S_MAX + 1
+            uptime_s += IN_FLIGHT_MAX_S + 1
             return super().payment(*asked, **more)
 
     outbox = Outbox(outbox.path, uptime=lambda: uptime_s)
     outbox.mark_sent(*save(outbox))
-    [ended] = deliver(outbox, Slow(NotAllowed("suspended"), COMMITTED, looked_up=NotFound("none")))
-    assert ended.state is State.COMMITTED
+    [ended] = deliver(outbox, Slow(PermissionDenied("suspended"), COMMITTED, looked_up=NotFound("none")))
+    assert ended.state is OutboxState.COMMITTED
 
 
 def test_a_refusal_is_final_once_no_earlier_send_can_arrive(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
-    later = Outbox(outbox.path, uptime=lambda: time.monotonic() + UNDER_WAY_S_MAX + 1)
-    [ended] = deliver(later, Gateway(NotAllowed("suspended"), looked_up=NotFound("none")))
-    assert ended.state is State.REFUSED
+    later = Outbox(outbox.path, uptime=lambda: time.monotonic() + IN_FLIGHT_MAX_S + 1)
+    [ended] = deliver(later, Gateway(PermissionDenied("suspended"), looked_up=NotFound("none")))
+    assert ended.state is OutboxState.REJECTED
 
 
 def test_answered_sends_do_not_count_as_in_flight(outbox):
@@ -241,25 +241,27 @@ def test_answered_sends_do_not_count_as_in_flight(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
     clock = iter(range(100))
-    slow = Outbox(outbox.path, uptime=lambda: time.monotonic() + next(clock) * UNDER_WAY_S_MAX / 5)
-    refusals = [NotAllowed("suspended")] * 50
+    slow = Outbox(outbox.path, uptime=lambda: time.monotonic() + next(clock) * IN_FLIGHT_MAX_S / 5)
+    refusals = [PermissionDenied("suspended")] * 50
     [ended] = deliver(slow, Gateway(*refusals, looked_up=NotFound("none")))
-    assert ended.state is State.REFUSED
+    assert ended.state is OutboxState.REJECTED
 
 
 def test_an_item_sent_by_a_shell_that_died_is_looked_up_when_it_is_refused(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
-    [ended] = deliver(outbox, Gateway(NotAllowed("no more"), looked_up=recorded("committed")))
-    assert ended.state is State.COMMITTED
+    [ended] = deliver(outbox, Gateway(PermissionDenied("no more"), looked_up=recorded("committed")))
+    assert ended.state is OutboxState.COMMITTED
 
 
 def test_another_payment_in_flight_under_the_same_id_does_not_end_the_item(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
-    gateway = Gateway(IdUsed("amount_minor differs"), COMMITTED, looked_up=recorded("pending", amount_minor=99))
+    gateway = Gateway(
+        IdempotencyConflict("amount_minor differs"), COMMITTED, looked_up=recorded("pending", amount_minor=99)
+    )
     [ended] = deliver(outbox, gateway)
-    assert ended.state is State.COMMITTED
+    assert ended.state is OutboxState.COMMITTED
 
 
 def test_an_item_cancelled_while_another_is_sent_is_never_sent(outbox):
@@ -268,7 +270,7 @@ def test_an_item_cancelled_while_another_is_sent_is_never_sent(outbox):
     gateway.meanwhile = lambda: outbox.cancel("alice", second.request.payment_id)
     ended = deliver(outbox, gateway)
     assert gateway.sent == [first.request.payment_id]
-    assert [item.state for item in ended] == [State.COMMITTED, State.CANCELLED]
+    assert [item.state for item in ended] == [OutboxState.COMMITTED, OutboxState.CANCELLED]
 
 
 def test_an_item_cancelled_while_another_was_sent_is_not_reported_as_expired(outbox, monkeypatch):
@@ -280,9 +282,11 @@ def test_an_item_cancelled_while_another_was_sent_is_not_reported_as_expired(out
         monkeypatch.setattr(outbox, "_clock", lambda: time.time() + EXPIRES_AFTER_S + 1)
 
     gateway.meanwhile = cancel_and_wait
-    ended = Delivery(outbox, gateway, "alice", lambda item, _: told.append(item.state)).deliver_all(until=Event())
-    assert [item.state for item in ended] == [State.COMMITTED, State.CANCELLED]
-    assert told == [State.COMMITTED]
+    ended = OutboxSender(outbox, gateway, "alice", lambda item, _: told.append(item.state)).deliver_all(
+        until=Event()
+    )
+    assert [item.state for item in ended] == [OutboxState.COMMITTED, OutboxState.CANCELLED]
+    assert told == [OutboxState.COMMITTED]
 
 
 def test_an_expired_item_is_never_sent(outbox, monkeypatch):
@@ -290,7 +294,7 @@ def test_an_expired_item_is_never_sent(outbox, monkeypatch):
     monkeypatch.setattr("interbank.outbox.EXPIRES_AFTER_S", -1)
     gateway = Gateway()
     [ended] = deliver(outbox, gateway)
-    assert (ended.state, gateway.sent) == (State.EXPIRED, [])
+    assert (ended.state, gateway.sent) == (OutboxState.EXPIRED, [])
 
 
 def test_when_the_clock_is_set_back_no_item_is_sent_without_being_marked(outbox):
@@ -300,12 +304,12 @@ def test_when_the_clock_is_set_back_no_item_is_sent_without_being_marked(outbox)
     gateway = Gateway(COMMITTED)
     set_back = Outbox(outbox.path, clock=lambda: next(readings, item.saved_at))
     [ended] = deliver(set_back, gateway)
-    assert (ended.state, gateway.sent) == (State.EXPIRED, [])
+    assert (ended.state, gateway.sent) == (OutboxState.EXPIRED, [])
 
 
 @pytest.mark.parametrize(
     ("first_answer", "state"),
-    [(NotStarted("SBI is away"), State.EXPIRED), (OutcomeUnknown("late"), State.COMMITTED)],
+    [(NotStarted("SBI is away"), OutboxState.EXPIRED), (OutcomeUnknown("late"), OutboxState.COMMITTED)],
 )
 def test_only_an_item_that_was_never_sent_expires_while_it_is_retried(outbox, monkeypatch, first_answer, state):
     """A shell may be left open over a weekend while the bank is away."""
@@ -320,7 +324,7 @@ def test_only_an_item_that_was_never_sent_expires_while_it_is_retried(outbox, mo
 def test_when_patience_ends_the_items_keep_waiting(outbox):
     save(outbox, 2)
     assert deliver(outbox, Gateway(*[Unavailable("away")] * 50), patience_s=0.0) == []
-    assert [item.state for item in outbox.waiting("alice")] == [State.UNKNOWN, State.NEVER_SENT]
+    assert [item.state for item in outbox.waiting("alice")] == [OutboxState.UNKNOWN, OutboxState.NEVER_SENT]
 
 
 def test_a_delivery_that_is_told_to_stop_sends_no_further_item(outbox):
@@ -349,7 +353,7 @@ def test_a_process_forked_during_a_delivery_does_not_block_the_next(outbox):
 
 
 def test_a_process_forked_during_a_delivery_does_not_release_the_lock_by_ending(outbox):
-    delivery = Delivery(outbox, Gateway(), "alice")
+    delivery = OutboxSender(outbox, Gateway(), "alice")
     with ExitStack() as alone:
         alone.enter_context(delivery._alone(Event(), math.inf))
         pid = os.fork()
@@ -357,7 +361,7 @@ def test_a_process_forked_during_a_delivery_does_not_release_the_lock_by_ending(
             alone.close()
             os._exit(0)
         os.waitpid(pid, 0)
-        with Delivery(outbox, Gateway(), "alice")._alone(Event(), 0.0) as is_alone:
+        with OutboxSender(outbox, Gateway(), "alice")._alone(Event(), 0.0) as is_alone:
             assert not is_alone
 
 
@@ -395,7 +399,7 @@ def test_two_deliveries_never_send_at_the_same_time_even_through_a_link_to_the_o
 
 def test_two_deliveries_never_send_at_the_same_time(outbox):
     save(outbox)
-    other = Delivery(outbox, Gateway(), "alice")
+    other = OutboxSender(outbox, Gateway(), "alice")
     with other._alone(Event(), math.inf) as is_alone:
         assert is_alone
         gateway = Gateway(COMMITTED)

@@ -7,16 +7,16 @@ import pytest
 
 import interbank as client
 from interbank.errors import (
-    Broken,
-    Contradicted,
-    CutGone,
-    IdUsed,
-    Malformed,
-    NotAllowed,
+    DataLoss,
+    IdempotencyConflict,
+    InternalError,
+    InvalidRequest,
     NotFound,
     NotStarted,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
+    SnapshotExpired,
     TlsError,
     Unauthenticated,
     Unavailable,
@@ -57,21 +57,21 @@ def test_an_error_names_the_node_that_was_called(code, said):
     ("code", "kind"),
     [
         (CODE.CANCELLED, OutcomeUnknown),
-        (CODE.UNKNOWN, Broken),
-        (CODE.INVALID_ARGUMENT, Malformed),
+        (CODE.UNKNOWN, InternalError),
+        (CODE.INVALID_ARGUMENT, InvalidRequest),
         (CODE.DEADLINE_EXCEEDED, OutcomeUnknown),
         (CODE.NOT_FOUND, NotFound),
-        (CODE.ALREADY_EXISTS, Broken),
-        (CODE.PERMISSION_DENIED, NotAllowed),
+        (CODE.ALREADY_EXISTS, InternalError),
+        (CODE.PERMISSION_DENIED, PermissionDenied),
         (CODE.UNAUTHENTICATED, Unauthenticated),
         (CODE.RESOURCE_EXHAUSTED, Overloaded),
-        (CODE.FAILED_PRECONDITION, IdUsed),
-        (CODE.ABORTED, CutGone),
-        (CODE.OUT_OF_RANGE, Malformed),
-        (CODE.UNIMPLEMENTED, Broken),
-        (CODE.INTERNAL, Broken),
+        (CODE.FAILED_PRECONDITION, IdempotencyConflict),
+        (CODE.ABORTED, SnapshotExpired),
+        (CODE.OUT_OF_RANGE, InvalidRequest),
+        (CODE.UNIMPLEMENTED, InternalError),
+        (CODE.INTERNAL, InternalError),
         (CODE.UNAVAILABLE, Unavailable),
-        (CODE.DATA_LOSS, Contradicted),
+        (CODE.DATA_LOSS, DataLoss),
     ],
 )
 def test_every_status_code_has_its_error(code, kind):
@@ -80,8 +80,8 @@ def test_every_status_code_has_its_error(code, kind):
 
 def test_only_errors_that_end_a_payment_for_good_are_refusals():
     kinds = (getattr(client, name) for name in client.__all__)
-    refused = {kind for kind in kinds if isinstance(kind, type) and issubclass(kind, client.Refused)}
-    assert refused == {client.Refused, IdUsed, Malformed, NotAllowed, NotFound}
+    refused = {kind for kind in kinds if isinstance(kind, type) and issubclass(kind, client.Rejected)}
+    assert refused == {client.Rejected, IdempotencyConflict, InvalidRequest, PermissionDenied, NotFound}
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,10 @@ def test_every_error_of_the_library_can_be_pickled():
     """An error that cannot be unpickled leaves a pool of processes waiting forever."""
     named = [*vars(client).values(), *vars(client.errors).values()]
     kinds = {kind for kind in named if isinstance(kind, type) and issubclass(kind, Exception)}
-    for error in [Malformed("said", [("memo", "long")]), *(kind("said") for kind in kinds - {Malformed})]:
+    for error in [
+        InvalidRequest("said", [("memo", "long")]),
+        *(kind("said") for kind in kinds - {InvalidRequest}),
+    ]:
         again = pickle.loads(pickle.dumps(error))
         assert (type(again), str(again), vars(again)) == (type(error), "said", vars(error))
 
@@ -136,4 +139,4 @@ def test_what_a_bank_says_cannot_pass_for_the_words_of_this_program():
 
 def test_unreadable_details_of_an_error_are_ignored():
     error = explain(Failed(CODE.INTERNAL, "x", (("grpc-status-details-bin", b"\xff\xff"),)))
-    assert (type(error), str(error)) == (Broken, "INTERNAL: x")
+    assert (type(error), str(error)) == (InternalError, "INTERNAL: x")

@@ -10,9 +10,9 @@ from dataclasses import replace
 import apsw
 import pytest
 
-from interbank import CannotCancel, Outbox, PaymentRequest, State, new_payment_id
+from interbank import CannotCancel, Outbox, OutboxState, PaymentRequest, new_payment_id
 from interbank import outbox as outbox_module
-from interbank.errors import IdUsed, Malformed
+from interbank.errors import IdempotencyConflict, InvalidRequest
 from nodes.common.failpoints import Order, give_order, obey
 from nodes.storage.sqlite.database import DatabaseUnusable
 
@@ -41,12 +41,12 @@ def test_saved_payments_come_back_complete_and_in_order(outbox):
 
 def test_an_item_goes_from_never_sent_to_unknown_to_its_end_and_no_further(outbox):
     item = outbox.save("alice", request())
-    assert outbox.find("alice", item.request.payment_id).state is State.NEVER_SENT
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.NEVER_SENT
     outbox.mark_sent(item)
-    assert outbox.find("alice", item.request.payment_id).state is State.UNKNOWN
-    outbox.settle(item, State.COMMITTED, "")
-    outbox.settle(item, State.DECLINED, "insufficient_funds")
-    assert outbox.find("alice", item.request.payment_id).state is State.COMMITTED
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
+    outbox.settle(item, OutboxState.COMMITTED, "")
+    outbox.settle(item, OutboxState.DECLINED, "insufficient_funds")
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.COMMITTED
     assert outbox.waiting("alice") == []
 
 
@@ -54,12 +54,12 @@ def test_the_last_unanswered_send_decides_what_may_still_arrive(tmp_path):
     now = [0.0]
     outbox = Outbox(tmp_path / "outbox.db", uptime=lambda: now[0])
     item = outbox.save("alice", request())
-    for at in (0.0, 2.0 * outbox_module.UNDER_WAY_S_MAX):
+    for at in (0.0, 2.0 * outbox_module.IN_FLIGHT_MAX_S):
         now[0] = at
         outbox.mark_sent(item)
     now[0] += 1.0
     earlier = outbox.mark_sent(item)
-    assert earlier.sent_at == 2.0 * outbox_module.UNDER_WAY_S_MAX
+    assert earlier.sent_at == 2.0 * outbox_module.IN_FLIGHT_MAX_S
     assert outbox.may_yet_arrive(earlier)
 
 
@@ -73,7 +73,7 @@ def test_a_send_from_before_a_reboot_may_not_arrive_later_than_any_other(tmp_pat
     earlier = outbox.mark_sent(item)
     assert outbox.may_yet_arrive(earlier)
     outbox.unmark_sent(item, earlier)
-    now[0] = outbox_module.UNDER_WAY_S_MAX + 1.0
+    now[0] = outbox_module.IN_FLIGHT_MAX_S + 1.0
     assert not outbox.may_yet_arrive(outbox.mark_sent(item))
 
 
@@ -82,16 +82,16 @@ def test_items_of_two_users_under_one_id_are_independent(outbox):
     payment_id = of_alice.request.payment_id
     of_bob = outbox.save("bob", request(payment_id))
     outbox.mark_sent(of_bob)
-    assert outbox.find("alice", payment_id).state is State.NEVER_SENT
-    outbox.settle(of_alice, State.DECLINED, "insufficient_funds")
-    assert outbox.find("bob", payment_id).state is State.UNKNOWN
+    assert outbox.find("alice", payment_id).state is OutboxState.NEVER_SENT
+    outbox.settle(of_alice, OutboxState.DECLINED, "insufficient_funds")
+    assert outbox.find("bob", payment_id).state is OutboxState.UNKNOWN
 
 
 def test_a_cancelled_item_is_not_marked_as_sent(outbox):
     item = outbox.save("alice", request())
     outbox.cancel("alice", item.request.payment_id)
-    assert outbox.mark_sent(item).state is State.CANCELLED
-    assert outbox.find("alice", item.request.payment_id).state is State.CANCELLED
+    assert outbox.mark_sent(item).state is OutboxState.CANCELLED
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.CANCELLED
 
 
 def test_an_item_that_is_gone_from_the_outbox_is_not_sent_but_may_still_be_settled(outbox):
@@ -99,29 +99,29 @@ def test_an_item_that_is_gone_from_the_outbox_is_not_sent_but_may_still_be_settl
     outbox.path.unlink()
     with pytest.raises(DatabaseUnusable, match="is no longer in the outbox"):
         outbox.mark_sent(item)
-    outbox.settle(item, State.COMMITTED, "")
+    outbox.settle(item, OutboxState.COMMITTED, "")
     assert outbox.all_items() == []
 
 
 def test_an_expired_item_is_not_marked_as_sent(outbox):
     item = outbox.save("alice", request())
     later = Outbox(outbox.path, clock=lambda: item.saved_at + outbox_module.EXPIRES_AFTER_S + 1)
-    assert later.mark_sent(item).state is State.EXPIRED
-    assert outbox.find("alice", item.request.payment_id).state is State.NEVER_SENT
+    assert later.mark_sent(item).state is OutboxState.EXPIRED
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.NEVER_SENT
 
 
 @pytest.mark.parametrize(
     ("state", "said"),
     [
-        (State.UNKNOWN, "was sent; ask for its outcome"),
-        (State.COMMITTED, "has ended already"),
-        (State.CANCELLED, "has ended already"),
+        (OutboxState.UNKNOWN, "was sent; ask for its outcome"),
+        (OutboxState.COMMITTED, "has ended already"),
+        (OutboxState.CANCELLED, "has ended already"),
     ],
 )
 def test_only_an_item_that_was_never_sent_can_be_cancelled(outbox, state, said):
     item = outbox.save("alice", request())
-    if state is State.CANCELLED:
-        assert outbox.cancel("alice", item.request.payment_id).state is State.CANCELLED
+    if state is OutboxState.CANCELLED:
+        assert outbox.cancel("alice", item.request.payment_id).state is OutboxState.CANCELLED
     else:
         outbox.settle(item, state, "")
     with pytest.raises(CannotCancel, match=said):
@@ -226,7 +226,7 @@ def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, str
     strike("client.outbox.saved", "commit-then-error")
     with pytest.raises(DatabaseUnusable, match="check what is in it before you pay again"):
         outbox.save("alice", request())
-    assert [item.state for item in outbox.waiting("alice")] == [State.NEVER_SENT]
+    assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT]
 
 
 def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, strike):
@@ -234,8 +234,8 @@ def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, strike):
     outbox.mark_sent(item)
     strike("client.outbox.unchanged", "full")
     with pytest.raises(DatabaseUnusable, match="disk is full"):
-        outbox.settle(item, State.COMMITTED, "")
-    assert outbox.find("alice", item.request.payment_id).state is State.UNKNOWN
+        outbox.settle(item, OutboxState.COMMITTED, "")
+    assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 
 
 def test_an_outbox_of_the_first_version_is_upgraded(tmp_path):
@@ -245,17 +245,17 @@ def test_an_outbox_of_the_first_version_is_upgraded(tmp_path):
     connection = apsw.Connection(str(outbox.path))
     connection.execute("ALTER TABLE item DROP COLUMN sent_at; PRAGMA user_version = 1")
     connection.close()
-    assert [item.state for item in outbox.waiting("alice")] == [State.NEVER_SENT, State.UNKNOWN]
+    assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT, OutboxState.UNKNOWN]
     assert not outbox.may_yet_arrive(outbox.mark_sent(kept))
     assert outbox.may_yet_arrive(outbox.mark_sent(sent))
 
 
 def test_saving_a_payment_again_changes_nothing(outbox):
     item = outbox.save("alice", request())
-    outbox.settle(item, State.COMMITTED, "")
-    assert outbox.save("alice", item.request).state is State.COMMITTED
+    outbox.settle(item, OutboxState.COMMITTED, "")
+    assert outbox.save("alice", item.request).state is OutboxState.COMMITTED
     assert len(outbox.all_items()) == 1
-    with pytest.raises(IdUsed):
+    with pytest.raises(IdempotencyConflict):
         outbox.save("alice", replace(item.request, amount_minor=101))
 
 
@@ -279,7 +279,7 @@ def test_threads_that_save_the_same_payment_at_once_save_it_once(outbox):
 
 @pytest.mark.parametrize("fields", [{"amount_minor": 12.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
 def test_what_no_message_can_hold_is_refused_before_it_is_saved_and_not_blamed_on_the_file(outbox, fields):
-    with pytest.raises(Malformed):
+    with pytest.raises(InvalidRequest):
         outbox.save("alice", replace(request(), **fields))
     assert outbox.all_items() == []
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from interbank.sanitize import make_visible
+from interbank.sanitize import escape_unprintable
 from nodes.audit.reconcile import Finding
 
 
@@ -21,7 +21,7 @@ from nodes.audit.reconcile import Finding
     ],
 )
 def test_unprintable_characters_are_escaped(text, shown):
-    assert make_visible(text) == shown
+    assert escape_unprintable(text) == shown
 
 
 def test_audit_findings_contain_no_control_characters():

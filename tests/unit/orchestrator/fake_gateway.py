@@ -4,18 +4,18 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 from interbank import (
-    ActiveLogin,
+    ActiveSession,
     Balance,
     Balances,
-    NotAllowed,
     NotFound,
     Page,
     PaymentResult,
     PaymentView,
+    PermissionDenied,
     Unauthenticated,
     Unavailable,
 )
-from interbank.payments import Session
+from interbank.models import SessionInfo
 
 OPENING = {"alice@HDFC": 500_000, "alice@ICICI": 1_000_000, "bob@HDFC": 300_000}
 
@@ -41,7 +41,7 @@ class FakeGateway:
             raise Unauthenticated("user or password is wrong")
         self._user = user
         self.login_count += 1
-        return Session(user, "customer", datetime.now(UTC) + timedelta(hours=1))
+        return SessionInfo(user, "customer", datetime.now(UTC) + timedelta(hours=1))
 
     def change_password(self, password, new_password):
         session = self.log_in(self._user, password)
@@ -51,7 +51,7 @@ class FakeGateway:
     def logins(self):
         self._require_login()
         now = datetime.now(UTC)
-        return (ActiveLogin(now, now + timedelta(hours=1), "client/shell", is_current=True),)
+        return (ActiveSession(now, now + timedelta(hours=1), "client/shell", is_current=True),)
 
     def log_out(self, *, everywhere=False):
         self._require_login()
@@ -66,7 +66,7 @@ class FakeGateway:
         if as_user not in ("", self._user):
             raise Unauthenticated(f"{as_user} is not logged in")
         if not request.payer_account.startswith(f"{self._user}@"):
-            raise NotAllowed(f"{self._user} may not pay from {request.payer_account}")
+            raise PermissionDenied(f"{self._user} may not pay from {request.payer_account}")
         self.sent.append(request.payment_id)
         self.hold.wait(10)
         if request.payment_id not in self.views:

@@ -65,7 +65,7 @@ def test_help_imports_only_click_and_the_list_of_commands():
     shown = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
     assert "Usage: cluster" in shown.stdout
     loaded = set(shown.stderr.split())
-    ours = {"orchestrator", "orchestrator.cli.main", "orchestrator.output", "orchestrator.output.exit_codes"}
+    ours = {"orchestrator", "orchestrator.cli.main", "orchestrator.output", "orchestrator.output.errors"}
     assert {name for name in loaded if name.startswith(("orchestrator", "nodes", "interbank"))} == ours
     assert {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names == {"orchestrator", "click"}
     assert not loaded & HEAVY_OF_THE_LIBRARY

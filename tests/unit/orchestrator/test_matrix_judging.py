@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from interbank import Outbox, PaymentRequest, PaymentResult, State, new_payment_id
+from interbank import Outbox, OutboxState, PaymentRequest, PaymentResult, new_payment_id
 from interbank.v1.bank_pb2 import CurrencyTotals, GetTotalsResponse
 from interbank.v1.operator_pb2 import CollectTotalsResponse
 from orchestrator.chaos.matrix import judging
@@ -36,7 +36,7 @@ class Ground:
         """Save an item in the outbox and, with ``ends``, its outcome at the gateway."""
         outbox = Outbox(self.folder.outbox)
         item = outbox.save(SHELL_USER, PaymentRequest(new_payment_id(), "eve@HDFC", "ann@SBI", 1, "INR", memo))
-        if state is not State.NEVER_SENT:
+        if state is not OutboxState.NEVER_SENT:
             outbox.settle(item, state, "")
         if ends:
             self.show(item.request.payment_id, ends)
@@ -66,14 +66,14 @@ def totals(in_doubt=0, away=()):
     return SimpleNamespace(banks=[SimpleNamespace(bank="HDFC", in_doubt=in_doubt)], unavailable_banks=away)
 
 
-@pytest.mark.parametrize("state", [State.COMMITTED, State.DECLINED])
+@pytest.mark.parametrize("state", [OutboxState.COMMITTED, OutboxState.DECLINED])
 def test_a_shell_whose_payment_ended_once_passes(ground, state):
     ground.save(state, ends=state.name.lower())
-    ground.save(State.UNKNOWN, memo="of another cell")
+    ground.save(OutboxState.UNKNOWN, memo="of another cell")
     assert list(find_shell_faults(ground, MEMO, "paid", is_saved=True)) == []
 
 
-@pytest.mark.parametrize("state", [State.NEVER_SENT, State.UNKNOWN])
+@pytest.mark.parametrize("state", [OutboxState.NEVER_SENT, OutboxState.UNKNOWN])
 def test_a_payment_still_waiting_in_the_outbox_is_reported(ground, state):
     payment_id = ground.save(state)
     assert list(find_shell_faults(ground, MEMO, "", is_saved=True)) == [
@@ -83,14 +83,15 @@ def test_a_payment_still_waiting_in_the_outbox_is_reported(ground, state):
 
 def test_a_payment_made_twice_is_reported(ground):
     for _ in range(2):
-        ground.save(State.COMMITTED, ends="committed")
+        ground.save(OutboxState.COMMITTED, ends="committed")
     assert list(find_shell_faults(ground, MEMO, "", is_saved=True)) == [
         "one payment of the shell was made 2 times"
     ]
 
 
 @pytest.mark.parametrize(
-    ("state", "ends"), [(State.COMMITTED, ""), (State.COMMITTED, "declined"), (State.EXPIRED, "committed")]
+    ("state", "ends"),
+    [(OutboxState.COMMITTED, ""), (OutboxState.COMMITTED, "declined"), (OutboxState.EXPIRED, "committed")],
 )
 def test_an_outbox_that_disagrees_with_the_gateway_is_reported(ground, state, ends):
     payment_id = ground.save(state, ends=ends)
@@ -99,14 +100,14 @@ def test_an_outbox_that_disagrees_with_the_gateway_is_reported(ground, state, en
 
 
 def test_a_saved_payment_that_is_nowhere_is_reported(ground):
-    ground.save(State.COMMITTED, memo="of another cell")
+    ground.save(OutboxState.COMMITTED, memo="of another cell")
     assert list(find_shell_faults(ground, MEMO, "", is_saved=False)) == []
     lost = ["the payment that the shell had saved is lost"]
     assert list(find_shell_faults(ground, MEMO, "", is_saved=True)) == lost
 
 
 def test_a_payment_missing_from_the_outbox_and_a_traceback_are_reported(ground):
-    ground.save(State.UNKNOWN, memo="of another cell")
+    ground.save(OutboxState.UNKNOWN, memo="of another cell")
     ground.show("p1", "committed")
     said = ["a shell printed a traceback", "p1 was made, but the outbox does not have it"]
     assert list(find_shell_faults(ground, MEMO, "Traceback (most recent call last)", is_saved=False)) == said

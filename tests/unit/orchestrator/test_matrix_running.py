@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from interbank import PaymentResult
-from interbank.errors import IdUsed
+from interbank.errors import IdempotencyConflict
 from orchestrator.chaos.crashing import Crash, find_point
 from orchestrator.chaos.matrix import load as load_module
 from orchestrator.chaos.matrix import running
@@ -97,7 +97,7 @@ def test_a_caller_with_an_impossible_answer_or_none_fails_the_run(monkeypatch, k
     monkeypatch.setattr(load_module, "_SETTLES_WITHIN_S", 30.0 if kind == "refused" else 0.1)
 
     def pay(_):
-        raise IdUsed("amount_minor differs") if kind == "refused" else load_module.ClientError("away")
+        raise IdempotencyConflict("amount_minor differs") if kind == "refused" else load_module.ClientError("away")
 
     client = SimpleNamespace(pay=pay)
     load = Load(SimpleNamespace(password="pw", connect=lambda _: client))

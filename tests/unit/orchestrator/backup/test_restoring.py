@@ -13,7 +13,7 @@ import apsw
 import pytest
 from click.testing import CliRunner
 
-from interbank import Outbox, PaymentRequest, State, Unavailable, new_payment_id
+from interbank import Outbox, OutboxState, PaymentRequest, Unavailable, new_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 from orchestrator.cli.restore import restore
@@ -112,16 +112,18 @@ def test_the_shell_sends_what_waits_now_and_nothing_that_was_cancelled_or_ended_
 
     then = [queue(), queue(), queue()] if is_in_backup else []
     if then:
-        outbox.settle(then[0], State.REFUSED, "")
+        outbox.settle(then[0], OutboxState.REJECTED, "")
     backup, _ = save(folder)
     if then:
         outbox.cancel("alice", then[1].request.payment_id)
-        outbox.settle(then[2], State.COMMITTED, "")
-    outbox.settle(queue(), State.COMMITTED, "")
+        outbox.settle(then[2], OutboxState.COMMITTED, "")
+    outbox.settle(queue(), OutboxState.COMMITTED, "")
     waits = queue()
     restore_backup(folder, backup)
     assert outbox.waiting("alice") == [waits]
-    assert [item.state for item in outbox.items("alice")] == [State.REFUSED, State.NEVER_SENT][-1 - is_in_backup :]
+    assert [item.state for item in outbox.items("alice")] == [OutboxState.REJECTED, OutboxState.NEVER_SENT][
+        -1 - is_in_backup :
+    ]
 
 
 def test_a_payment_cancelled_since_the_backup_stays_so_when_it_is_restored_twice(folder):

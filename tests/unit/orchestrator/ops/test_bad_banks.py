@@ -3,7 +3,7 @@
 from contextlib import nullcontext
 from types import SimpleNamespace
 
-from interbank import NotAllowed
+from interbank import PermissionDenied
 from nodes.audit.checks import Money
 from orchestrator.ops import operator_line
 from orchestrator.ops.auditing import describe_money
@@ -12,7 +12,7 @@ from orchestrator.ops.auditing import describe_money
 def test_the_other_banks_answers_are_shown_whatever_error_one_gives(monkeypatch):
     def ask(bank):
         if bank == "SBI":
-            raise NotAllowed("SBI says: go away")
+            raise PermissionDenied("SBI says: go away")
         return "nothing in doubt"
 
     monkeypatch.setattr(operator_line, "call_bank", lambda _, name: nullcontext(name))

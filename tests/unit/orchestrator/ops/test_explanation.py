@@ -5,7 +5,7 @@ import json
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank import Item, PaymentRequest, State
+from interbank import OutboxItem, OutboxState, PaymentRequest
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.models import Outcome, Reason
 from orchestrator.ops.explain import Evidence, conclude, make_timeline
@@ -43,7 +43,7 @@ def bank(name, state, reason=Reason.NONE, at_us=11_000_000, epoch=3):
 
 
 def item(state, reason=""):
-    return Item("alice", REQUEST, state, reason, 9.0)
+    return OutboxItem("alice", REQUEST, state, reason, 9.0)
 
 
 def event(second, node, event, text):
@@ -73,19 +73,19 @@ SENTENCES = [
     ("voted for an earlier try", Evidence(ID, trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD), bank("HDFC", HELD, epoch=2)], events=[FROZEN]), "It is in flight: the vote of HDFC is missing (HDFC: chaos: paused and held: process 7 frozen)."),
     ("in doubt", Evidence(ID, banks=[bank("HDFC", HELD)], silent={"gateway": "it does not answer"}), "It is in doubt: HDFC voted yes, and will do as the gateway decides; the gateway cannot be asked (it does not answer)."),
     ("lost", Evidence(ID, banks=[bank("HDFC", HELD), bank("ICICI", HELD)], judged="it was lost"), "It is in doubt: HDFC and ICICI voted yes, and the gateway says: it was lost."),
-    ("heard committed, lost", Evidence(ID, item(State.COMMITTED), banks=[bank("HDFC", HELD)], judged="it was lost"), "It was paid: the client was told so, which is final; not all of its banks have heard, and the gateway says: it was lost."),
+    ("heard committed, lost", Evidence(ID, item(OutboxState.COMMITTED), banks=[bank("HDFC", HELD)], judged="it was lost"), "It was paid: the client was told so, which is final; not all of its banks have heard, and the gateway says: it was lost."),
     ("committed by hand", Evidence(ID, trace=trace(Outcome.COMMITTED, resolution="eve: sent")), "It was paid: an operator settled it (eve: sent)."),
     ("aborted by hand", Evidence(ID, trace=trace(Outcome.DECLINED, Reason.ABORTED_BY_BANK, "eve: lost")), "It was not paid: an operator settled it (eve: lost)."),
-    ("never sent", Evidence(ID, item(State.NEVER_SENT), silent={"gateway": "it does not answer"}), "It has not begun: it waits in the outbox; the gateway cannot be asked (it does not answer)."),
-    ("unknown", Evidence(ID, item(State.UNKNOWN)), "It was sent, but the client does not know its outcome; the client asks again until the gateway answers."),
+    ("never sent", Evidence(ID, item(OutboxState.NEVER_SENT), silent={"gateway": "it does not answer"}), "It has not begun: it waits in the outbox; the gateway cannot be asked (it does not answer)."),
+    ("unknown", Evidence(ID, item(OutboxState.UNKNOWN)), "It was sent, but the client does not know its outcome; the client asks again until the gateway answers."),
     ("posted, the gateway away", Evidence(ID, banks=[bank("HDFC", POSTED), bank("ICICI", HELD)], silent={"gateway": "it does not answer"}), "It was paid: HDFC posted it, which only the gateway can have decided; the gateway cannot be asked (it does not answer)."),
-    ("heard committed, all away", Evidence(ID, item(State.COMMITTED), silent={"gateway": "it does not answer"}), "It was paid: the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
-    ("heard declined, all away", Evidence(ID, item(State.DECLINED, "insufficient_funds"), silent={"gateway": "it does not answer"}), "It was not paid (insufficient funds): the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
+    ("heard committed, all away", Evidence(ID, item(OutboxState.COMMITTED), silent={"gateway": "it does not answer"}), "It was paid: the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
+    ("heard declined, all away", Evidence(ID, item(OutboxState.DECLINED, "insufficient_funds"), silent={"gateway": "it does not answer"}), "It was not paid (insufficient funds): the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
     ("posted at one bank, no record", Evidence(ID, banks=[bank("SBI", POSTED)]), "SBI says that it was paid, but nobody else has a record of it: either the gateway's file is an old copy, or that is untrue; see `cluster audit`."),
-    ("heard committed, no record", Evidence(ID, item(State.COMMITTED)), "It was paid: the client was told so, which is final; the gateway has no record of it, as if its file were an old copy: see `cluster audit`."),
-    ("heard committed, held, the gateway away", Evidence(ID, item(State.COMMITTED), banks=[bank("HDFC", HELD)], silent={"gateway": "it does not answer"}), "It was paid: the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
-    ("cancelled", Evidence(ID, item(State.CANCELLED)), "It was never started: the client's outbox has it as cancelled."),
-    ("refused", Evidence(ID, item(State.REFUSED, "no such bank")), "It was never started: the client's outbox has it as refused (no such bank)."),
+    ("heard committed, no record", Evidence(ID, item(OutboxState.COMMITTED)), "It was paid: the client was told so, which is final; the gateway has no record of it, as if its file were an old copy: see `cluster audit`."),
+    ("heard committed, held, the gateway away", Evidence(ID, item(OutboxState.COMMITTED), banks=[bank("HDFC", HELD)], silent={"gateway": "it does not answer"}), "It was paid: the client was told so, which is final; the gateway cannot be asked (it does not answer)."),
+    ("cancelled", Evidence(ID, item(OutboxState.CANCELLED)), "It was never started: the client's outbox has it as cancelled."),
+    ("refused", Evidence(ID, item(OutboxState.REJECTED, "no such bank")), "It was never started: the client's outbox has it as rejected (no such bank)."),
 ]  # fmt: skip
 
 
@@ -104,7 +104,7 @@ def test_every_decline_reason_has_a_text(reason):
 def test_the_timeline_merges_all_records_of_a_payment():
     evidence = Evidence(
         ID,
-        item(State.COMMITTED),
+        item(OutboxState.COMMITTED),
         trace(Outcome.COMMITTED),
         [bank("ICICI", POSTED, at_us=13_000_000)],
         lines=[
@@ -154,8 +154,8 @@ def test_an_event_without_text_is_shown_by_its_name():
 
 def test_events_long_after_a_payment_has_ended_are_left_out():
     later = event(40, "SBI", "exited", "long afterwards")
-    ended = Evidence(ID, item(State.COMMITTED), silent={"gateway": "it does not answer"}, events=[later])
-    waits = Evidence(ID, item(State.UNKNOWN), silent={"gateway": "it does not answer"}, events=[later])
+    ended = Evidence(ID, item(OutboxState.COMMITTED), silent={"gateway": "it does not answer"}, events=[later])
+    waits = Evidence(ID, item(OutboxState.UNKNOWN), silent={"gateway": "it does not answer"}, events=[later])
     assert [moment.who for moment in make_timeline(ended)] == ["client"]
     assert [moment.who for moment in make_timeline(waits)] == ["client", "SBI"]
 

@@ -11,13 +11,13 @@ import pytest
 
 from interbank import (
     Balances,
-    Contradicted,
-    Item,
-    Malformed,
+    DataLoss,
+    InvalidRequest,
     Outbox,
+    OutboxItem,
+    OutboxState,
     OutcomeUnknown,
     PaymentRequest,
-    State,
     Unavailable,
     new_payment_id,
 )
@@ -142,7 +142,7 @@ def test_a_saved_payment_is_shown_as_unknown_when_the_outbox_cannot_be_read(desk
     assert "disk I/O error" in render_text(sent)[0]
     monkeypatch.undo()
     desk.do("outbox send")
-    assert desk.outbox.find("alice", sent.item.request.payment_id).state is State.COMMITTED
+    assert desk.outbox.find("alice", sent.item.request.payment_id).state is OutboxState.COMMITTED
 
 
 def test_a_user_without_accounts_is_told_so():
@@ -159,7 +159,7 @@ def test_a_user_without_accounts_is_told_so():
 )
 def test_a_payment_queued_behind_one_to_another_bank_says_so(bank, said):
     request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
-    item = Item("alice", request, State.NEVER_SENT, "", 0.0)
+    item = OutboxItem("alice", request, OutboxState.NEVER_SENT, "", 0.0)
     assert said in describe_item(item, f"{bank} is away; nothing was begun")
 
 
@@ -182,7 +182,7 @@ def test_payments_made_while_the_gateway_is_away_are_sent_in_order_later(alice):
     alice.gateway.is_away = False
     alice.do("outbox send")
     assert alice.gateway.sent == ids
-    assert [item.state for item in alice.outbox.items("alice")] == [State.COMMITTED] * 3
+    assert [item.state for item in alice.outbox.items("alice")] == [OutboxState.COMMITTED] * 3
     assert len(alice.session.waiting.items) == 0
 
 
@@ -195,10 +195,10 @@ def test_payments_can_be_queued_before_the_gateway_accepts_the_login(desk, error
 
     desk.gateway.log_in = fail
     assert desk.do("login alice") == NamedOnly("alice")
-    assert desk.do("pay bob@HDFC 1 from ICICI").item.state is State.NEVER_SENT
+    assert desk.do("pay bob@HDFC 1 from ICICI").item.state is OutboxState.NEVER_SENT
     assert desk.gateway.sent == []
     desk.gateway.log_in, desk.gateway.is_away = log_in, False
-    assert desk.next_told().state is State.COMMITTED
+    assert desk.next_told().state is OutboxState.COMMITTED
     assert desk.session.is_logged_in
 
 
@@ -216,7 +216,7 @@ def test_an_unanswered_payment_is_unknown_and_retried_with_the_same_id(alice):
     sent = alice.do("pay bob@HDFC 1 from ICICI")
     payment_id = sent.item.request.payment_id
     assert render_text(sent)[0].startswith(f"Sent, answer unknown: {payment_id}")
-    assert alice.next_told().state is State.COMMITTED
+    assert alice.next_told().state is OutboxState.COMMITTED
     assert alice.gateway.sent == [payment_id, payment_id]
     assert alice.gateway.balances_minor["bob@HDFC"] == 300_100
 
@@ -227,7 +227,7 @@ def test_a_shell_can_pay_after_its_outbox_was_deleted(alice):
     alice.outbox.path.unlink()
     wait_until(alice.outbox.path.exists, "another try")
     alice.gateway.is_away = False
-    assert alice.do("pay bob@HDFC 2 from ICICI").item.state is State.COMMITTED
+    assert alice.do("pay bob@HDFC 2 from ICICI").item.state is OutboxState.COMMITTED
     assert len(alice.gateway.sent) == 1
 
 
@@ -237,14 +237,14 @@ def test_a_payment_that_needs_the_operator_says_so_and_blocks_no_other(alice):
     def contradict(request, **options):
         asked.append(request.payment_id)
         if request.memo == "rent" and len(asked) < 3:
-            raise Contradicted("HDFC's record of this payment contradicts the gateway's; ask the operator")
+            raise DataLoss("HDFC's record of this payment contradicts the gateway's; ask the operator")
         return pay(request, **options)
 
     alice.gateway.pay = contradict
     rent = alice.do('pay bob@HDFC 7 from ICICI memo "rent"')
-    assert (rent.item.state, rent.trouble.partition("; ")[2]) == (State.UNKNOWN, "ask the operator")
+    assert (rent.item.state, rent.trouble.partition("; ")[2]) == (OutboxState.UNKNOWN, "ask the operator")
     other = alice.do("pay bob@HDFC 8 from ICICI")
-    assert other.item.state is State.COMMITTED
+    assert other.item.state is OutboxState.COMMITTED
     assert asked == [rent.item.request.payment_id] * 2 + [other.item.request.payment_id], "once in each round"
     alice.do("outbox send")
     wait_until(lambda: not alice.outbox.waiting("alice"), "its end")
@@ -259,7 +259,7 @@ def test_payments_left_by_a_dead_shell_are_shown_and_sent_at_the_next_login(open
     logged_in = later.do("login alice")
     assert [item.request.payment_id for item in logged_in.waiting] == [left]
     assert left in "\n".join(render_text(logged_in))
-    assert later.next_told().state is State.COMMITTED
+    assert later.next_told().state is OutboxState.COMMITTED
 
 
 def test_a_new_payment_waits_for_its_own_outcome_while_an_older_one_is_sent(open_desk, alice):
@@ -269,13 +269,13 @@ def test_a_new_payment_waits_for_its_own_outcome_while_an_older_one_is_sent(open
     alice.gateway.is_away = False
     later = open_desk(alice.gateway)
     later.do("login alice")
-    assert later.do("pay bob@HDFC 2 from ICICI").item.state is State.COMMITTED
+    assert later.do("pay bob@HDFC 2 from ICICI").item.state is OutboxState.COMMITTED
 
 
 def test_a_waiting_payment_sent_by_another_shell_is_still_reported(alice):
     alice.gateway.is_away = True
     left = alice.do("pay bob@HDFC 1 from ICICI").item
-    Outbox(alice.outbox.path).settle(left, State.COMMITTED, "")  # as the other shell does
+    Outbox(alice.outbox.path).settle(left, OutboxState.COMMITTED, "")  # as the other shell does
     alice.gateway.is_away = False
     assert alice.next_told().request == left.request
     assert (alice.gateway.sent, alice.told.empty(), alice.session.waiting.items) == ([], True, ())
@@ -305,7 +305,7 @@ def test_any_new_login_sends_the_payments_that_waited_for_one(open_desk):
     assert not desk.do("pay bob@HDFC 1 from ICICI").item.state.is_final
     assert desk.session.is_login_needed
     desk.do("balance")
-    assert desk.next_told().state is State.COMMITTED
+    assert desk.next_told().state is OutboxState.COMMITTED
     assert not desk.session.is_login_needed
 
 
@@ -336,14 +336,14 @@ def test_an_interrupted_wait_loses_no_payment(alice):
     with pytest.raises(KeyboardInterrupt):
         alice.do("pay bob@HDFC 1 from ICICI")
     alice.gateway.hold.set()
-    assert alice.next_told().state is State.COMMITTED
+    assert alice.next_told().state is OutboxState.COMMITTED
 
 
 def test_an_expired_login_is_renewed_if_the_password_is_at_hand(alice):
     alice.gateway.expire()
     assert alice.say("balance HDFC").endswith("₹5,000.00")
     alice.gateway.expire()
-    assert alice.do("pay bob@HDFC 1 from ICICI").item.state is State.COMMITTED
+    assert alice.do("pay bob@HDFC 1 from ICICI").item.state is OutboxState.COMMITTED
     assert alice.gateway.login_count == 3
 
 
@@ -354,7 +354,7 @@ def test_an_interactive_user_is_asked_to_renew_an_expired_login(open_desk):
     desk.gateway.expire()
     desk.do("balance HDFC")
     desk.gateway.expire()
-    assert desk.do("pay bob@HDFC 1 from ICICI").item.state is State.COMMITTED
+    assert desk.do("pay bob@HDFC 1 from ICICI").item.state is OutboxState.COMMITTED
     assert asked == ["alice"] * 3
 
 
@@ -364,7 +364,7 @@ def test_a_wrong_password_is_not_retried_automatically(open_desk):
     desk.do("login alice")
     desk.gateway.is_away = False
     sent = desk.do("pay bob@HDFC 1 from ICICI")
-    assert sent.item.state is State.NEVER_SENT
+    assert sent.item.state is OutboxState.NEVER_SENT
     assert not desk.session.is_logged_in
     assert desk.gateway.sent == []
 
@@ -467,11 +467,14 @@ def test_payments_left_at_logout_are_not_sent_as_the_next_user(open_desk, monkey
     desk.do("login bob")
     desk.gateway.hold.set()
     sending.join(DEADLINE_S)
-    assert [item.state for item in desk.outbox.items("alice")] == [State.COMMITTED, *[State.NEVER_SENT] * 2]
+    assert [item.state for item in desk.outbox.items("alice")] == [
+        OutboxState.COMMITTED,
+        *[OutboxState.NEVER_SENT] * 2,
+    ]
     assert desk.told.empty(), "bob is not told what alice has paid"
     desk.do("logout")
     assert len(desk.do("login alice").waiting) == 2
-    assert [desk.next_told().state for _ in range(2)] == [State.COMMITTED] * 2
+    assert [desk.next_told().state for _ in range(2)] == [OutboxState.COMMITTED] * 2
 
 
 def test_a_login_renewed_during_logout_ends_as_well(desk, monkeypatch):
@@ -526,7 +529,7 @@ def test_watch_remembers_only_the_newest_page(alice, monkeypatch):
 
 def test_a_refusal_by_the_gateway_uses_the_words_that_the_user_typed(desk):
     def refuse(_, **__):
-        raise Malformed("amount_minor: is more than this gateway takes", [])
+        raise InvalidRequest("amount_minor: is more than this gateway takes", [])
 
     desk.gateway.pay = refuse
     desk.do("login alice")
@@ -542,11 +545,11 @@ def test_a_script_can_cancel_a_waiting_payment_before_it_is_sent(open_desk, alic
     script = open_desk(alice.gateway)
     script.session.sends_at_login = False
     script.do("login alice")
-    assert script.do(f"outbox cancel {taken_back}").item.state is State.CANCELLED
+    assert script.do(f"outbox cancel {taken_back}").item.state is OutboxState.CANCELLED
     script.session.finish()
     script.session.close()
     assert alice.gateway.sent[-1] == kept
-    assert script.outbox.find("alice", kept).state is State.COMMITTED
+    assert script.outbox.find("alice", kept).state is OutboxState.COMMITTED
 
 
 @pytest.mark.parametrize("send", [lambda desk: desk.session.finish(), lambda desk: desk.do("outbox send")])

@@ -259,7 +259,7 @@ def test_a_long_memo_cannot_wrap_into_a_forged_payment(room, capsys, monkeypatch
         room.gateway.pay(PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR", memo))
     capsys.readouterr()
     room.run("history -n 100")
-    shown = capsys.readouterr().out.splitlines()
+    shown = click.unstyle(capsys.readouterr().out).splitlines()
     assert max(map(get_cwidth, shown)) <= max(columns, 6)
     assert sum(not line.startswith(" ") for line in shown) == len(["TIME", *memos])
 

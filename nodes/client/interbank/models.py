@@ -8,7 +8,7 @@ from typing import Literal, cast
 import uuid_utils
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank.errors import Malformed
+from interbank.errors import InvalidRequest
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.models import Outcome, Reason
@@ -17,7 +17,7 @@ OutcomeName = Literal["pending", "committed", "declined"]
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class SessionInfo:
     """The logged-in user, and when the login expires."""
 
     user: str
@@ -26,7 +26,7 @@ class Session:
 
 
 @dataclass(frozen=True, slots=True)
-class ActiveLogin:
+class ActiveSession:
     """A valid login; ``certificate`` names the one it was made with, such as ``client/shell``."""
 
     since: datetime
@@ -77,7 +77,7 @@ class PaymentView:
     created_at: datetime
     decided_at: datetime | None
 
-    def fulfils(self, request: PaymentRequest) -> bool:
+    def fulfills(self, request: PaymentRequest) -> bool:
         """Tell whether every field of this payment matches the request, whatever its outcome.
 
         A payment without a memo matches any memo: a gateway recovered from its banks' books has lost them.
@@ -119,10 +119,10 @@ def new_payment_id() -> str:
 
 
 def write_payment(request: PaymentRequest) -> pb.PayRequest:
-    """Build the message for a payment; raises `Malformed` if a field has the wrong type or does not fit."""
+    """Build the message for a payment; raises `InvalidRequest` if a field has the wrong type or does not fit."""
     if not isinstance(request.payment_id, str):
         # protobuf accepts bytes and None as text; the answer would then carry a different id than the request.
-        raise Malformed("payment_id: must be text", [("payment_id", "must be text")])
+        raise InvalidRequest("payment_id: must be text", [("payment_id", "must be text")])
     try:
         return pb.PayRequest(
             payment_id=request.payment_id,
@@ -133,7 +133,7 @@ def write_payment(request: PaymentRequest) -> pb.PayRequest:
             memo=request.memo,
         )
     except (TypeError, ValueError) as error:
-        raise Malformed(f"the payment cannot be encoded: {error}", ()) from error
+        raise InvalidRequest(f"the payment cannot be encoded: {error}", ()) from error
 
 
 def read_result(answer: pb.PayResponse | pb.PayResult) -> PaymentResult:
@@ -143,15 +143,15 @@ def read_result(answer: pb.PayResponse | pb.PayResult) -> PaymentResult:
     )
 
 
-def read_session(answer: pb.LoginResponse) -> Session:
+def read_session(answer: pb.LoginResponse) -> SessionInfo:
     """Return the session in an answer."""
     role = access_pb2.Role.Name(answer.role).removeprefix("ROLE_").lower()
-    return Session(answer.user, role, _read_time(answer.expires_at))
+    return SessionInfo(answer.user, role, _read_time(answer.expires_at))
 
 
-def read_login(login: pb.Session) -> ActiveLogin:
+def read_login(login: pb.Session) -> ActiveSession:
     """Return one of the logins in an answer."""
-    return ActiveLogin(
+    return ActiveSession(
         _read_time(login.created_at), _read_time(login.expires_at), login.certificate, login.is_current
     )
 

@@ -9,16 +9,16 @@ from typing import Any, Self, TypeVar
 
 from interbank.async_client import AsyncClient
 from interbank.client import PAY_TIMEOUT_S
-from interbank.errors import Closed, OutcomeUnknown
+from interbank.errors import ClientClosed, OutcomeUnknown
 from interbank.fork_guard import require_unforked
-from interbank.payments import Balances, Page, PaymentRequest, PaymentResult, PaymentView, Session
+from interbank.models import Balances, Page, PaymentRequest, PaymentResult, PaymentView, SessionInfo
 from interbank.tls import Tls
 from nodes.common.tasks import cancel_all
 
 Answer = TypeVar("Answer")
 
 
-class SharedClient:
+class ThreadedClient:
     """An `AsyncClient` on an event loop of its own, for any number of threads; it raises the same errors.
 
     After it was used, no client works in processes forked from this one: see `interbank`.
@@ -57,7 +57,7 @@ class SharedClient:
         await self._client.close()
         await cancel_all(*asyncio.all_tasks() - {asyncio.current_task()})
 
-    def log_in(self, user: str, password: str) -> Session:
+    def log_in(self, user: str, password: str) -> SessionInfo:
         """Log in, like `AsyncClient.log_in`."""
         return self._run(self._client.log_in(user, password))
 
@@ -87,11 +87,11 @@ class SharedClient:
         if os.getpid() != self._pid:
             work.close()
             require_unforked()
-            raise Closed("this client belongs to another process: make another in this one")
+            raise ClientClosed("this client belongs to another process: make another in this one")
         with self._closing:
             if self._is_closed:
                 work.close()
-                raise Closed("this client was closed: make another")
+                raise ClientClosed("this client was closed: make another")
             asked = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
             return asked.result()

@@ -27,22 +27,22 @@ from tenacity import (
 
 from interbank.client import Client
 from interbank.errors import (
-    Broken,
+    ClientClosed,
     ClientError,
-    Closed,
-    Contradicted,
-    NotAllowed,
+    DataLoss,
+    InternalError,
     NotFound,
     NotStarted,
     OutcomeUnknown,
-    Refused,
+    PermissionDenied,
+    Rejected,
     TlsError,
     Unauthenticated,
     Unavailable,
 )
-from interbank.outbox import Earlier, Item, Outbox, State
-from interbank.payments import PaymentResult
-from interbank.shared_client import SharedClient
+from interbank.models import PaymentResult
+from interbank.outbox import Earlier, Outbox, OutboxItem, OutboxState
+from interbank.threaded_client import ThreadedClient
 from nodes.common.failpoints import failpoint
 from nodes.storage.sqlite.database import DatabaseUnusable
 
@@ -50,18 +50,18 @@ _WAIT_FIRST_S = 0.2
 _WAIT_MAX_S = 5.0
 _LOCK_POLL_S = 0.05
 _ENDED_UNSENT = "it ended before it was sent"
-_NOTHING_BEGUN = (NotStarted, Unauthenticated, TlsError, Closed)
+_NOTHING_BEGUN = (NotStarted, Unauthenticated, TlsError, ClientClosed)
 """Errors after which an item is as it was before the send: if it never arrived, it can be cancelled or expire."""
 
 
 class Verdict(NamedTuple):
     """What to do with an item: settle it in ``state`` for ``reason``; if ``state`` is None, try again."""
 
-    state: State | None
+    state: OutboxState | None
     reason: str
 
 
-class Undelivered(Exception):
+class DeliveryError(Exception):
     """Nothing more can be sent now; ``__cause__`` says why."""
 
 
@@ -76,15 +76,15 @@ def judge(answer: PaymentResult | ClientError) -> Verdict:
     """
     match answer:
         case PaymentResult(outcome="committed"):
-            return Verdict(State.COMMITTED, "")
+            return Verdict(OutboxState.COMMITTED, "")
         case PaymentResult(outcome="declined", reason=reason):
-            return Verdict(State.DECLINED, reason)
-        case Refused():
-            return Verdict(State.REFUSED, str(answer))
-        case PaymentResult() | Unavailable() | OutcomeUnknown() | Broken():
+            return Verdict(OutboxState.DECLINED, reason)
+        case Rejected():
+            return Verdict(OutboxState.REJECTED, str(answer))
+        case PaymentResult() | Unavailable() | OutcomeUnknown() | InternalError():
             return Verdict(None, str(answer))
         case _:
-            raise Undelivered(str(answer)) from (answer if isinstance(answer, Exception) else None)
+            raise DeliveryError(str(answer)) from (answer if isinstance(answer, Exception) else None)
 
 
 def lock_path(outbox: Outbox, user: str) -> Path:
@@ -93,7 +93,7 @@ def lock_path(outbox: Outbox, user: str) -> Path:
     return path.with_name(f"{path.name}.{user}.delivering")
 
 
-class Delivery:
+class OutboxSender:
     """Delivers one user's items through a client that is logged in as that user.
 
     Order is kept, since a payment may need the money that an earlier one brings. So while one item's bank is away,
@@ -106,23 +106,23 @@ class Delivery:
     def __init__(
         self,
         outbox: Outbox,
-        client: Client | SharedClient,
+        client: Client | ThreadedClient,
         user: str,
-        report: Callable[[Item, str], None] = lambda *_: None,
+        report: Callable[[OutboxItem, str], None] = lambda *_: None,
     ) -> None:
         self._outbox = outbox
         self._client = client
         self._user = user
         self._report = report
 
-    def deliver_all(self, *, until: Event, patience_s: float = math.inf) -> list[Item]:
+    def deliver_all(self, *, until: Event, patience_s: float = math.inf) -> list[OutboxItem]:
         """Send all waiting items in order; return what became of each.
 
         Stops when ``until`` is set (after the answer to a send in flight), or when one item has failed for
-        ``patience_s``; the rest keeps waiting. Raises `Undelivered` when no retry can help, and
+        ``patience_s``; the rest keeps waiting. Raises `DeliveryError` when no retry can help, and
         `DatabaseUnusable` as the outbox does.
         """
-        ended: list[Item] = []
+        ended: list[OutboxItem] = []
         with self._alone(until, patience_s) as is_alone:
             for item in self._outbox.waiting(self._user) if is_alone else ():
                 settled = self._deliver(item, until, patience_s)
@@ -131,7 +131,7 @@ class Delivery:
                 ended.append(settled)
         return ended
 
-    def _deliver(self, item: Item, until: Event, patience_s: float) -> Item | None:
+    def _deliver(self, item: OutboxItem, until: Event, patience_s: float) -> OutboxItem | None:
         """Send one item until its outcome is known; return None if that took too long or ``until`` is set."""
         if until.is_set():
             return None
@@ -152,10 +152,10 @@ class Delivery:
         except _TryAgain:
             return None
 
-    def _try(self, item: Item) -> Item:
+    def _try(self, item: OutboxItem) -> OutboxItem:
         failpoint("client.delivery.unmarked")
         earlier = self._outbox.mark_sent(item)
-        if earlier.state is State.EXPIRED:
+        if earlier.state is OutboxState.EXPIRED:
             return self._expire(item)  # while earlier attempts failed
         if earlier.state.is_final:
             return self._as(item, earlier.state, _ENDED_UNSENT)
@@ -166,23 +166,23 @@ class Delivery:
         except ClientError as error:
             answer = error
         failpoint("client.delivery.answered-unsettled")
-        stands = State.UNKNOWN
+        stands = OutboxState.UNKNOWN
         if isinstance(answer, _NOTHING_BEGUN):
             self._outbox.unmark_sent(item, earlier)
             stands = earlier.state
         state, reason = judge(answer)
-        if state is State.REFUSED and earlier.state is State.UNKNOWN:
+        if state is OutboxState.REJECTED and earlier.state is OutboxState.UNKNOWN:
             state, reason = self._look_back(item, earlier, reason)
             if state is None:
                 self._outbox.unmark_sent(item, earlier)
         if state is None:
-            if isinstance(answer, Contradicted):
+            if isinstance(answer, DataLoss):
                 return self._as(item, stands, reason)
             self._report(self._as(item, stands, reason), reason)
             raise _TryAgain(reason)
         return self._settle(item, state, reason)
 
-    def _look_back(self, item: Item, earlier: Earlier, reason: str) -> Verdict:
+    def _look_back(self, item: OutboxItem, earlier: Earlier, reason: str) -> Verdict:
         """Decide on an item that is refused now but was sent before.
 
         The earlier send may have been accepted, or may still arrive.
@@ -195,19 +195,19 @@ class Delivery:
         except NotFound:
             if may_arrive:
                 return Verdict(None, f"{reason}; it was sent before, got no answer, and may still arrive")
-            return Verdict(State.REFUSED, reason)
+            return Verdict(OutboxState.REJECTED, reason)
         except ClientError as error:
-            return judge(error) if not isinstance(error, NotAllowed) else Verdict(None, str(error))
-        if not view.fulfils(item.request):
+            return judge(error) if not isinstance(error, PermissionDenied) else Verdict(None, str(error))
+        if not view.fulfills(item.request):
             # Another payment has this id. While it is in flight, it may still come to nothing.
-            return Verdict(None if view.outcome == "pending" else State.REFUSED, reason)
+            return Verdict(None if view.outcome == "pending" else OutboxState.REJECTED, reason)
         return judge(PaymentResult(view.payment_id, view.outcome, view.reason, replayed=True))
 
-    def _expire(self, item: Item) -> Item:
+    def _expire(self, item: OutboxItem) -> OutboxItem:
         failpoint("client.delivery.expired")
-        return self._settle(item, State.EXPIRED, "waited for more than a day and was never sent")
+        return self._settle(item, OutboxState.EXPIRED, "waited for more than a day and was never sent")
 
-    def _settle(self, item: Item, state: State, reason: str) -> Item:
+    def _settle(self, item: OutboxItem, state: OutboxState, reason: str) -> OutboxItem:
         earlier = self._outbox.settle(item, state, reason)
         if earlier is not None and earlier.state.is_final:
             return self._as(item, earlier.state, _ENDED_UNSENT)  # cancelled while another item was being sent
@@ -217,8 +217,8 @@ class Delivery:
         return settled
 
     @staticmethod
-    def _as(item: Item, state: State, reason: str) -> Item:
-        return Item(item.user, item.request, state, reason, item.saved_at)
+    def _as(item: OutboxItem, state: OutboxState, reason: str) -> OutboxItem:
+        return OutboxItem(item.user, item.request, state, reason, item.saved_at)
 
     @contextmanager
     def _alone(self, until: Event, patience_s: float) -> Iterator[bool]:

@@ -1,0 +1,184 @@
+"""Tables, progress and results. A terminal gets them from rich; a pipe gets plain text, one row per line.
+
+rich is imported only when there is a terminal to draw on. Text is never interpreted as markup or escapes.
+"""
+
+import json
+import re
+import shutil
+import sys
+import textwrap
+import threading
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Self
+
+import click
+
+from interbank.sanitize import escape_unprintable
+
+if TYPE_CHECKING:
+    import rich.progress
+
+_GAP = 2
+_INDENT = "    "
+_NUMBER = re.compile(r"[+-]?([^\w\s]|[A-Z]{3} )?[0-9,]+(\.[0-9]+)?( [a-zA-Z]{1,2})?")
+"""Also matches an amount, and a number with its unit."""
+_RICH_ROWS_MAX = 500
+"""rich takes about a millisecond per row, so longer tables are plain."""
+_LAST_COLUMN_MIN = 16
+
+
+def print_result(output: str, message: str, **fields: object) -> None:
+    """Report what a command did: ``message`` on stderr, or with ``-o json`` the ``fields`` on stdout."""
+    if output == "json":
+        click.echo(json.dumps(fields, ensure_ascii=False))
+    else:
+        click.echo(message, err=True)
+
+
+def render_table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a table for stdout, to be printed with `click.echo`.
+
+    A first row in capitals is the header. Columns of numbers are aligned to the right. Free text, such as a memo,
+    belongs in the last column: on a terminal it wraps within that column, and nothing is ever truncated.
+    """
+    rows = [[escape_unprintable(cell) for cell in row] for row in rows]
+    columns = list(zip(*rows, strict=True))
+    widths = [max(map(len, column)) for column in columns]
+    numeric = [_is_numeric(column) for column in columns]
+    if sys.stdout.isatty() and 0 < len(rows) <= _RICH_ROWS_MAX:
+        room = shutil.get_terminal_size().columns - sum(width + _GAP for width in widths[:-1]) - _GAP
+        if room >= min(widths[-1], _LAST_COLUMN_MIN):
+            return fit_terminal(_render_with_rich(rows, numeric))
+    aligned = [
+        [cell.rjust(width) if is_numeric else cell.ljust(width) for cell in column]
+        for column, width, is_numeric in zip(columns, widths, numeric, strict=True)
+    ]
+    return fit_terminal((" " * _GAP).join(row).rstrip() for row in zip(*aligned, strict=True))
+
+
+def _is_numeric(column: Sequence[str]) -> bool:
+    values = [cell for cell in column[1:] if cell not in ("", "-")]
+    return bool(values) and all(map(_NUMBER.fullmatch, values))
+
+
+def _render_with_rich(rows: Sequence[Sequence[str]], numeric: Sequence[bool]) -> list[str]:
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    has_header = "".join(rows[0]).isupper()
+    table = Table(box=None, show_header=has_header, padding=(0, _GAP, 0, 0), pad_edge=False)
+    for number, (title, is_numeric) in enumerate(zip(rows[0], numeric, strict=True), 1):
+        is_last = number == len(numeric)
+        table.add_column(
+            Text(title), justify="right" if is_numeric else "left", no_wrap=not is_last, overflow="fold"
+        )
+    for row in rows[has_header:]:
+        table.add_row(*map(Text, row))
+    # The margin is for currency symbols, which `fit_terminal` counts twice.
+    console = Console(width=shutil.get_terminal_size().columns - _GAP)
+    with console.capture() as capture:
+        console.print(table)
+    return [line.rstrip() for line in capture.get().splitlines()]
+
+
+def fit_terminal(lines: Iterable[str]) -> list[str]:
+    """Wrap lines to the width of the terminal and indent their continuations. Lines for a pipe stay whole.
+
+    If the terminal wrapped them, the end of a long memo could pass for a row: a payment that nobody made.
+    """
+    if not sys.stdout.isatty():
+        return list(lines)
+    columns = shutil.get_terminal_size().columns
+    fitted: list[str] = []
+    for line in lines:
+        # Terminals disagree on the width of characters outside ASCII, so each counts as two.
+        width = max(1, columns // 2, columns - sum(not letter.isascii() for letter in line))
+        if len(click.unstyle(line)) <= width:
+            fitted.append(line)
+        else:
+            # A line that continues a table cell must stay indented.
+            first = _INDENT if line.startswith(" ") else ""
+            fitted += textwrap.wrap(
+                line.lstrip(" "), width, initial_indent=first, subsequent_indent=_INDENT, break_on_hyphens=False
+            )
+    return fitted
+
+
+class Progress:
+    """Shows on stderr what a command is waiting for, once the wait has lasted ``delay_s``.
+
+    A terminal gets one line that is redrawn, with a bar if the ``total`` number of steps is known. A pipe gets a
+    line for each new message. Use it as a context manager.
+    """
+
+    def __init__(self, total: int | None = None, *, delay_s: float = 1.0) -> None:
+        self._total = total
+        self._completed = 0
+        self._message = self._printed = ""
+        self._is_delayed = True
+        self._display: rich.progress.Progress | None = None
+        self._lock = threading.Lock()
+        # The next update may be far off, so a timer shows the current message when the delay ends.
+        self._timer = threading.Timer(delay_s, self._end_delay)
+        self._timer.daemon = True
+        try:
+            self._timer.start()
+        except RuntimeError:
+            self._is_delayed = False  # `down` must work on a machine that cannot start another thread
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._timer.cancel()
+        self.clear()
+
+    def update(self, message: str, completed: int | None = None) -> None:
+        """Replace the message, and set the number of ``completed`` steps."""
+        with self._lock:
+            self._message = escape_unprintable(message)
+            if completed is not None:
+                self._completed = completed
+            self._draw()
+
+    def clear(self) -> None:
+        """Remove the display until the next update. Call this before printing anything else."""
+        with self._lock:
+            if self._display is not None:
+                self._display.stop()
+            self._message, self._printed, self._display = "", "", None
+
+    def _end_delay(self) -> None:
+        with self._lock:
+            self._is_delayed = False
+            self._draw()
+
+    def _draw(self) -> None:
+        if self._is_delayed or not self._message:
+            return
+        if sys.stderr.isatty():
+            display = self._display = self._display or self._start_display()
+            display.update(display.task_ids[0], description=self._message, completed=self._completed, refresh=True)
+        elif self._message != self._printed:
+            self._printed = self._message
+            click.echo(self._message, err=True)
+
+    def _start_display(self) -> "rich.progress.Progress":
+        from rich import progress
+        from rich.console import Console
+
+        bar = [progress.BarColumn(20), progress.MofNCompleteColumn()] if self._total else []
+        display = progress.Progress(
+            *bar,
+            progress.TextColumn("{task.description}", markup=False),
+            console=Console(stderr=True),
+            auto_refresh=False,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+        display.add_task("", total=self._total)
+        display.start()
+        return display
