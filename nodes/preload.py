@@ -24,7 +24,7 @@ from nodes.core.participant import Participant
 from nodes.gateway.transaction_log import TransactionsFile
 from nodes.recovery.replaying import replay
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 
 _BATCH = 10_000
@@ -109,7 +109,7 @@ def main() -> int:
             gateway = GatewayStore.open(flags.gateway)
             write_past(gateway, flags.transactions, banks, past)
             gateway.close()
-    except (ConfigError, DatabaseUnusable) as error:
+    except (ConfigError, DatabaseError) as error:
         sys.stderr.write(f"error: {error}\n")
         return 1
     for store in banks.values():

@@ -45,24 +45,24 @@ _DECIDED_AT, _POSTED_AT = 13, 10
 """The columns with the timestamps."""
 
 
-class Money(NamedTuple):
-    """One currency's totals over all banks, in minor units; ``on_the_way`` is debited and not yet credited."""
+class MoneyTotals(NamedTuple):
+    """One currency's totals over all banks, in minor units; ``in_transit`` is debited and not yet credited."""
 
     paid_in: int
     customers: int
-    on_the_way: int
+    in_transit: int
 
     @property
     def is_conserved(self) -> bool:
         """Whether no money was created or lost."""
-        return self.customers + self.on_the_way == self.paid_in
+        return self.customers + self.in_transit == self.paid_in
 
 
-class Report(NamedTuple):
+class AuditReport(NamedTuple):
     """The result of an audit; without ``findings`` all records agree."""
 
     findings: list[Finding]
-    money: dict[str, Money]
+    money: dict[str, MoneyTotals]
     decisions: int
     entries: int
     in_doubt: int
@@ -80,7 +80,7 @@ class Report(NamedTuple):
         return [*self.findings, *self.alarms]
 
 
-def audit(gateway: GatewayRecords, banks: Sequence[BankRecords], told: Iterable[Told] = ()) -> Report:
+def audit(gateway: GatewayRecords, banks: Sequence[BankRecords], told: Iterable[Told] = ()) -> AuditReport:
     """Compare all records of one moment, each node's with themselves and with the others'."""
     resolved = {each.transaction for each in gateway.resolutions}
     settled = {transaction[:2] for transaction in resolved}
@@ -106,16 +106,16 @@ def audit(gateway: GatewayRecords, banks: Sequence[BankRecords], told: Iterable[
     findings += _check_heads(gateway, banks)
     suspects = matching.suspects()
     suspects |= find_repeated_decisions(gateway.decisions, 1 + decided.count // _IDS_AT_ONCE)
-    found, on_the_way = _look_closer(suspects, gateway, banks, {each.key: each for each in told})
+    found, in_transit = _look_closer(suspects, gateway, banks, {each.key: each for each in told})
     for each in found:
         # Nobody can take back what an operator has decided, and every later backup would be refused.
         (alarms if each.check == "told" and each.key in settled else findings).append(each)
-    money = _add_up(banks, on_the_way)
+    money = _add_up(banks, in_transit)
     findings += _check_money(money)
     in_doubt = sum(len(bank.holds) for bank in banks)
     entries = sum(journal.count for journal in journals.values())
     by_hand = gateway.resolutions, gateway.recoveries
-    return Report(findings, money, decided.count, entries, in_doubt, *by_hand, alarms)
+    return AuditReport(findings, money, decided.count, entries, in_doubt, *by_hand, alarms)
 
 
 def _look_closer(
@@ -128,7 +128,7 @@ def _look_closer(
     suspects.update(hold.key for bank in banks for hold in bank.holds)
     suspects.update(told)
     findings: list[Finding] = []
-    on_the_way: dict[str, int] = {}
+    in_transit: dict[str, int] = {}
     left = iter(suspects)
     while keys := set(islice(left, _SUSPECTS_AT_ONCE)):
         reconciliation = Reconciliation(gateway, keys)
@@ -136,9 +136,9 @@ def _look_closer(
             reconciliation.look_at(bank)
         reconciliation.look_at_clients(told)
         findings += reconciliation.findings
-        for currency, amount_minor in reconciliation.on_the_way.items():
-            on_the_way[currency] = on_the_way.get(currency, 0) + amount_minor
-    return findings, on_the_way
+        for currency, amount_minor in reconciliation.in_transit.items():
+            in_transit[currency] = in_transit.get(currency, 0) + amount_minor
+    return findings, in_transit
 
 
 def _side_by_side(
@@ -290,7 +290,7 @@ class _Walk:
 # -- money ----------------------------------------------------------------------
 
 
-def _add_up(banks: Sequence[BankRecords], on_the_way: Mapping[str, int]) -> dict[str, Money]:
+def _add_up(banks: Sequence[BankRecords], in_transit: Mapping[str, int]) -> dict[str, MoneyTotals]:
     paid_in: dict[str, int] = {}
     customers: dict[str, int] = {}
     for bank in banks:
@@ -301,17 +301,17 @@ def _add_up(banks: Sequence[BankRecords], on_the_way: Mapping[str, int]) -> dict
             elif account.name == paid_in_account(currency):
                 paid_in[currency] = paid_in.get(currency, 0) - account.posted
     return {
-        currency: Money(paid_in.get(currency, 0), customers.get(currency, 0), on_the_way.get(currency, 0))
-        for currency in sorted({*paid_in, *customers, *on_the_way})
+        currency: MoneyTotals(paid_in.get(currency, 0), customers.get(currency, 0), in_transit.get(currency, 0))
+        for currency in sorted({*paid_in, *customers, *in_transit})
     }
 
 
-def _check_money(money: Mapping[str, Money]) -> Iterator[Finding]:
+def _check_money(money: Mapping[str, MoneyTotals]) -> Iterator[Finding]:
     for currency, sums in money.items():
         if not sums.is_conserved:
-            gap = sums.customers + sums.on_the_way - sums.paid_in
+            gap = sums.customers + sums.in_transit - sums.paid_in
             said = (
-                f"customers own {sums.customers}, {sums.on_the_way} is in transit, and {sums.paid_in} was paid in:"
+                f"customers own {sums.customers}, {sums.in_transit} is in transit, and {sums.paid_in} was paid in:"
                 f" {abs(gap)} {'too much' if gap > 0 else 'is missing'}"
             )
             yield Finding("money", currency, said)

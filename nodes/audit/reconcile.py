@@ -45,7 +45,7 @@ class Reconciliation:
 
     def __init__(self, gateway: GatewayRecords, keys: Collection[PaymentKey]) -> None:
         self.findings: list[Finding] = []
-        self.on_the_way: dict[str, int] = {}
+        self.in_transit: dict[str, int] = {}
         self._epoch = gateway.epoch
         self._is_rebuilt = find_last(gateway.recoveries) is not None
         self._resolved = {each.transaction: each.commit for each in gateway.resolutions}
@@ -117,8 +117,8 @@ class Reconciliation:
     def _add_resolved(self, entry: Entry) -> None:
         """Count money moved here by an operator's commit without a decision, until all banks have posted it."""
         sign = entry.credit_account.startswith("@") - entry.debit_account.startswith("@")
-        on_the_way = self.on_the_way.get(entry.currency, 0) + sign * entry.amount_minor
-        self.on_the_way[entry.currency] = on_the_way
+        in_transit = self.in_transit.get(entry.currency, 0) + sign * entry.amount_minor
+        self.in_transit[entry.currency] = in_transit
 
     def _check_hold(self, bank: str, hold: Hold, is_posted: bool) -> None:
         decided = self._decided.get(hold.key)
@@ -150,8 +150,8 @@ class Reconciliation:
             return
         payment = decided.payment
         sign = (bank == payment.payee_bank) - (bank == payment.payer_bank)
-        amount_minor = self.on_the_way.get(payment.currency, 0) + sign * payment.amount_minor
-        self.on_the_way[payment.currency] = amount_minor
+        amount_minor = self.in_transit.get(payment.currency, 0) + sign * payment.amount_minor
+        self.in_transit[payment.currency] = amount_minor
 
     def look_at_clients(self, told: Mapping[PaymentKey, Told]) -> None:
         """Compare what clients were told with the decisions."""

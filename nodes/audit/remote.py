@@ -1,191 +1,225 @@
-"""Reads the records of running nodes for an audit: first a consistent cut, then each node's records page by page.
+"""Reads the records of running nodes for an audit: takes a consistent snapshot, then pages through each node.
 
-Payments are not held up. Records are written once, so pages read later still match the cut, and
-records written after the cut are not read. Each page is requested only once, however often the
-audit iterates over it, because a node under load answers slowly. Several nodes are read in
-parallel, but never dozens at once: on a shared machine they would all compete with the gateway for
-CPU, and payments would wait for seconds.
+Payments continue meanwhile. Records are immutable, so a page read later still matches the snapshot, and records
+written after the snapshot are not requested. Each node has at most one request of the audit in flight, so a
+payment waits for one page at most. Pages are spooled, because the audit iterates over them several times.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import partial
-from typing import NamedTuple
+from tempfile import SpooledTemporaryFile
+from typing import IO, Generic, Protocol, TypeVar
+
+from google.protobuf.message import Message
 
 from interbank.errors import InternalError, NotFound, SnapshotExpired
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
-from nodes.audit.admin_client import BankInspector, NodeInspector, OperatorClient
-from nodes.audit.spool import Spool
 from nodes.core.hash_chain import Head, Heard
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account
 from nodes.core.models import Contradiction
-from nodes.core.records import BankRecords, Chain, GatewayRecords, Page
-from nodes.core.recovery import Recovery
+from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page
+from nodes.core.recovery import GATEWAY, Recovery
 from nodes.rpc.codec import read_hold, read_key
 from nodes.rpc.columns import read_columns
 
-_CUTS_TRIED = 5
-_READ_AT_ONCE = 4
-_MEMORY_BYTES_MAX = 256 * 1024 * 1024
-"""How much of the nodes' records is kept in memory: the disk of a cluster under load is busy."""
+Response = TypeVar("Response", bound=Message)
+
+_SNAPSHOT_ATTEMPTS = 5
+_CONCURRENT_NODES = 4
+"""Dozens of banks that serve pages at once would compete with the gateway for the CPUs of a shared machine."""
+_SPOOL_MEMORY_BYTES = 256 * 1024 * 1024
+"""How much all spools together keep in memory before they use the disk, which is busy with commits."""
 
 
-class _Read(NamedTuple):
-    """Everything that a node returned."""
+class NodeClient(Protocol):
+    """The calls that an audit makes. They raise `interbank.ClientError`."""
 
-    standing: list[pb.ReadSnapshotResponse]
-    records: Spool[pb.ReadRecordsResponse]
-    links: Spool[pb.ReadChainResponse]
+    def take_snapshot(self, *, retain_state: bool) -> operator_pb2.CreateSnapshotResponse:
+        """Take a consistent snapshot of all nodes; called on the gateway only."""
 
-    def chain(self) -> Chain:
-        return Chain(
-            links=lambda: (_read_head(link) for page in self.links.pages() for link in page.entries),
-            heard=lambda: (
-                (told.chain_entry, Heard(told.node, told.number, told.hash))
-                for page in self.links.pages()
-                for told in page.peer_checkpoints
-            ),
-        )
+    def read_state(self, snapshot: int, start: int) -> pb.ReadSnapshotResponse:
+        """Return one page of the node's mutable state as of a snapshot."""
+
+    def read_records(self, after: int, until: int) -> pb.ReadRecordsResponse:
+        """Return the first page of the records with sequences in (after, until]."""
+
+    def read_chain(self, after: int, until: int) -> pb.ReadChainResponse:
+        """Return the first page of the chain entries with numbers in (after, until]."""
 
 
 @contextmanager
-def read_books(
-    gateway: OperatorClient, banks: Mapping[str, BankInspector]
+def read_snapshot(
+    gateway: NodeClient, banks: Mapping[str, NodeClient]
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
-    """Take a cut and return all records of that moment, valid until the end of the block.
+    """Take a snapshot and yield the records of all nodes as of it. They are readable until the block ends.
 
-    Raises `interbank.ClientError`; `NotFound` if the cut has a bank that is not in ``banks``.
+    Raises `interbank.ClientError`: `NotFound` if the gateway has a bank that is not in ``banks``, and
+    `InternalError` if a bank returns less than it announced.
     """
-    with ExitStack() as spools:
-        cut, (decided, *journals) = _read_cut(spools, gateway, banks, _CUTS_TRIED)
-        names = [each.bank for each in cut.banks]
-        yield _open_gateway(cut.epoch, cut.head.number, decided), [*map(_open_bank, names, journals)]
+    with ThreadPoolExecutor(_CONCURRENT_NODES) as threads:
+        for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
+            snapshot = gateway.take_snapshot(retain_state=True)
+            if unknown := [each.bank for each in snapshot.banks if each.bank not in banks]:
+                raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
+            nodes = [_RemoteReader(GATEWAY, gateway, snapshot.snapshot_number, snapshot.head)]
+            nodes += [
+                _RemoteReader(each.bank, banks[each.bank], snapshot.snapshot_number, each.head)
+                for each in snapshot.banks
+            ]
+            try:
+                # The mutable state comes first: nodes retain it only for the newest snapshots.
+                list(threads.map(_RemoteReader.fetch_state, nodes))
+                break
+            except SnapshotExpired:
+                if attempt == _SNAPSHOT_ATTEMPTS:
+                    raise
+    with ExitStack() as files:
+        spools = [files.enter_context(SpooledTemporaryFile(_SPOOL_MEMORY_BYTES // len(nodes))) for _ in nodes]
+        with ThreadPoolExecutor(_CONCURRENT_NODES) as threads:
+            list(threads.map(_RemoteReader.fetch_history, nodes, spools))
+        yield nodes[0].gateway_records(snapshot.epoch), [node.bank_records() for node in nodes[1:]]
 
 
-def _read_cut(
-    spools: ExitStack, gateway: OperatorClient, banks: Mapping[str, BankInspector], tries: int
-) -> tuple[operator_pb2.CreateSnapshotResponse, list[_Read]]:
-    cut = gateway.take_cut(retain_state=True)
-    try:
-        return cut, _read_all(spools, cut, gateway, banks)
-    except SnapshotExpired:
-        # Others have taken several cuts in the meantime.
-        if tries == 1:
-            raise
-    return _read_cut(spools, gateway, banks, tries - 1)
+class _Spool(Generic[Response]):
+    """Appends ``pages`` to ``file``. Several iterations over them may be active at once, in one thread."""
+
+    def __init__(self, file: IO[bytes], kind: type[Response], pages: Iterable[Response]) -> None:
+        self._file = file
+        self._kind = kind
+        self._extents = [(file.tell(), file.write(page.SerializeToString())) for page in pages]
+
+    def __iter__(self) -> Iterator[Response]:
+        for offset, length in self._extents:
+            self._file.seek(offset)
+            yield self._kind.FromString(self._file.read(length))
 
 
-def _read_all(
-    spools: ExitStack,
-    cut: operator_pb2.CreateSnapshotResponse,
-    gateway: NodeInspector,
-    banks: Mapping[str, BankInspector],
-) -> list[_Read]:
-    unknown = [each.bank for each in cut.banks if each.bank not in banks]
-    if unknown:
-        raise NotFound(f"the gateway has banks that are not known here: {', '.join(unknown)}")
-    heads: list[tuple[NodeInspector, bank_pb2.ChainHead]] = [(gateway, cut.head)]
-    heads += [(banks[each.bank], each.head) for each in cut.banks]
-    with ThreadPoolExecutor(_READ_AT_ONCE) as threads:
-        # First what nodes keep only for the newest cuts.
-        standing = [
-            *threads.map(lambda line: list(line.standing(cut.snapshot_number)), [line for line, _ in heads])
+class _RemoteReader:
+    """Fetches one node's records as of a snapshot, at which its chain ended in ``head``."""
+
+    def __init__(self, name: str, client: NodeClient, snapshot: int, head: bank_pb2.ChainHead) -> None:
+        self._name = name
+        self._client = client
+        self._snapshot = snapshot
+        self._head = head
+        self._state: list[pb.ReadSnapshotResponse] = []
+        self._records: Iterable[pb.ReadRecordsResponse] = ()
+        self._chain: Iterable[pb.ReadChainResponse] = ()
+
+    def fetch_state(self) -> None:
+        """Fetch the mutable state."""
+        start = 0
+        while True:
+            page = self._client.read_state(self._snapshot, start)
+            self._state.append(page)
+            if not page.next_start:
+                return
+            if page.next_start <= start or not (page.accounts or page.holds):
+                raise InternalError(f"{self._name} sends an endless list of accounts")
+            start = page.next_start
+
+    def fetch_history(self, spool: IO[bytes]) -> None:
+        """Fetch the records and the hash chain into a temporary file."""
+        self._records = _Spool(spool, pb.ReadRecordsResponse, self._fetch_records())
+        self._chain = _Spool(spool, pb.ReadChainResponse, self._fetch_chain())
+
+    def _fetch_records(self) -> Iterator[pb.ReadRecordsResponse]:
+        until = self._head.last_sequence
+        for after in range(0, until, RECORDS_PAGE):
+            page = self._client.read_records(after, until)
+            self._require_from_bank(page.entries.sequences)
+            yield page
+
+    def _fetch_chain(self) -> Iterator[pb.ReadChainResponse]:
+        for first, until in self._chain_ranges():
+            for after in range(first, until, RECORDS_PAGE):
+                page = self._client.read_chain(after, until)
+                self._require_from_bank(page.entries)
+                yield page
+
+    def _chain_ranges(self) -> Iterator[tuple[int, int]]:
+        """Yield the ranges (after, until] of entry numbers. A recovery of the gateway can skip billions."""
+        after = 0
+        for recovery in self._recoveries() if self._name == GATEWAY else ():
+            yield after, min(recovery.follows, self._head.number)
+            after = recovery.link - 1
+        yield after, self._head.number
+
+    def _require_from_bank(self, page: Sequence[object]) -> None:
+        """Stop at a bank's first empty page: a faulty bank could announce any number of records."""
+        if self._name != GATEWAY and not page:
+            raise InternalError(f"{self._name} sent fewer records than it announced")
+
+    def gateway_records(self, epoch: int) -> GatewayRecords:
+        """Return what was fetched from the gateway."""
+        contradictions = [
+            Contradiction(
+                *read_key(each.transaction), escape_unprintable(each.received), escape_unprintable(each.recorded)
+            )
+            for page in self._state
+            for each in page.contradictions
         ]
-        reading = partial(_read, spools, _MEMORY_BYTES_MAX // len(heads) // 2)
-        return [*threads.map(reading, heads, standing)]
+        resolutions = [
+            (each.chain_entry, Resolution(*read_key(each.key), each.commit, each.actor, each.reason, each.at_us))
+            for page in self._state
+            for each in page.resolutions
+            if each.chain_entry <= self._head.number  # The gateway also returns those made after the snapshot.
+        ]
+        recoveries = self._recoveries()
+        chain = self._hash_chain().with_acts(resolutions, recoveries)
+        resolved = [resolution for _, resolution in resolutions]
+        return GatewayRecords(epoch, self._decisions, contradictions, resolved, chain, recoveries)
 
+    def bank_records(self) -> BankRecords:
+        """Return what was fetched from a bank."""
+        accounts = [
+            Account(each.name, each.currency, each.posted_minor, each.held_minor, each.incoming_minor)
+            for page in self._state
+            for each in page.accounts
+        ]
+        holds = [read_hold(hold) for page in self._state for hold in page.holds]
+        return BankRecords(self._name, accounts, holds, self._entries, self._hash_chain())
 
-def _read(
-    spools: ExitStack,
-    memory_bytes: int,
-    head: tuple[NodeInspector, bank_pb2.ChainHead],
-    standing: list[pb.ReadSnapshotResponse],
-) -> _Read:
-    """Read a node's append-only records."""
-    line, newest = head
-    records = spools.enter_context(Spool(pb.ReadRecordsResponse, line.records(newest.last_sequence), memory_bytes))
-    recoveries = [] if isinstance(line, BankInspector) else [it for page in standing for it in page.recoveries]
-    pages = _read_links(line, newest.number, recoveries)
-    return _Read(standing, records, spools.enter_context(Spool(pb.ReadChainResponse, pages, memory_bytes)))
+    def _recoveries(self) -> list[Recovery]:
+        return [
+            Recovery(
+                each.chain_entry,
+                each.previous_entry,
+                each.actor,
+                each.reason,
+                each.at_us,
+                each.peer_checkpoints,
+                each.node,
+            )
+            for page in self._state
+            for each in page.recoveries
+        ]
 
-
-def _read_links(
-    line: NodeInspector, until: int, recoveries: Sequence[pb.RecoveryRecord]
-) -> Iterator[pb.ReadChainResponse]:
-    """Yield the pages of a chain, without the numbers that recoveries skipped: a bad bank chooses how many."""
-    after = 0
-    for recovery in recoveries:
-        yield from line.links(min(recovery.previous_entry, until), after)
-        after = recovery.chain_entry - 1
-    yield from line.links(until, after)
-
-
-def _open_gateway(epoch: int, until: int, read: _Read) -> GatewayRecords:
-    """Return the books up to the link ``until``, which is where the cut was."""
-
-    def decisions() -> Iterator[Page]:
-        pages = (read_columns(page.decisions) for page in read.records.pages())
+    def _decisions(self) -> Iterator[Page]:
+        pages = (read_columns(page.decisions) for page in self._records)
         return (columns for columns in pages if columns[0])
 
-    contradictions = [
-        Contradiction(
-            *read_key(found.transaction), escape_unprintable(found.received), escape_unprintable(found.recorded)
-        )
-        for page in read.standing
-        for found in page.contradictions
-    ]
-    resolutions = [
-        (each.chain_entry, Resolution(*read_key(each.key), each.commit, each.actor, each.reason, each.at_us))
-        for page in read.standing
-        for each in page.resolutions
-        if each.chain_entry <= until
-    ]
-    recoveries = [
-        Recovery(
-            each.chain_entry,
-            each.previous_entry,
-            each.actor,
-            each.reason,
-            each.at_us,
-            each.peer_checkpoints,
-            each.node,
-        )
-        for page in read.standing
-        for each in page.recoveries
-    ]
-    resolved = [resolution for _, resolution in resolutions]
-    chain = read.chain().with_acts(resolutions, recoveries)
-    return GatewayRecords(epoch, decisions, contradictions, resolved, chain, recoveries)
-
-
-def _open_bank(name: str, read: _Read) -> BankRecords:
-    def entries() -> Iterator[Page]:
-        for page in read.records.pages():
+    def _entries(self) -> Iterator[Page]:
+        for page in self._records:
             try:
                 sequences, payment_ids, *others = read_columns(page.entries)
             except ValueError as error:
-                raise InternalError(f"{name} sent unreadable records: {error}") from error
-            if sequences:
-                # An opening has no payment; on disk it is NULL, too.
-                yield sequences, [payment_id or None for payment_id in payment_ids], *others
+                raise InternalError(f"{self._name} sent unreadable records: {error}") from error
+            # An opening balance has no payment id; the hash covers it as NULL.
+            yield sequences, [payment_id or None for payment_id in payment_ids], *others
 
-    return BankRecords(
-        name=name,
-        accounts=[_read_account(account) for page in read.standing for account in page.accounts],
-        holds=[read_hold(hold) for page in read.standing for hold in page.holds],
-        entries=entries,
-        chain=read.chain(),
-    )
-
-
-def _read_head(head: bank_pb2.ChainHead) -> Head:
-    return Head(head.number, head.last_sequence, head.hash)
-
-
-def _read_account(account: pb.AccountRecord) -> Account:
-    sums = account.posted_minor, account.held_minor, account.incoming_minor
-    return Account(account.name, account.currency, *sums)
+    def _hash_chain(self) -> Chain:
+        return Chain(
+            lambda: (
+                Head(each.number, each.last_sequence, each.hash) for page in self._chain for each in page.entries
+            ),
+            lambda: (
+                (each.chain_entry, Heard(each.node, each.number, each.hash))
+                for page in self._chain
+                for each in page.peer_checkpoints
+            ),
+        )

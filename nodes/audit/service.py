@@ -22,17 +22,14 @@ from nodes.rpc.codec import write_contradiction, write_head, write_hold_record, 
 from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError
 from nodes.storage.sqlite.chain_table import ChainTable
+from nodes.storage.sqlite.database import SnapshotExpired
 
 _CUTS_KEPT = 3
 """How many audits can read at their own pace. For each, the node keeps the old state of accounts changed since."""
 
 
-class NotKept(Exception):
-    """The books as of this cut are no longer kept."""
-
-
 ReadAccounts = Callable[[int, int], tuple[Sequence[Account], bool]]
-"""(first, maximum count) -> those accounts, and whether there are more; raises `NotKept`."""
+"""(first, maximum count) -> those accounts, and whether there are more; raises `SnapshotExpired`."""
 
 
 def _has_no_accounts(_first: int, _count: int) -> tuple[Sequence[Account], bool]:
@@ -40,7 +37,7 @@ def _has_no_accounts(_first: int, _count: int) -> tuple[Sequence[Account], bool]
     return (), False
 
 
-class Standing(NamedTuple):
+class SnapshotState(NamedTuple):
     """The part of a node's books that changes, as it was at a cut."""
 
     read_accounts: ReadAccounts = _has_no_accounts
@@ -51,35 +48,35 @@ class Standing(NamedTuple):
     recoveries: Sequence[Recovery] = ()
 
 
-class Standings:
+class SnapshotCache:
     """The books as of the latest cuts."""
 
     def __init__(self) -> None:
-        self._by_cut: dict[int, Standing] = {}
+        self._by_cut: dict[int, SnapshotState] = {}
 
-    def keep(self, cut: int, standing: Standing) -> None:
+    def keep(self, cut: int, standing: SnapshotState) -> None:
         """Keep the books of one more cut, and drop the oldest."""
         # Not the lowest number: a restarted gateway numbers its cuts from the beginning again.
         keep_newest(self._by_cut, cut, standing, _CUTS_KEPT)
 
-    def find(self, cut: int) -> Standing:
-        """Return the books as of a cut; raises `NotKept`."""
+    def find(self, cut: int) -> SnapshotState:
+        """Return the books as of a cut; raises `SnapshotExpired`."""
         if cut not in self._by_cut:
-            raise NotKept
+            raise SnapshotExpired
         return self._by_cut[cut]
 
 
 class AuditService(audit_pb2_grpc.AuditServiceServicer):
     """The RPCs for auditors.
 
-    ``standing(cut)`` returns the books as of a cut, or raises `NotKept`. ``read(after, until)`` returns a page of
+    ``standing(cut)`` returns the state as of a snapshot. ``read(after, until)`` returns a page of
     records. ``thaw`` makes the node write to its database file again.
     """
 
     def __init__(
         self,
         chain: ChainTable,
-        standing: Callable[[int], Standing],
+        standing: Callable[[int], SnapshotState],
         read: Callable[[int, int], pb.ReadRecordsResponse],
         thaw: Callable[[], None],
     ) -> None:
@@ -93,7 +90,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         try:
             standing = self._standing(request.snapshot_number)
             accounts, has_more = standing.read_accounts(request.start, RECORDS_PAGE)
-        except NotKept:
+        except SnapshotExpired:
             said = f"the books of cut {request.snapshot_number} are no longer kept; take another cut"
             raise RpcError(grpc.StatusCode.ABORTED, said) from None
         page = slice(request.start, request.start + RECORDS_PAGE)

@@ -27,8 +27,8 @@ from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
 from nodes.security.tls import load_server_tls
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.failpoint_vfs import obey_at_files
-from nodes.storage.sqlite.swap import keep_in_place
+from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
+from nodes.storage.sqlite.swap import guard_database
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
 
@@ -38,7 +38,7 @@ _GRACE_S = 2.0
 def main() -> int:
     """Run a bank until it is told to stop; return the exit code."""
     flags = _parse_flags()
-    obey_at_files(flags.crash_points)
+    enable_storage_failpoints(flags.crash_points)
     failpoint("bank.start.untied")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
@@ -116,9 +116,9 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
 
     server.watch.add(reread_accounts, flags.accounts)
     server.watch.written = (audit,)
-    keep_in_place(server.watch, flags.database, store.copy_to)
+    guard_database(server.watch, flags.database, store.copy_to)
     server.add(bank_pb2_grpc.add_BankServiceServicer_to_server, service)
-    auditing = AuditService(store.chain, loop.standings.find, service.read_records, store.thaw)
+    auditing = AuditService(store.chain, loop.standings.find, service.read_records, store.resume_checkpoints)
     server.add(audit_pb2_grpc.add_AuditServiceServicer_to_server, auditing)
     node = NodeService(
         name=flags.name, role="bank", instance=flags.instance, describe=status.describe, server=server

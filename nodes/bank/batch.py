@@ -109,7 +109,7 @@ def _take_part(participant: Participant, store: BankStore, events: list[Event], 
     if isinstance(last, Received) and last.cut:
         said[-1] = said[-1]._replace(cut=_take_cut(last, participant, store))
         if last.freezes_file:
-            store.freeze()
+            store.pause_checkpoints()
     return said
 
 

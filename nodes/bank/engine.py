@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.audit.service import Standing, Standings
+from nodes.audit.service import SnapshotCache, SnapshotState
 from nodes.bank.authorization import Grants
 from nodes.bank.batch import Event, Opened, Received, Said, process_batch
 from nodes.bank.codec import read_decides, read_prepares, write_cut
@@ -37,7 +37,7 @@ class BankEngine:
         self._grants = grants
         self._report = report
         self._inbox: Inbox[Event] = Inbox()
-        self.standings = Standings()
+        self.standings = SnapshotCache()
 
     async def run(self) -> None:
         """Take turns until cancelled. After an exception the process must end at once."""
@@ -90,5 +90,5 @@ class BankEngine:
         if said.cut is not None:
             response.snapshot.CopyFrom(write_cut(said.cut, self._bank))
             if said.cut.accounts is not None:
-                self.standings.keep(said.cut.number, Standing(said.cut.accounts.page, said.cut.holds))
+                self.standings.keep(said.cut.number, SnapshotState(said.cut.accounts.page, said.cut.holds))
         return response

@@ -10,9 +10,8 @@ from typing import Any
 
 import apsw
 
-from nodes.audit.service import NotKept
 from nodes.core.ledger import Account
-from nodes.storage.sqlite.database import select_in
+from nodes.storage.sqlite.database import SnapshotExpired, select_in
 
 _WAITS_S, _LINGERS_S = 600.0, 30.0
 """How long this is kept for the next page to be read, and after the last one: saving changes costs every turn
@@ -47,12 +46,12 @@ class AccountsAtCut:
         self._before |= {row[0]: Account(*row) for row in rows}
 
     def page(self, start: int, size: int) -> tuple[Sequence[Account], bool]:
-        """Return up to ``size`` accounts from ``start`` on, and whether there are more; raises `NotKept`.
+        """Return up to ``size`` accounts from ``start`` on, and whether there are more; raises `SnapshotExpired`.
 
         A page can be read only after the one before it.
         """
         if start not in self._names:
-            raise NotKept
+            raise SnapshotExpired
         after, found = self._names[start], list[Account]()
         while len(found) <= size:
             query = "SELECT * FROM account WHERE name > ? ORDER BY name LIMIT ?"

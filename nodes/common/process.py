@@ -20,7 +20,7 @@ from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, TransientError, complain
 from nodes.common.gc_tuning import spare_the_collector
 from nodes.common.parent_watch import parse_descriptor
-from nodes.storage.sqlite.database import CorruptDatabase, DatabaseInUse, DatabaseUnusable, is_of_the_disk
+from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse, is_disk_failure
 
 EXIT_UNUSABLE = 78
 EXIT_LATER = 75
@@ -90,9 +90,9 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
     except (TransientError, DatabaseInUse) as error:
         return _complain(error, EXIT_LATER)
     except Exception as error:
-        if is_of_the_disk(error):
+        if is_disk_failure(error):
             return _complain(error, EXIT_LATER)
-        if not isinstance(error, (ConfigError, DatabaseUnusable)):
+        if not isinstance(error, (ConfigError, DatabaseError)):
             raise
         return _complain(f"{error}{_RECOVER}" if isinstance(error, CorruptDatabase) else error, EXIT_UNUSABLE)
     return 0
@@ -112,7 +112,7 @@ async def run_or_die(turns: Awaitable[None]) -> None:
 def die_of(error: Exception) -> NoReturn:
     """End the process at once. Nothing more is sent or written."""
     complain(f"fatal: {type(error).__name__}: {error}")
-    os._exit(EXIT_LATER if is_of_the_disk(error) else EXIT_CRASHED)
+    os._exit(EXIT_LATER if is_disk_failure(error) else EXIT_CRASHED)
 
 
 async def _serve_until_told(serve: Callable[[asyncio.Event], Awaitable[None]]) -> None:

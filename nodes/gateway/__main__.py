@@ -40,9 +40,9 @@ from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
 from nodes.security.tls import load_server_tls
-from nodes.storage.sqlite.failpoint_vfs import obey_at_files
+from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.swap import keep_in_place
+from nodes.storage.sqlite.swap import guard_database
 from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
 
 _GRACE_S = 2.5
@@ -55,7 +55,7 @@ _REVOKED_WITHIN_S = 0.4
 def main() -> int:
     """Run the gateway until it is told to stop; return the exit code."""
     flags = _parse_flags()
-    obey_at_files(flags.crash_points)
+    enable_storage_failpoints(flags.crash_points)
     failpoint("gateway.start.untied")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
@@ -118,7 +118,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     status.holders.use_users(users)
     _watch_files(flags, server.watch, (logins.use_users, status.holders.use_users), users_read, issuer, log)
     server.watch.written = audit, transactions
-    keep_in_place(server.watch, flags.database, store.copy_to)
+    guard_database(server.watch, flags.database, store.copy_to)
     node = NodeService(
         name="gateway", role="gateway", instance=flags.instance, describe=status.describe, server=server
     )
@@ -148,7 +148,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
 def _offer_to_operators(server: NodeServer, loop: PaymentEngine, store: GatewayStore, audit: PaymentAudit) -> None:
     operator = OperatorService(loop, store, audit)
     server.add(operator_pb2_grpc.add_OperatorServiceServicer_to_server, operator)
-    auditing = AuditService(store.chain, operator.standing, operator.read_records, store.thaw)
+    auditing = AuditService(store.chain, operator.standing, operator.read_records, store.resume_checkpoints)
     server.add(audit_pb2_grpc.add_AuditServiceServicer_to_server, auditing)
 
 

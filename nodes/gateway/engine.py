@@ -224,7 +224,7 @@ class PaymentEngine:
         spoken = process_batch(self.coordinator, self._store, events, now)
         self._speak(spoken.effects)
         if self.cuts.mark():
-            self._store.freeze()
+            self._store.pause_checkpoints()
         for inquiry, decides in spoken.inquiries:
             failpoint("gateway.inquiry.unanswered")
             self.cuts.answer_inquiry(partial(inquiry.caller, decides))

@@ -34,10 +34,10 @@ from nodes.recovery.gateway import parse_act, tell
 from nodes.recovery.rebuilding import Unrecoverable
 from nodes.recovery.replaying import replay
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_books
-from nodes.storage.sqlite.swap import make_beside, open_old, put_in_place
+from nodes.storage.sqlite.reader import open_databases
+from nodes.storage.sqlite.swap import open_old, staging_path, swap_in
 
 _DECISIONS_AT_ONCE = 10_000
 _SHOWN = 5
@@ -86,11 +86,11 @@ def recover(
     """Replace the bank's file by one rebuilt from the gateway's decisions.
 
     ``others`` are the files of all other banks, which need not exist. With ``is_trial`` nothing changes.
-    Raises `DatabaseUnusable` and `Unrecoverable`.
+    Raises `DatabaseError` and `Unrecoverable`.
     """
     if not gateway.exists():
         raise Unrecoverable(f"there is no database {gateway}: the gateway's records are needed, but are also lost")
-    with make_beside(bank.database) as made:
+    with staging_path(bank.database) as made:
         with closing(GatewayStore.open(gateway)) as decided:
             _require_newest(decided, {**others, bank.name: bank.database})
             known = _copy_known(bank, made, decided)
@@ -100,7 +100,7 @@ def recover(
         _audit(bank, made, gateway)
         if is_trial:
             return done
-        kept = put_in_place(made, bank.database)
+        kept = swap_in(made, bank.database)
     with closing(GatewayStore.open(gateway)) as decided:
         decided.accept_bank(who, why, bank.name, head, time.time_ns() // 1000)
     return done._replace(kept=str(kept) if kept else None)
@@ -123,7 +123,7 @@ def _require_newest(decided: GatewayStore, banks: Mapping[str, Path]) -> None:
 def _ask(bank: str, path: Path) -> Heard | None:
     """Return the newest link of the gateway's chain that a bank has heard of; None if its file is unreadable."""
     if path.exists():
-        with suppress(DatabaseUnusable), closing(BankStore.open(path, bank)) as store:
+        with suppress(DatabaseError), closing(BankStore.open(path, bank)) as store:
             return store.chain.last_heard("gateway")
     return None
 
@@ -230,7 +230,7 @@ def _read_words(decided: GatewayStore) -> Iterator[Decision]:
 
 def _audit(bank: Bank, made: Path, gateway: Path) -> None:
     """Check the new books, and compare them with all decisions; the gateway has not heard of their chain yet."""
-    with open_books(gateway, {bank.name: made}) as books:
+    with open_databases(gateway, {bank.name: made}) as books:
         found = [
             str(each)
             for each in audit(*books).findings

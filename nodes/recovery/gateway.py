@@ -31,10 +31,10 @@ from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import explain_told
 from nodes.recovery.rebuilding import Rebuilt, Unrecoverable, rebuild
 from nodes.rpc.bank_responses import require_own_records
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_banks, open_books
-from nodes.storage.sqlite.swap import make_beside, open_old, put_in_place
+from nodes.storage.sqlite.reader import open_bank_databases, open_databases
+from nodes.storage.sqlite.swap import open_old, staging_path, swap_in
 
 _SHOWN = 5
 
@@ -59,7 +59,7 @@ def tell(do: Callable[[], Any]) -> int:
     """Run ``do`` and print its result, a named tuple, as JSON, or its error on one line; return the exit code."""
     try:
         done = do()
-    except (DatabaseUnusable, Unrecoverable, ConfigError, apsw.Error, OSError) as error:
+    except (DatabaseError, Unrecoverable, ConfigError, apsw.Error, OSError) as error:
         sys.stderr.write(f"{error}\n")
         return 1
     sys.stdout.write(json.dumps(done._asdict()) + "\n")
@@ -69,17 +69,17 @@ def tell(do: Callable[[], Any]) -> int:
 def recover(database: Path, banks: Mapping[str, Path], who: str, why: str, *, is_trial: bool = False) -> Recovered:
     """Replace ``database`` by a file rebuilt from the banks' books.
 
-    With ``is_trial`` nothing changes. Raises `DatabaseUnusable` and `Unrecoverable`.
+    With ``is_trial`` nothing changes. Raises `DatabaseError` and `Unrecoverable`.
     """
-    with make_beside(database) as made:
-        with open_banks(banks) as books:
+    with staging_path(database) as made:
+        with open_bank_databases(banks) as books:
             _require_sound(books)
             if database.exists():
                 with open_old(), closing(GatewayStore.open(database)) as old:
                     old.copy_to(made)
             rebuilt = _write(made, books, who, why)
         _audit(made, banks)
-        kept = None if is_trial else put_in_place(made, database)
+        kept = None if is_trial else swap_in(made, database)
     ended = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
     unknown = [
         f"payment {format_payment_id(each.payment_id)} of {each.payer}: {each.said}" for each in rebuilt.unknown
@@ -158,7 +158,7 @@ def _require_need(store: GatewayStore, heads: list[Heard], rebuilt: Rebuilt) -> 
 
 
 def _audit(made: Path, banks: Mapping[str, Path]) -> None:
-    with open_books(made, dict(banks)) as books:
+    with open_databases(made, dict(banks)) as books:
         found = audit(*books).findings
     if found:
         said = f"the books contradict each other: {'; '.join(map(str, found[:_SHOWN]))}"

@@ -20,7 +20,7 @@ from nodes.rpc.codec import read_clearing
 from nodes.security.users import Role
 from orchestrator.config.accounts import read_users
 from orchestrator.config.config import ClusterConfig
-from orchestrator.ops.operator_line import call_bank, call_gateway
+from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_money
 from orchestrator.shell.connection import connect
@@ -128,7 +128,7 @@ class Demonstration:
             )
             paying = ThreadPoolExecutor(1).submit(client.pay, request)
             self._step(f"{cast.payer} pays {cast.payee_account} {amount} from {cast.payer_bank}: {payment_id}")
-            with call_bank(self._config, cast.payer_bank) as bank:
+            with connect_bank(self._config, cast.payer_bank) as bank:
                 self._wait(lambda: bank.is_prepared(payment_id), f"{cast.payer_bank} voted yes")
             ask(self._config.folder.control_socket, {"do": "kill", "node": cast.payer_bank})
             self._step(
@@ -160,13 +160,13 @@ class Demonstration:
         def agree() -> bool:
             nonlocal positions
             try:
-                cut = gateway.take_cut()
+                cut = gateway.take_snapshot()
             except ClientError:
                 return False
             positions = {bank.bank: read_clearing(bank) for bank in cut.banks}
             return not find_imbalances(positions)
 
-        with call_gateway(self._config) as gateway:
+        with connect_gateway(self._config) as gateway:
             self._wait(agree, "all banks answer, and agree on what they owe each other")
         currency = self._config.currency
         owned = format_money(sum_paid_in(positions)[currency], currency)

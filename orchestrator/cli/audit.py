@@ -94,7 +94,7 @@ def _look(folder: ClusterFolder, outbox: Path | None, books: Mapping[str, Path] 
     """
     from interbank import ClientError
     from orchestrator.config.config import load
-    from orchestrator.ops.auditing import audit_files, audit_running, find_books, read_told
+    from orchestrator.ops.audit import audit_files, audit_running, bank_databases, read_receipts
     from orchestrator.ops.cluster_state import describe_nodes
     from orchestrator.ops.drift import find_changes
     from orchestrator.ops.status import is_down
@@ -105,7 +105,7 @@ def _look(folder: ClusterFolder, outbox: Path | None, books: Mapping[str, Path] 
     if books is not None:
         # Held while the files are open: a node started now could not open its file and would be given up.
         with undisturbed(folder.state):
-            return audit_files(folder, find_books(config, books), read_told(outbox))
+            return audit_files(folder, bank_databases(config, books), read_receipts(outbox))
     try:
         return audit_running(config, outbox)
     except ClientError as error:
@@ -123,7 +123,7 @@ def _time_of_day() -> str:
 
 def _describe(report: Any, is_watched: bool) -> list[str]:
     from nodes.core.validation import format_payment_id
-    from orchestrator.ops.auditing import describe_money
+    from orchestrator.ops.audit import describe_money
 
     seen = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
     verdict = f"FAILED, findings: {len(report.findings)}" if report.findings else "all records agree"

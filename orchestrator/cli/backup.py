@@ -31,7 +31,7 @@ def backup(*, into: Path | None, output: str, folder: ClusterFolder) -> None:
       cluster backup /mnt/backup/monday
     """
     from orchestrator.config.config import load
-    from orchestrator.ops.auditing import describe_money
+    from orchestrator.ops.audit import describe_money
     from orchestrator.ops.backup import find_users, take_backup
 
     config = load(folder.config)

@@ -72,9 +72,9 @@ def show(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
     from google.protobuf.json_format import MessageToDict
 
     from orchestrator.config.config import load
-    from orchestrator.ops.operator_line import call_gateway
+    from orchestrator.ops.admin_client import connect_gateway
 
-    with call_gateway(load(folder.config)) as gateway:
+    with connect_gateway(load(folder.config)) as gateway:
         found = gateway.show_payment(payment_id)
     if output == "json":
         click.echo(json.dumps(MessageToDict(found, preserving_proto_field_name=True), indent=2))

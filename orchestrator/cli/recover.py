@@ -57,7 +57,7 @@ def recover(
     """
     from orchestrator.config.accounts import ensure_accounts
     from orchestrator.config.config import load
-    from orchestrator.ops.auditing import find_books
+    from orchestrator.ops.audit import bank_databases
 
     config = load(folder.config)
     if node not in (GATEWAY, *config.banks):
@@ -67,7 +67,7 @@ def recover(
         if is_held(folder.supervisor_lock):
             raise CommandError("the cluster is up: run `cluster down` first")
         if node == GATEWAY:
-            command = _command_gateway(folder, find_books(config, dict(books)))
+            command = _command_gateway(folder, bank_databases(config, dict(books)))
         else:
             ensure_accounts(config)
             command = _command_bank(folder, paths, node)

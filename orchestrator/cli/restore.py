@@ -32,7 +32,7 @@ def restore(ctx: click.Context, *, saved: Path, output: str, folder: ClusterFold
       cluster restore backups/2026-12-01T03-00-00Z
       cluster init new && cd new && cluster restore /mnt/backup/monday
     """
-    from orchestrator.ops.auditing import describe_money
+    from orchestrator.ops.audit import describe_money
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")

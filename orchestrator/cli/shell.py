@@ -59,14 +59,14 @@ def shell(
       echo "history -n 5" | CLUSTER_PASSWORD=... cluster shell -u alice -o json
     """
     from interbank import Outbox
-    from nodes.storage.sqlite.failpoint_vfs import obey_at_files
+    from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
     from orchestrator.config.config import load
     from orchestrator.shell.connection import connect
     from orchestrator.shell.session import ShellSession
     from orchestrator.shell.terminal import Terminal, ask_person, read_lines, run_interactive, run_lines
 
     config = load(folder.config)
-    obey_at_files(folder.crash_order("shell") if config.is_test else None)
+    enable_storage_failpoints(folder.crash_order("shell") if config.is_test else None)
     is_typed = not lines and sys.stdin.isatty()
     # Only one shell of a user sends at a time: if Ctrl-Z stopped it, the others would wait for ever.
     signal.signal(signal.SIGTSTP, signal.SIG_IGN)

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 from nodes.common.failpoints import failpoint
-from nodes.storage.sqlite.database import sync_folder
+from nodes.storage.sqlite.database import fsync_directory
 from orchestrator.output.errors import errors_with_path
 
 _HALF_WRITTEN = ".part"
@@ -30,7 +30,7 @@ def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     except BaseException:
         beside.unlink(missing_ok=True)
         raise
-    sync_folder(path.parent)
+    fsync_directory(path.parent)
 
 
 def find_half_written(*folders: Path) -> list[Path]:

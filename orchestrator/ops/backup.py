@@ -15,15 +15,15 @@ from tempfile import TemporaryDirectory
 import apsw
 
 from interbank import ClientError, Outbox
-from nodes.audit.checks import Report
-from nodes.storage.sqlite.database import sync_folder
-from nodes.storage.sqlite.reader import copy_book, make_writable
+from nodes.audit.checks import AuditReport
+from nodes.storage.sqlite.database import fsync_directory
+from nodes.storage.sqlite.reader import copy_stopped_database, make_writable
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.ops.auditing import audit_files, read_told
+from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.audit import audit_files, read_receipts
 from orchestrator.ops.doctor import DISK_FULL
-from orchestrator.ops.operator_line import call_bank, call_gateway
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import undisturbed
@@ -34,11 +34,11 @@ _SHOWN = 5
 _CHUNK_BYTES = 1024 * 1024
 
 
-def take_backup(config: ClusterConfig, into: Path) -> Report:
+def take_backup(config: ClusterConfig, into: Path) -> AuditReport:
     """Create the folder ``into``, complete and audited, or nothing at all; return the audit report.
 
     Raises `CommandError`, `interbank.ClientError` while a node is unavailable, and
-    `nodes.storage.sqlite.database.DatabaseUnusable`.
+    `nodes.storage.sqlite.database.DatabaseError`.
     """
     _require_free(into)
     if config.elsewhere:
@@ -59,7 +59,7 @@ def take_backup(config: ClusterConfig, into: Path) -> Report:
         _sync_folders(made.root)
         _require_free(into)
         made.root.replace(into)
-        sync_folder(into.parent)
+        fsync_directory(into.parent)
     return report
 
 
@@ -84,7 +84,7 @@ def _require_room(folder: ClusterFolder, parent: Path) -> None:
         )
 
 
-def _take(config: ClusterConfig, made: ClusterFolder) -> Report:
+def _take(config: ClusterConfig, made: ClusterFolder) -> AuditReport:
     """Copy everything and audit the copy; retry if it is inconsistent because a node restarted meanwhile."""
     folder = config.folder
     for _ in range(_TRIES):
@@ -107,24 +107,24 @@ def _take(config: ClusterConfig, made: ClusterFolder) -> Report:
     return report
 
 
-def audit_copy(made: ClusterFolder, config: ClusterConfig) -> Report:
+def audit_copy(made: ClusterFolder, config: ClusterConfig) -> AuditReport:
     """Audit copied books, with the outbox beside them if there is one."""
     books = {name: made.database(name) for name in config.banks}
-    return audit_files(made, books, read_told(made.outbox))
+    return audit_files(made, books, read_receipts(made.outbox))
 
 
 def _copy_stopped(config: ClusterConfig, made: ClusterFolder) -> None:
     for node in config.addresses:
-        copy_book(config.folder.database(node), made.database(node))
+        copy_stopped_database(config.folder.database(node), made.database(node))
 
 
 def _copy_running(config: ClusterConfig, made: ClusterFolder) -> None:
     with ExitStack() as lines:
-        gateway = lines.enter_context(call_gateway(config))
-        banks = [lines.enter_context(call_bank(config, bank)) for bank in config.banks]
+        gateway = lines.enter_context(connect_gateway(config))
+        banks = [lines.enter_context(connect_bank(config, bank)) for bank in config.banks]
         for line in (gateway, *banks):
-            lines.callback(_thaw, line.thaw_file)
-        cut = {bank.bank for bank in gateway.take_cut(pause_checkpoints=True).banks}
+            lines.callback(_thaw, line.resume_checkpoints)
+        cut = {bank.bank for bank in gateway.take_snapshot(pause_checkpoints=True).banks}
         if cut != config.banks.keys():
             raise CommandError(
                 f"cluster.yaml has {', '.join(sorted(config.banks))}, but {', '.join(sorted(cut))} run:"
@@ -173,10 +173,10 @@ def copy_file(source: Path, copy: Path) -> None:
 def _sync_folders(root: Path) -> None:
     for path in (root, *root.rglob("*")):
         if path.is_dir():
-            sync_folder(path)
+            fsync_directory(path)
 
 
-def require_agreement(report: Report, said: str) -> None:
+def require_agreement(report: AuditReport, said: str) -> None:
     """Raise `CommandError`, with ``said`` and the differences, if the copied files do not agree."""
     if report.findings:
         found = "; ".join(map(str, report.findings[:_SHOWN]))

@@ -6,7 +6,7 @@ from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.core.validation import parse_payment_id
 from orchestrator.config.config import ClusterConfig
-from orchestrator.ops.operator_line import ask_banks, call_bank, call_gateway
+from orchestrator.ops.admin_client import connect_bank, connect_gateway, query_banks
 from orchestrator.output.errors import CommandError
 
 Held = tuple[str, bank_pb2.HoldRecord, str]
@@ -15,7 +15,7 @@ Held = tuple[str, bank_pb2.HoldRecord, str]
 
 def list_in_doubt(config: ClusterConfig) -> tuple[list[Held], dict[str, str]]:
     """Return everything that banks hold in doubt, and the banks that cannot be asked, with the reason."""
-    found, silent = ask_banks(config, lambda bank: bank.in_doubt())
+    found, silent = query_banks(config, lambda bank: bank.list_in_doubt())
     held = [(name, hold) for name, holds in found.items() for hold in holds]
     return [(bank, hold, said) for (bank, hold), said in zip(held, _judge(config, held), strict=True)], silent
 
@@ -24,8 +24,8 @@ def _judge(config: ClusterConfig, held: Sequence[tuple[str, bank_pb2.HoldRecord]
     if not held:
         return []
     try:
-        with call_gateway(config) as gateway:
-            return gateway.judge_in_doubt([hold.key for _, hold in held])
+        with connect_gateway(config) as gateway:
+            return gateway.describe_in_doubt([hold.key for _, hold in held])
     except (Unavailable, OutcomeUnknown) as error:
         return [f"cannot be asked: {error}"] * len(held)
 
@@ -37,7 +37,7 @@ def ask_gateway(config: ClusterConfig, banks: Sequence[str]) -> tuple[dict[str, 
     """
     for name in banks:
         _require_bank(config, name)
-    return ask_banks(config, lambda bank: bank.ask_gateway(), banks)
+    return query_banks(config, lambda bank: bank.retry_in_doubt(), banks)
 
 
 def resolve_in_doubt(
@@ -49,8 +49,8 @@ def resolve_in_doubt(
     """
     _require_bank(config, bank)
     wanted = parse_payment_id(payment_id)
-    with call_bank(config, bank) as holder, call_gateway(config) as gateway:
-        keys = [hold.key for hold in holder.in_doubt() if hold.key.payment_id == wanted]
+    with connect_bank(config, bank) as holder, connect_gateway(config) as gateway:
+        keys = [hold.key for hold in holder.list_in_doubt() if hold.key.payment_id == wanted]
         if not keys:
             raise NotFound(f"{bank} holds no payment {payment_id} in doubt")
         for key in keys:
@@ -59,7 +59,7 @@ def resolve_in_doubt(
                     bank=bank, transaction=key, commit=is_commit, actor=who, reason=why
                 )
             )
-        holder.ask_gateway()
+        holder.retry_in_doubt()
     return [key.payer for key in keys]
 
 

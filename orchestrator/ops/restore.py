@@ -17,8 +17,8 @@ from typing import NamedTuple
 import apsw
 
 from interbank import Outbox, OutboxItem
-from nodes.audit.checks import Report
-from nodes.storage.sqlite.database import DatabaseUnusable, sync_folder
+from nodes.audit.checks import AuditReport
+from nodes.storage.sqlite.database import DatabaseError, fsync_directory
 from nodes.storage.sqlite.reader import read_own_passwords
 from orchestrator.config.accounts import read_users
 from orchestrator.config.config import ClusterConfig, load
@@ -32,7 +32,7 @@ from orchestrator.supervisor.lock import alone, is_held
 class Restored(NamedTuple):
     """The audit report of the backup, where the old files are, and whether settings were restored as well."""
 
-    report: Report
+    report: AuditReport
     kept: Path
     has_settings: bool
 
@@ -123,7 +123,7 @@ def _lock_out(made: Path, here: Path) -> None:
     with closing(apsw.Connection(str(made))) as connection, suppress(apsw.SQLError), connection:
         # A backup from an older version may lack these tables: then it has no logins, and users.json counts.
         connection.execute("DELETE FROM login")
-        with suppress(DatabaseUnusable):
+        with suppress(DatabaseError):
             passwords = read_own_passwords(here)
             connection.execute("DELETE FROM own_password")
             connection.executemany("INSERT INTO own_password VALUES (?, ?, ?)", passwords)
@@ -139,7 +139,7 @@ def _keep_waiting(made: Path, here: Path) -> None:
     ended_then = _find_ended(Outbox(made).all_items())
     try:
         items = Outbox(here).all_items()
-    except DatabaseUnusable:
+    except DatabaseError:
         return  # damaged, or from a newer version: likewise
     made.unlink(missing_ok=True)
     Outbox(here).copy_to(made)
@@ -164,15 +164,15 @@ def _replace_books(made: ClusterFolder, folder: ClusterFolder, kept: Path) -> No
     old = {path.name: path for path in (*folder.state.glob("*.db-wal"), *folder.state.glob("*.db"))}
     for name, path in old.items():
         os.link(path, kept / name)
-    sync_folder(kept)
+    fsync_directory(kept)
     folder.restoring.touch()
-    sync_folder(folder.state)
+    fsync_directory(folder.state)
     try:
         for name in old.keys() - new.keys():
             old[name].unlink()
         for name, path in new.items():
             path.replace(folder.state / name)
-        sync_folder(folder.state)
+        fsync_directory(folder.state)
     except BaseException:  # also Ctrl-C
         for name in new.keys() - old.keys():
             (folder.state / name).unlink(missing_ok=True)

@@ -12,7 +12,7 @@ from nodes.core.settlement import Clearing, Positions, find_imbalances, subtract
 from nodes.rpc.codec import read_clearing
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.ops.operator_line import call_gateway
+from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 
@@ -69,9 +69,9 @@ class Settlement(NamedTuple):
 
 def ask_settlement(folder: ClusterFolder) -> Settlement:
     """Return the current positions of the banks in a running cluster."""
-    with call_gateway(load(folder.config)) as gateway:
+    with connect_gateway(load(folder.config)) as gateway:
         for _ in range(_LOOKS):
-            cut = gateway.take_cut()
+            cut = gateway.take_snapshot()
             positions = {bank.bank: read_clearing(bank) for bank in cut.banks}
             if not find_imbalances(positions):
                 break

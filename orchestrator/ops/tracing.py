@@ -14,10 +14,10 @@ from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
 from orchestrator.config.config import ClusterConfig
-from orchestrator.ops.auditing import read_items
+from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
+from orchestrator.ops.audit import read_items
 from orchestrator.ops.explain import Asking, Evidence
 from orchestrator.ops.log_lines import Filter, LogLine, read_last
-from orchestrator.ops.operator_line import SILENT, ask_banks, call_gateway
 from orchestrator.output.errors import CommandError
 
 _LINES_MAX = 1000
@@ -36,7 +36,7 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
     traces, silent = _ask_gateway(config, payment_id)
     judged: dict[str, str] = {}
     if silent or not traces:
-        known, more = ask_banks(config, lambda bank: bank.transactions(payment_id))
+        known, more = query_banks(config, lambda bank: bank.transactions(payment_id))
         banks = [pb.BankTrace(bank=name, transactions=found) for name, found in known.items()]
         if not silent:
             judged = _ask_for_judgement(config, banks)
@@ -133,12 +133,12 @@ def _describe_unknown(payment_id: str, silent: Mapping[str, str]) -> str:
 def _ask_gateway(config: ClusterConfig, payment_id: str) -> tuple[list[pb.PaymentTrace], dict[str, str]]:
     """Return the gateway's traces, and the reason if it could not be asked."""
     try:
-        with call_gateway(config) as gateway:
+        with connect_gateway(config) as gateway:
             return list(gateway.show_payment(payment_id).traces), {}
     except NotFound:
         return [], {}
     except (Unavailable, OutcomeUnknown):
-        return [], {"gateway": SILENT}
+        return [], {"gateway": NO_RESPONSE}
 
 
 def _ask_for_judgement(config: ClusterConfig, banks: Sequence[pb.BankTrace]) -> dict[str, str]:
@@ -148,8 +148,8 @@ def _ask_for_judgement(config: ClusterConfig, banks: Sequence[pb.BankTrace]) -> 
     if not held:
         return {}
     try:
-        with call_gateway(config) as gateway:
-            said = gateway.judge_in_doubt(held)
+        with connect_gateway(config) as gateway:
+            said = gateway.describe_in_doubt(held)
     except (Unavailable, OutcomeUnknown):
         return {}
     return {key.payer: each for key, each in zip(held, said, strict=True)}

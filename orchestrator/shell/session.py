@@ -30,7 +30,7 @@ from interbank import (
 from interbank.money import parse_amount
 from nodes.common.failpoints import failpoint
 from nodes.core.validation import Malformed, parse_payment
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 from orchestrator.output.errors import CommandError
 from orchestrator.shell.commands import (
     CancelItem,
@@ -115,7 +115,7 @@ class ShellSession:
     def finish(self) -> None:
         """Send waiting payments before a non-interactive shell ends, unless that has just failed."""
         if self._courier is not None and self.waiting.items and not self._is_patience_spent:
-            with suppress(DatabaseUnusable):  # The next shell sends it.
+            with suppress(DatabaseError):  # The next shell sends it.
                 self._carry_all(self._courier)
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ class ShellSession:
         if self._courier is not None:
             self._courier.stop(_LAST_SEND_S)
             self._courier = None
-            with suppress(DatabaseUnusable):  # The next shell will find out what has ended.
+            with suppress(DatabaseError):  # The next shell will find out what has ended.
                 self.waiting.look()
 
     def perform(self, command: Command) -> Result:  # noqa: PLR0911, PLR0912 - one return a command
@@ -338,7 +338,7 @@ class ShellSession:
         try:
             self._carry(courier, item.request.payment_id)
             return Sent(self.waiting.find_saved() or item, courier.trouble)
-        except DatabaseUnusable as error:
+        except DatabaseError as error:
             # With only an error the user would pay again, while this payment is sent once the outbox can be read.
             return Sent(replace(item, state=OutboxState.UNKNOWN), str(error))
 

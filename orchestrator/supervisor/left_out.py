@@ -7,8 +7,8 @@ with money that nobody paid in, while the gateway waits for the old name for eve
 from contextlib import suppress
 
 from interbank.names import is_bank_name
-from nodes.storage.sqlite.database import DatabaseUnusable
-from nodes.storage.sqlite.reader import find_other_payers, has_paid
+from nodes.storage.sqlite.database import DatabaseError
+from nodes.storage.sqlite.reader import has_payments, unknown_banks_with_payments
 from orchestrator.config.config import ClusterConfig
 from orchestrator.output.errors import CommandError
 
@@ -25,11 +25,11 @@ def find_left_out(config: ClusterConfig) -> list[str]:
     Unreadable files are skipped: their own node reports the reason when it starts.
     """
     found: set[str] = set()
-    with suppress(DatabaseUnusable):
-        found.update(find_other_payers(config.folder.database("gateway"), config.banks))
+    with suppress(DatabaseError):
+        found.update(unknown_banks_with_payments(config.folder.database("gateway"), config.banks))
     for path in config.folder.state.glob("*.db"):
-        with suppress(DatabaseUnusable):
-            if is_bank_name(path.stem) and path.stem not in config.banks and has_paid(path):
+        with suppress(DatabaseError):
+            if is_bank_name(path.stem) and path.stem not in config.banks and has_payments(path):
                 found.add(path.stem)
     return [
         f"{name} has taken part in payments, but is not in {config.folder.config}: put it back, since nothing adds"
@@ -44,6 +44,8 @@ def find_lost(config: ClusterConfig) -> list[str]:
     kept = [name for name in here if config.folder.database(name).exists()]
     if not config.folder.database("gateway").exists():
         return ["gateway"] if kept else []
-    with suppress(DatabaseUnusable):
-        return [name for name in find_other_payers(config.folder.database("gateway"), kept) if name in here]
+    with suppress(DatabaseError):
+        return [
+            name for name in unknown_banks_with_payments(config.folder.database("gateway"), kept) if name in here
+        ]
     return []

@@ -6,8 +6,8 @@ import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from nodes.storage.sqlite.database import DatabaseUnusable, SchemaVersionError
-from nodes.storage.sqlite.reader import find_unusable
+from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError
+from nodes.storage.sqlite.reader import check_databases
 from orchestrator.config.accounts import ensure_accounts
 from orchestrator.config.config import ClusterConfig, advise_export
 from orchestrator.config.files import atomic_write
@@ -63,10 +63,10 @@ def _require_known_versions(config: ClusterConfig) -> None:
             raise error
 
 
-def find_unusable_books(config: ClusterConfig) -> Iterator[DatabaseUnusable]:
+def find_unusable_books(config: ClusterConfig) -> Iterator[DatabaseError]:
     """Yield why local nodes would refuse their existing files."""
     here = [config.folder.database(name) for name in config.banks if name not in config.elsewhere]
-    return find_unusable(config.folder.database(GATEWAY), here)
+    return check_databases(config.folder.database(GATEWAY), here)
 
 
 def _close_to_all(path: Path, taken: int, what: str, say: Callable[[str], None]) -> None:

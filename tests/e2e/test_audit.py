@@ -19,7 +19,7 @@ def test_the_audit_passes_until_a_file_is_altered(cluster):
     report = json.loads(cluster.run("audit", "-o", "json").stdout)
     assert report["is_clean"]
     assert datetime.now(UTC) - datetime.fromisoformat(report["audited_at"]) < timedelta(minutes=1)
-    assert report["money"]["INR"] == {"paid_in": 3_800_000, "customers": 3_800_000, "on_the_way": 0}
+    assert report["money"]["INR"] == {"paid_in": 3_800_000, "customers": 3_800_000, "in_transit": 0}
     *positions, moment = cluster.run("settlement").stdout.splitlines()
     assert positions == SETTLEMENT.splitlines()
     assert moment.endswith("Z, 2 decisions")

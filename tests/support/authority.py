@@ -107,9 +107,9 @@ class Authority:
         """
         made = self.leaf(identity, file_name=f"{files.certificate.stem}.next", since=since)
         old_key, new_key = files.key.read_bytes(), made.key.read_bytes()
-        put_in_place(files.key, old_key + new_key)
+        swap_in(files.key, old_key + new_key)
         made.certificate.replace(files.certificate)
-        put_in_place(files.key, new_key)
+        swap_in(files.key, new_key)
         made.key.unlink()
 
     def _builder(
@@ -147,7 +147,7 @@ def write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
     )
 
 
-def put_in_place(path: Path, content: bytes) -> None:
+def swap_in(path: Path, content: bytes) -> None:
     """Replace a file in one step, as anybody must who renews files under a running node."""
     beside = path.with_suffix(".part")
     beside.touch(mode=0o600)

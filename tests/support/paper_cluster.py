@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 from uuid import UUID, uuid4
 
-from nodes.audit.checks import Report, audit
+from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_turn
 from nodes.core.coordinator import Coordinator
 from nodes.core.heuristic import Resolution, State
@@ -16,7 +16,7 @@ from nodes.gateway import batch as gateway_turn
 from nodes.recovery.rebuilding import decide_by_hand
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_books
+from nodes.storage.sqlite.reader import open_databases
 
 BANKS = ("HDFC", "ICICI", "SBI")
 OPENING_MINOR = 1000
@@ -114,9 +114,9 @@ class PaperCluster:
         for store in (self.gateway, *self.banks.values()):
             store.close()
 
-    def audit(self, told: tuple[Told, ...] = ()) -> Report:
+    def audit(self, told: tuple[Told, ...] = ()) -> AuditReport:
         banks = {name: self.paths[name] for name in BANKS}
-        with open_books(self.paths["gateway"], banks) as (gateway, books):
+        with open_databases(self.paths["gateway"], banks) as (gateway, books):
             return audit(gateway, books, told)
 
 

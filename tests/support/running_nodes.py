@@ -17,11 +17,11 @@ import uuid_utils
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2, payment_pb2_grpc
-from nodes.audit.admin_client import BankInspector, OperatorClient
-from nodes.audit.checks import Report, audit
-from nodes.audit.remote import read_books
+from nodes.audit.checks import AuditReport, audit
+from nodes.audit.remote import read_snapshot
 from nodes.security.passwords import hash_password
 from orchestrator.config.ports import reserve_port
+from orchestrator.ops.admin_client import AdminClient
 from tests.support.authority import Authority, make_token_key
 from tests.support.watching import wait_until
 
@@ -189,13 +189,13 @@ class RunningNodes:
             stub = operator_pb2_grpc.OperatorServiceStub(channel)
             return stub.CollectTotals(operator_pb2.CollectTotalsRequest(), timeout=20)
 
-    def audit(self) -> Report:
+    def audit(self) -> AuditReport:
         """Compare the books of all nodes at one cut."""
         tls = load_tls(self.operator_files, kind=PeerKind.OPERATOR)
         with ExitStack() as lines:
-            gateway = lines.enter_context(OperatorClient(self.addresses["gateway"], tls))
-            banks = {name: lines.enter_context(BankInspector(name, self.addresses[name], tls)) for name in BANKS}
-            with read_books(gateway, banks) as books:
+            gateway = lines.enter_context(AdminClient(self.addresses["gateway"], tls))
+            banks = {name: lines.enter_context(AdminClient(self.addresses[name], tls, name)) for name in BANKS}
+            with read_snapshot(gateway, banks) as books:
                 return audit(*books)
 
 

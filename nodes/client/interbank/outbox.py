@@ -30,8 +30,8 @@ from interbank.models import PaymentRequest, write_payment
 from nodes.common.failpoints import failpoint
 from nodes.storage.sqlite.database import (
     CorruptDatabase,
+    DatabaseError,
     DatabaseInUse,
-    DatabaseUnusable,
     copy_database,
     open_database,
 )
@@ -109,7 +109,7 @@ class OutboxItem:
 class Outbox:
     """The outbox in one file. All changes are durable when the method returns.
 
-    All methods raise `DatabaseUnusable` when the file cannot be read or written, or is locked for 10 s.
+    All methods raise `DatabaseError` when the file cannot be read or written, or is locked for 10 s.
 
     ``clock`` returns seconds since 1970; it dates saved items and decides which have expired. ``uptime`` returns
     seconds since boot and decides which sends are too old to arrive still: it ignores clock changes and suspends.
@@ -163,7 +163,7 @@ class Outbox:
         """
         earlier = self._set(item, OutboxState.UNKNOWN, "", self._uptime())
         if earlier is None:
-            raise DatabaseUnusable(
+            raise DatabaseError(
                 f"payment {item.request.payment_id} is no longer in the outbox, and is not sent:"
                 f" {self.path} was removed, or replaced by an older one"
             )
@@ -291,12 +291,12 @@ class Outbox:
         except apsw.Error as error:
             # It may have been saved anyway: the error can come after the commit.
             said = f"the outbox {self.path} failed: {error}; check what is in it before you pay again"
-            raise DatabaseUnusable(said) from error
+            raise DatabaseError(said) from error
         finally:
             connection.close()
 
-    def _describe_damage(self) -> DatabaseUnusable:
-        return DatabaseUnusable(
+    def _describe_damage(self) -> DatabaseError:
+        return DatabaseError(
             f"the outbox {self.path} is damaged: move it away, and check the history before you pay again"
         )
 

@@ -44,7 +44,7 @@ from interbank.models import PaymentResult
 from interbank.outbox import Earlier, Outbox, OutboxItem, OutboxState
 from interbank.threaded_client import ThreadedClient
 from nodes.common.failpoints import failpoint
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 
 _WAIT_FIRST_S = 0.2
 _WAIT_MAX_S = 5.0
@@ -120,7 +120,7 @@ class OutboxSender:
 
         Stops when ``until`` is set (after the answer to a send in flight), or when one item has failed for
         ``patience_s``; the rest keeps waiting. Raises `DeliveryError` when no retry can help, and
-        `DatabaseUnusable` as the outbox does.
+        `DatabaseError` as the outbox does.
         """
         ended: list[OutboxItem] = []
         with self._alone(until, patience_s) as is_alone:
@@ -228,7 +228,7 @@ class OutboxSender:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise DatabaseUnusable(f"cannot lock the outbox: {error}") from error
+            raise DatabaseError(f"cannot lock the outbox: {error}") from error
         pid = os.getpid()
         gives_up = time.monotonic() + patience_s
         try:

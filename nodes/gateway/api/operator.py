@@ -6,7 +6,7 @@ import grpc
 
 from interbank.v1 import audit_pb2, bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
-from nodes.audit.service import Standing
+from nodes.audit.service import SnapshotState
 from nodes.gateway.asking import ask_all
 from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment
 from nodes.gateway.engine import PaymentEngine
@@ -92,11 +92,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         rows = self._store.read_rows(after, until)
         return audit_pb2.ReadRecordsResponse(decisions=write_columns(audit_pb2.DecisionRecords, rows))
 
-    def standing(self, cut: int) -> Standing:
+    def standing(self, cut: int) -> SnapshotState:
         """Return the mutable part of the gateway's records for an auditor; it is the same for every cut."""
         store = self._store
         store.let_go_of_pages()
-        return Standing(
+        return SnapshotState(
             contradictions=store.contradictions(), resolutions=store.resolutions(), recoveries=store.recoveries()
         )
 

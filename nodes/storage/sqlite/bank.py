@@ -35,18 +35,18 @@ from nodes.core.models import Outcome, PaymentKey, Reason, TransactionKey
 from nodes.core.settlement import Clearing
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 from nodes.storage.sqlite.database import (
-    CommitCount,
-    DatabaseUnusable,
+    CommitCounter,
+    DatabaseError,
     copy_database,
-    freeze,
     insert_rows,
     open_database,
-    refuse_altered,
-    refuse_damaged,
+    pause_checkpoints,
+    require_untampered,
+    resume_checkpoints,
     select_in,
-    thaw,
+    translate_corruption,
 )
-from nodes.storage.sqlite.integrity import find_damage
+from nodes.storage.sqlite.integrity import quick_check
 
 SCHEMA_VERSION = 3
 _HOLD_TABLE = """
@@ -157,7 +157,7 @@ class BankStore:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._execute = connection.execute
-        self._commits = CommitCount(connection)
+        self._commits = CommitCounter(connection)
         name = connection.execute("SELECT name FROM bank").fetchone()
         self.chain = ChainTable(connection, name[0] if name else "", table="journal", columns=_ENTRY)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM journal").get or b""
@@ -175,21 +175,23 @@ class BankStore:
     def open(cls, path: Path, bank: str) -> Self:
         """Open the books of ``bank``, creating them if necessary.
 
-        Raises `nodes.storage.sqlite.database.DatabaseUnusable`, also if the file has another bank's books, or if
+        Raises `nodes.storage.sqlite.database.DatabaseError`, also if the file has another bank's books, or if
         another program has changed the books, as far as `find_alterations` can tell.
         """
         connection = open_database(path, SCHEMA, SCHEMA_VERSION, _UPGRADES)
-        with refuse_damaged(path):
-            refuse_altered(connection, path, find_damage(connection, SCHEMA, "journal", "journal_by_transaction"))
+        with translate_corruption(path):
+            require_untampered(
+                connection, path, quick_check(connection, SCHEMA, "journal", "journal_by_transaction")
+            )
         kept = connection.execute("SELECT name FROM bank").fetchone()
         if kept is None:
             connection.execute("INSERT INTO bank VALUES (?)", (bank,))
         elif kept[0] != bank:
             connection.close()
-            raise DatabaseUnusable(f"{path} has the books of {kept[0]}, not of {bank}: use the right --database")
-        with refuse_damaged(path):
+            raise DatabaseError(f"{path} has the books of {kept[0]}, not of {bank}: use the right --database")
+        with translate_corruption(path):
             store = cls(connection)
-            refuse_altered(connection, path, store.find_alterations())
+            require_untampered(connection, path, store.find_alterations())
         return store
 
     def close(self) -> None:
@@ -297,13 +299,13 @@ class BankStore:
         """Copy the file, as it is on disk, to ``path``, which must not exist."""
         copy_database(self._connection, path)
 
-    def freeze(self) -> None:
-        """Leave the file as it is now until `thaw`, for a backup."""
-        freeze(self._connection)
+    def pause_checkpoints(self) -> None:
+        """Leave the file as it is now until `resume_checkpoints`, for a backup."""
+        pause_checkpoints(self._connection)
 
-    def thaw(self) -> None:
+    def resume_checkpoints(self) -> None:
         """Write to the file again."""
-        thaw(self._connection)
+        resume_checkpoints(self._connection)
 
     # -- read -------------------------------------------------------------------
 

@@ -51,7 +51,7 @@ DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBErr
 _OF_THE_DISK = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 
 
-def is_of_the_disk(error: BaseException | None) -> bool:
+def is_disk_failure(error: BaseException | None) -> bool:
     """Return whether an error, or its cause, comes from the disk: it is full, fails, or is read-only."""
     while error is not None:
         if isinstance(error, (apsw.FullError, apsw.IOError)):
@@ -62,19 +62,19 @@ def is_of_the_disk(error: BaseException | None) -> bool:
     return False
 
 
-class DatabaseUnusable(Exception):
+class DatabaseError(Exception):
     """The file cannot be used. The message says which, why and what to do."""
 
 
-class DatabaseInUse(DatabaseUnusable):
+class DatabaseInUse(DatabaseError):
     """Another process has the file open, possibly only for a moment."""
 
 
-class CorruptDatabase(DatabaseUnusable):
+class CorruptDatabase(DatabaseError):
     """The file exists, but its contents cannot be trusted."""
 
 
-class SchemaVersionError(DatabaseUnusable):
+class SchemaVersionError(DatabaseError):
     """The file is intact, but comes from a version of this program that this one cannot continue from."""
 
     def __init__(self, path: Path, found: int, version: int) -> None:
@@ -98,8 +98,12 @@ class TamperDetected(CorruptDatabase):
         )
 
 
+class SnapshotExpired(Exception):
+    """The node no longer retains its state as of this snapshot."""
+
+
 @contextmanager
-def refuse_damaged(path: Path) -> Iterator[None]:
+def translate_corruption(path: Path) -> Iterator[None]:
     """Raise `CorruptDatabase` if SQLite finds damage within the block."""
     try:
         yield
@@ -107,7 +111,7 @@ def refuse_damaged(path: Path) -> Iterator[None]:
         raise CorruptDatabase(f"{path} is damaged: {error}; restore the newest intact copy") from error
 
 
-def refuse_altered(connection: apsw.Connection, path: Path, altered: Sequence[str]) -> None:
+def require_untampered(connection: apsw.Connection, path: Path, altered: Sequence[str]) -> None:
     """Close the file and raise `TamperDetected` if ``altered`` is not empty."""
     if altered:
         connection.close()
@@ -121,10 +125,10 @@ def open_database(
 
     ``schema`` is run once, in one transaction, on a new file. ``version`` is stored in the file (user_version). An
     older file is upgraded step by step, also in one transaction: ``upgrades`` has the statements that turn each
-    version into the next. Raises `DatabaseUnusable`.
+    version into the next. Raises `DatabaseError`.
     """
     if tuple(int(part) for part in apsw.sqlite_lib_version().split(".")) < _LIBRARY_MIN:
-        raise DatabaseUnusable(
+        raise DatabaseError(
             f"SQLite {apsw.sqlite_lib_version()} can lose commits (WAL-reset bug): install apsw 3.51.3 or newer"
         )
     try:
@@ -145,7 +149,7 @@ def open_database(
         raise CorruptDatabase(said) from error
     except (apsw.Error, OSError) as error:
         cause = _look_for_cause(path, error)
-        raise DatabaseUnusable(f"cannot open the database {path}: {cause}") from cause
+        raise DatabaseError(f"cannot open the database {path}: {cause}") from cause
     return connection
 
 
@@ -187,11 +191,11 @@ def _require_durability(connection: apsw.Connection) -> None:
     # Otherwise REPLACE deletes a row without firing the triggers that forbid it.
     connection.pragma("recursive_triggers", True)
     connection.pragma("cache_size", -_CACHE_KIB)
-    thaw(connection)
+    resume_checkpoints(connection)
     connection.pragma("journal_size_limit", 64 * 1024 * 1024)
     found = connection.pragma("journal_mode"), connection.pragma("synchronous")
     if found != ("wal", 2):
-        raise DatabaseUnusable(f"{connection.filename} has journal mode and synchronous {found}, not ('wal', 2)")
+        raise DatabaseError(f"{connection.filename} has journal mode and synchronous {found}, not ('wal', 2)")
 
 
 def _prepare_schema(
@@ -242,15 +246,15 @@ def copy_database(connection: apsw.Connection, path: Path) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
 
 
-def freeze(connection: apsw.Connection) -> None:
-    """Checkpoint the file and leave it untouched until `thaw`, so it can be copied. Later commits stay in the log.
+def pause_checkpoints(connection: apsw.Connection) -> None:
+    """Checkpoint the file, then leave it unchanged so that it can be copied.
 
     Whoever requested this may never return, so a log that grows too long thaws the file as well.
     """
 
     def limit(_: apsw.Connection, __: str, log_pages: int) -> int:
         if log_pages >= _LOG_PAGES_FROZEN:
-            thaw(connection)
+            resume_checkpoints(connection)
         return apsw.SQLITE_OK
 
     connection.set_wal_hook(limit)
@@ -259,7 +263,7 @@ def freeze(connection: apsw.Connection) -> None:
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
-def thaw(connection: apsw.Connection) -> None:
+def resume_checkpoints(connection: apsw.Connection) -> None:
     """Checkpoint the log whenever it is long enough. If that fails, so does the commit.
 
     SQLite's own automatic checkpoint hides failures: the log would grow until the disk is full.
@@ -275,7 +279,7 @@ def thaw(connection: apsw.Connection) -> None:
     connection.set_wal_hook(write_back)
 
 
-def sync_folder(folder: Path) -> None:
+def fsync_directory(folder: Path) -> None:
     """Make durable which files a folder contains."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -284,7 +288,7 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-class CommitCount:
+class CommitCounter:
     """Counts the transactions that a connection commits. Each is one fsync of the write-ahead log."""
 
     def __init__(self, connection: apsw.Connection) -> None:

@@ -16,7 +16,7 @@ import apsw
 from nodes.common.failpoints import failpoint, obey
 
 
-def obey_at_files(path: Path | None) -> None:
+def enable_storage_failpoints(path: Path | None) -> None:
     """Take orders from ``path``, as `obey` does, and also enable the crash points in SQLite's files."""
     global _files  # noqa: PLW0603 - SQLite has one default VFS, which must live as long as it is used
     obey(path)

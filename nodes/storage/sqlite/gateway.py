@@ -30,18 +30,18 @@ from nodes.core.recovery import RECORDS_LOST, Recovery, write_heads
 from nodes.recovery.rebuilding import Rebuilt
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 from nodes.storage.sqlite.database import (
-    CommitCount,
+    CommitCounter,
     copy_database,
-    freeze,
     insert_rows,
     open_database,
-    refuse_altered,
-    refuse_damaged,
+    pause_checkpoints,
+    require_untampered,
+    resume_checkpoints,
     select_in,
-    thaw,
+    translate_corruption,
 )
 from nodes.storage.sqlite.history_index import HISTORY_SCHEMA, HistoryIndex
-from nodes.storage.sqlite.integrity import find_damage, find_lost_counters
+from nodes.storage.sqlite.integrity import check_counters, quick_check
 from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
 
 SCHEMA_VERSION = 9
@@ -168,7 +168,7 @@ class GatewayStore:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._execute = connection.execute
-        self._commits = CommitCount(connection)
+        self._commits = CommitCounter(connection)
         self.chain = ChainTable(connection, "gateway", table="decision", columns="*", acts=self._acts)
         self._index = HistoryIndex(connection)
         self.logins = SessionStore(connection)
@@ -181,16 +181,16 @@ class GatewayStore:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Open the file, creating it if necessary; raises `nodes.storage.sqlite.database.DatabaseUnusable`.
+        """Open the file, creating it if necessary; raises `nodes.storage.sqlite.database.DatabaseError`.
 
         A file that was changed by another program is refused, as far as a quick check can tell.
         """
         connection = open_database(path, SCHEMA, SCHEMA_VERSION, _UPGRADES)
-        with refuse_damaged(path):
-            damage = find_damage(connection, SCHEMA, "decision", "decision_by_payment")
-            refuse_altered(connection, path, damage or find_lost_counters(connection))
+        with translate_corruption(path):
+            damage = quick_check(connection, SCHEMA, "decision", "decision_by_payment")
+            require_untampered(connection, path, damage or check_counters(connection))
             store = cls(connection)
-            refuse_altered(connection, path, store.find_alterations())
+            require_untampered(connection, path, store.find_alterations())
         return store
 
     def close(self) -> None:
@@ -308,13 +308,13 @@ class GatewayStore:
         """Copy the file, as it is on disk, to ``path``, which must not exist."""
         copy_database(self._connection, path)
 
-    def freeze(self) -> None:
-        """Leave the file as it is now until `thaw`, for a backup."""
-        freeze(self._connection)
+    def pause_checkpoints(self) -> None:
+        """Leave the file as it is now until `resume_checkpoints`, for a backup."""
+        pause_checkpoints(self._connection)
 
-    def thaw(self) -> None:
+    def resume_checkpoints(self) -> None:
         """Write to the file again."""
-        thaw(self._connection)
+        resume_checkpoints(self._connection)
 
     # -- read -------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ _EPOCH_MAX = 3 * 2**61
 """Far above the highest epoch that a recovery accepts, and far below the one after which no gateway can start."""
 
 
-def find_damage(connection: apsw.Connection, schema: str, table: str, index: str) -> list[str]:
+def quick_check(connection: apsw.Connection, schema: str, table: str, index: str) -> list[str]:
     """Return the damage that can be found quickly in a file created with ``schema``.
 
     ``index`` is the index through which payments are looked up in ``table``.
@@ -46,7 +46,7 @@ def check_integrity(connection: apsw.Connection) -> list[str]:
     return [] if said == ["ok"] else [line for line in said if not line.startswith("***")]
 
 
-def find_lost_counters(connection: apsw.Connection) -> list[str]:
+def check_counters(connection: apsw.Connection) -> list[str]:
     """Return which single-row tables of the gateway's file do not have exactly one row, or an impossible epoch."""
     tables = ("epoch", "tally", "concern_until")
     counts = {table: connection.execute(f"SELECT count(*) FROM {table}").get for table in tables}  # noqa: S608 - our own text

@@ -21,8 +21,8 @@ from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page
 from nodes.core.recovery import Recovery
-from nodes.storage.sqlite.database import DatabaseUnusable, SchemaVersionError, copy_database, forbid_views
-from nodes.storage.sqlite.integrity import check_integrity, find_lost_counters, fingerprint_schema
+from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError, copy_database, forbid_views
+from nodes.storage.sqlite.integrity import check_counters, check_integrity, fingerprint_schema
 
 _GATEWAY_SCHEMAS = {7: "f0875b9c0b406a3b", 8: "e92888e2ad5b3523", 9: "0097bbf54d1d1d49"}
 _BANK_SCHEMAS = {2: "ab6ada6419c26eeb", 3: "c76b3af26a10b7e6"}
@@ -56,19 +56,19 @@ _LET_GO_WITHIN_MS = 1500
 
 
 @contextmanager
-def open_books(gateway: Path, banks: Mapping[str, Path]) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
+def open_databases(gateway: Path, banks: Mapping[str, Path]) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Open the files of the gateway and each bank. What is read is valid until the end of the block.
 
-    Raises `nodes.storage.sqlite.database.DatabaseUnusable`.
+    Raises `nodes.storage.sqlite.database.DatabaseError`.
     """
     with _open(gateway) as file:
         found = _read_gateway(file)  # while no bank is open that an error here would be blamed on
-        with open_banks(banks) as opened, _blame_faulty({gateway: found}):
+        with open_bank_databases(banks) as opened, _blame_faulty({gateway: found}):
             yield found, opened
 
 
 @contextmanager
-def open_banks(banks: Mapping[str, Path]) -> Iterator[list[BankRecords]]:
+def open_bank_databases(banks: Mapping[str, Path]) -> Iterator[list[BankRecords]]:
     """Do the same for banks only."""
     with ExitStack() as files:
         opened = [_read_bank(name, files.enter_context(_open(path))) for name, path in sorted(banks.items())]
@@ -85,30 +85,30 @@ def _blame_faulty(opened: Mapping[Path, GatewayRecords | BankRecords]) -> Iterat
         for path, books in opened.items():
             if books.faults:
                 said = f"{path} cannot be read as a node's database: {error}; {books.faults[0]}"
-                raise DatabaseUnusable(said) from error
+                raise DatabaseError(said) from error
         raise
 
 
-def find_other_payers(gateway: Path, known: Collection[str]) -> list[str]:
+def unknown_banks_with_payments(gateway: Path, known: Collection[str]) -> list[str]:
     """Return the banks outside ``known`` that took part in a payment, according to the gateway's file.
 
-    Raises `nodes.storage.sqlite.database.DatabaseUnusable`.
+    Raises `nodes.storage.sqlite.database.DatabaseError`.
     """
     with _open(gateway, busy_ms=_LET_GO_WITHIN_MS) as file:
         strays = [name for (name,) in _select(file, "SELECT name FROM bank") if name not in known]
         return [name for name in strays if file.execute(_BANK_HAS_PAID, (name,)).get]
 
 
-def has_paid(bank: Path) -> bool:
+def has_payments(bank: Path) -> bool:
     """Return whether a bank's file has a committed payment.
 
-    Raises `nodes.storage.sqlite.database.DatabaseUnusable`.
+    Raises `nodes.storage.sqlite.database.DatabaseError`.
     """
     with _open(bank, busy_ms=_LET_GO_WITHIN_MS) as file:
         return bool(file.execute(_HAS_PAID).get)
 
 
-def find_unusable(gateway: Path, banks: Iterable[Path]) -> Iterator[DatabaseUnusable]:
+def check_databases(gateway: Path, banks: Iterable[Path]) -> Iterator[DatabaseError]:
     """Yield why nodes would refuse their files: because of the version or damage. Missing files are skipped."""
     for path, schemas in ((gateway, _GATEWAY_SCHEMAS), *((bank, _BANK_SCHEMAS) for bank in banks)):
         if not path.exists():
@@ -116,11 +116,11 @@ def find_unusable(gateway: Path, banks: Iterable[Path]) -> Iterator[DatabaseUnus
         try:
             with _open(path, busy_ms=_LET_GO_WITHIN_MS) as file:
                 _require_version(file, schemas)
-        except DatabaseUnusable as error:
+        except DatabaseError as error:
             yield error
 
 
-def copy_book(path: Path, copy: Path) -> None:
+def copy_stopped_database(path: Path, copy: Path) -> None:
     """Copy the file of a stopped node, including its write-ahead log, to ``copy``, which must not exist."""
     with _open(path) as connection:
         copy_database(connection, copy)
@@ -129,7 +129,7 @@ def copy_book(path: Path, copy: Path) -> None:
 def read_own_passwords(gateway: Path) -> list[tuple[Any, ...]]:
     """Return the passwords that users have chosen, as rows of their table.
 
-    Raises `nodes.storage.sqlite.database.DatabaseUnusable`.
+    Raises `nodes.storage.sqlite.database.DatabaseError`.
     """
     with _open(gateway) as file:
         return list(_select(file, "SELECT * FROM own_password"))
@@ -157,7 +157,7 @@ def make_writable(path: Path) -> Iterator[Path]:
 def _open(path: Path, *, busy_ms: int = 0) -> Iterator[apsw.Connection]:
     if not path.is_file():
         said = "if it was lost, put it back, or let `cluster recover` rebuild it"
-        raise DatabaseUnusable(f"there is no database {path}: {said}")
+        raise DatabaseError(f"there is no database {path}: {said}")
     try:
         with (
             make_writable(path) as file,
@@ -171,16 +171,16 @@ def _open(path: Path, *, busy_ms: int = 0) -> Iterator[apsw.Connection]:
             connection.pragma("query_only", True)
             yield connection
     except (apsw.BusyError, BlockingIOError) as error:
-        raise DatabaseUnusable(
+        raise DatabaseError(
             f"{path} is in use by its running node: audit the running cluster, or stop it"
         ) from error
     except (apsw.CantOpenError, apsw.IOError) as error:
-        raise DatabaseUnusable(
+        raise DatabaseError(
             f"cannot open {path} ({error}): SQLite must be able to read it and to write beside it; copy it"
             " into a folder of your own"
         ) from error
     except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
-        raise DatabaseUnusable(f"{path} cannot be read as a node's database: {error}") from error
+        raise DatabaseError(f"{path} cannot be read as a node's database: {error}") from error
 
 
 def _read_gateway(connection: apsw.Connection) -> GatewayRecords:
@@ -230,7 +230,7 @@ def _find_faults(connection: apsw.Connection, schemas: Mapping[int, str]) -> lis
 
 def _find_miscounts(connection: apsw.Connection) -> Iterator[str]:
     """Compare the gateway's counters and indexes with the decisions that they summarise."""
-    yield from find_lost_counters(connection)
+    yield from check_counters(connection)
     [(*counted, newest_epoch)] = _select(connection, _COUNTS)
     for tally in _select(connection, "SELECT committed, declined FROM tally"):
         if tally != tuple(counted):

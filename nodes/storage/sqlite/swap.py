@@ -14,15 +14,15 @@ import apsw
 from nodes.common.errors import ConfigError
 from nodes.common.file_watch import FileWatch, stamp_files
 from nodes.recovery.rebuilding import Unrecoverable
-from nodes.storage.sqlite.database import CorruptDatabase, sync_folder
+from nodes.storage.sqlite.database import CorruptDatabase, fsync_directory
 
 
-class WrittenBack(Exception):
+class DatabaseReplaced(Exception):
     """The database was removed or replaced while in use, and has been written back; the message says so."""
 
 
 @contextmanager
-def make_beside(database: Path) -> Iterator[Path]:
+def staging_path(database: Path) -> Iterator[Path]:
     """Yield the path at which to build the replacement of ``database``. Nothing is left there at the end."""
     made = database.with_name(f"{database.name}.recovering")
     _remove(made)
@@ -43,26 +43,26 @@ def open_old() -> Iterator[None]:
         ) from error
 
 
-def put_in_place(made: Path, database: Path) -> Path | None:
+def swap_in(made: Path, database: Path) -> Path | None:
     """Replace the file in one step; return where the old one is kept, None if there was none."""
     kept = database.with_name(f"{database.name}.before-recovery-{time.time_ns()}")
     log = _log(database)
     if log.exists():
         # It belongs to a file that was lost without it. SQLite would apply it to the new one.
         log.rename(_log(kept))
-        sync_folder(database.parent)
+        fsync_directory(database.parent)
     has_old = database.exists()
     if has_old:
         os.link(database, kept)
     made.replace(database)
-    sync_folder(database.parent)
+    fsync_directory(database.parent)
     return kept if has_old else None
 
 
-def keep_in_place(watch: FileWatch, database: Path, copy_to: Callable[[Path], None]) -> None:
+def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], None]) -> None:
     """Write the open database back if it, or its log, is removed or replaced.
 
-    Otherwise it would be gone when the process ends, with everything that anyone was told. `WrittenBack` must end
+    Otherwise it would be gone when the process ends,. `DatabaseReplaced` must end
     the process before its next turn, which would be written to a file that nobody can find.
     """
 
@@ -76,11 +76,11 @@ def keep_in_place(watch: FileWatch, database: Path, copy_to: Callable[[Path], No
             return
         try:
             database.parent.mkdir(mode=0o700, exist_ok=True)
-            with make_beside(database) as made:
+            with staging_path(database) as made:
                 copy_to(made)
                 if find_inodes()[1] == in_use[1]:
                     _log(database).unlink()  # the copy has all of it, and the file that is there now is another
-                kept = put_in_place(made, database)
+                kept = swap_in(made, database)
         except FileNotFoundError as error:
             raise ConfigError(
                 f"{database} is gone with its folder: move the folder back, or run `cluster down` and `up` in it"
@@ -91,7 +91,7 @@ def keep_in_place(watch: FileWatch, database: Path, copy_to: Callable[[Path], No
                 f" {os.getpid()} ends: fix this, then run `touch {database}` to try again"
             ) from error
         beside = f"; the file found in its place is now {kept}" if kept else ""
-        raise WrittenBack(f"{database} was removed or replaced while in use, and was written back{beside}")
+        raise DatabaseReplaced(f"{database} was removed or replaced while in use, and was written back{beside}")
 
     watch.add(require_in_place, database, _log(database))
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass
 
-from nodes.audit.checks import Report
+from nodes.audit.checks import AuditReport
 from orchestrator.chaos.bench.generator_process import GeneratorProcess
 from orchestrator.chaos.bench.loads import Load
 from orchestrator.chaos.bench.meter import Cost, Meter, compare
@@ -111,7 +111,7 @@ def find_open_faults(meter: Meter, *, committed: int, acknowledged: int) -> list
     return faults
 
 
-def find_audit_faults(audit: Callable[[], Report]) -> list[str]:
+def find_audit_faults(audit: Callable[[], AuditReport]) -> list[str]:
     """Return a line for each of the audit's first findings, and the number of the others."""
     found = [str(finding) for finding in audit().findings]
     more = len(found) - _FINDINGS_SHOWN

@@ -5,10 +5,9 @@ from dataclasses import dataclass, replace
 
 import psutil
 
-from nodes.audit.admin_client import BankInspector, OperatorClient
 from orchestrator.chaos.harness.driven import DrivenCluster
+from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway
 from orchestrator.ops.cluster_state import describe_nodes
-from orchestrator.ops.operator_line import call_bank, call_gateway
 from orchestrator.output.errors import CommandError
 
 
@@ -32,14 +31,14 @@ class Meter:
     """Reads the counters of the cluster's processes on this host. Close it after use."""
 
     def __init__(self, cluster: DrivenCluster) -> None:
-        self._nodes: dict[str, tuple[psutil.Process, OperatorClient | BankInspector]] = {}
+        self._nodes: dict[str, tuple[psutil.Process, AdminClient]] = {}
         for node in describe_nodes(cluster.folder):
             if node["state"] == "ELSEWHERE":
                 continue
             line = (
-                call_gateway(cluster.config)
+                connect_gateway(cluster.config)
                 if node["role"] == "gateway"
-                else call_bank(cluster.config, node["name"])
+                else connect_bank(cluster.config, node["name"])
             )
             self._nodes[node["name"]] = psutil.Process(node["pid"]), line
 

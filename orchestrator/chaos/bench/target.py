@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodes.audit.checks import Report
+from nodes.audit.checks import AuditReport
 from orchestrator.chaos.bench.loads import Load
 from orchestrator.chaos.bench.orders import Order
 from orchestrator.chaos.harness.cluster import ScratchCluster, Shape, scratch_folder
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.ops.auditing import audit_files, audit_running, find_books
+from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.ops.cluster_state import find_payers_banks
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.processes import command_module
@@ -30,7 +30,7 @@ class Target:
     payers: list[str]
     payees: int
     banks: list[str]
-    audit: Callable[[], Report]
+    audit: Callable[[], AuditReport]
     """Compares all records after the load. It may stop the cluster, so call nothing there afterwards."""
 
     def order(self, load: Load, for_s: float) -> Order:
@@ -72,10 +72,10 @@ def scratch_target(load: Load, parent: Path) -> Iterator[Target]:
         yield Target(cluster, payers, load.payees, banks, lambda: _audit(cluster))
 
 
-def _audit(cluster: ScratchCluster) -> Report:
+def _audit(cluster: ScratchCluster) -> AuditReport:
     """Audit the files, which is faster than asking the nodes and shows what is really on disk."""
     cluster.down()
-    return audit_files(cluster.folder, find_books(cluster.config, {}))
+    return audit_files(cluster.folder, bank_databases(cluster.config, {}))
 
 
 def _preload(cluster: ScratchCluster, load: Load) -> None:

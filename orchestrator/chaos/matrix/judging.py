@@ -9,9 +9,9 @@ from nodes.core.settlement import find_imbalances, sum_paid_in
 from nodes.rpc.codec import read_clearing
 from orchestrator.chaos.matrix.ground import PAID_IN_MINOR, POOR, SHELL_USER, Ground
 from orchestrator.chaos.matrix.load import NOT_VOTED, Told
-from orchestrator.ops import auditing
-from orchestrator.ops.auditing import note_told
-from orchestrator.ops.operator_line import call_gateway
+from orchestrator.ops import audit as auditing
+from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.ops.audit import make_receipt
 
 IN_DOUBT_MAX_S = 5.0
 
@@ -21,7 +21,7 @@ def find_money_faults(ground: Ground, acknowledged: int) -> list[str]:
 
     ``acknowledged`` is how many payments were reported to callers as committed.
     """
-    with call_gateway(ground.config) as gateway:
+    with connect_gateway(ground.config) as gateway:
         totals, recorded = gateway.collect_totals(), gateway.status().gateway.committed
     faults = [f"{bank.bank}: {fault}" for bank in totals.banks for fault in bank.discrepancies]
     faults += [f"{bank} cannot be asked for its books" for bank in totals.unavailable_banks]
@@ -38,7 +38,7 @@ def find_lingering(ground: Ground) -> list[str]:
     """Return what banks still hold in doubt some time after payments have paused."""
     ends_s = time.monotonic() + IN_DOUBT_MAX_S
     while True:
-        with call_gateway(ground.config) as gateway:
+        with connect_gateway(ground.config) as gateway:
             totals = gateway.collect_totals()
         lingering = [f"{bank.bank} holds {bank.in_doubt} in doubt" for bank in totals.banks if bank.in_doubt]
         lingering += [f"{bank} cannot be asked" for bank in totals.unavailable_banks]
@@ -94,5 +94,5 @@ def find_shell_faults(ground: Ground, memo: str, said: str, *, is_saved: bool) -
 def audit_files(ground: Ground, told: Iterable[Told]) -> list[str]:
     """Compare the files of a stopped cluster with each other and with everything that callers were told."""
     books = {bank: ground.folder.database(bank) for bank in ground.config.banks}
-    records = [note_told(each.user, each.request, Outcome[each.result.outcome.upper()]) for each in told]
+    records = [make_receipt(each.user, each.request, Outcome[each.result.outcome.upper()]) for each in told]
     return [str(finding) for finding in auditing.audit_files(ground.folder, books, records).findings_and_alarms]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from interbank import ClientError, PaymentRequest, new_payment_id
 from interbank.tls import CertificateError
 from nodes.common.failpoints import struck_at_s
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 from orchestrator.chaos.crash_registry import Provocation
 from orchestrator.chaos.crashing import Crash, Crashing
 from orchestrator.chaos.matrix.cells import SHELL, Row, is_on_fresh_ground, provocation_of
@@ -36,7 +36,7 @@ _FAILURES = (
     SupervisorNotRunning,
     SupervisorTimeout,
     CertificateError,
-    DatabaseUnusable,
+    DatabaseError,
 )
 """Errors that count against the cell: its row reports them, and the next cell is tried."""
 

@@ -16,9 +16,9 @@ from uuid import UUID
 from nodes.audit.checks import audit
 from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, GatewayRecords, Told, read_decision, read_entry
-from nodes.storage.sqlite.reader import open_books
+from nodes.storage.sqlite.reader import open_databases
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, OUTCOMES, REFUSED, UNKNOWN, Attempt, Look
-from orchestrator.ops.auditing import note_told
+from orchestrator.ops.audit import make_receipt
 
 _ENDED = ("backoff", "exited", "fatal", "proxy-ended", "supervisor-fault")
 """Events of a process, or a part of the supervisor, that ended without being told to."""
@@ -64,12 +64,12 @@ class Check(NamedTuple):
 
 
 def judge(evidence: Evidence) -> list[Check]:
-    """Return the results of all checks; raises `nodes.storage.sqlite.database.DatabaseUnusable`."""
+    """Return the results of all checks; raises `nodes.storage.sqlite.database.DatabaseError`."""
     attempts = [line for line in evidence.lines if isinstance(line, Attempt)]
     looks = [line for line in evidence.lines if isinstance(line, Look)]
     told = collect_told(attempts)
     found: defaultdict[str, list[str]] = defaultdict(list)
-    with open_books(evidence.gateway, dict(evidence.banks)) as (gateway, banks):
+    with open_databases(evidence.gateway, dict(evidence.banks)) as (gateway, banks):
         report = audit(gateway, banks, told)
         for finding in report.findings_and_alarms:
             found[finding.check].append(str(finding))
@@ -109,7 +109,7 @@ _AUDITED = (
 def collect_told(attempts: Iterable[Attempt]) -> list[Told]:
     """Return the final outcomes that clients were told, one for each payment."""
     told = {each.request.payment_id: each for each in attempts if each.outcome in OUTCOMES and not each.is_mutated}
-    return [note_told(each.payer, each.request, Outcome[each.outcome.upper()]) for each in told.values()]
+    return [make_receipt(each.payer, each.request, Outcome[each.outcome.upper()]) for each in told.values()]
 
 
 def _find_unasked(gateway: GatewayRecords, attempts: Iterable[Attempt]) -> list[str]:

@@ -14,7 +14,7 @@ from orchestrator.chaos.run import callers
 from orchestrator.chaos.run.couriers import courier_users
 from orchestrator.config.config import load, require_test_profile
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.ops.auditing import audit_running
+from orchestrator.ops.audit import audit_running
 from orchestrator.ops.cluster_state import find_payers_banks
 from orchestrator.output.errors import CommandError
 

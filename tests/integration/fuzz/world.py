@@ -453,7 +453,9 @@ class World:
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, registered)
         operator = OperatorService(self.gateway, self.store, silent)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, registered)
-        auditing = AuditService(self.store.chain, operator.standing, operator.read_records, self.store.thaw)
+        auditing = AuditService(
+            self.store.chain, operator.standing, operator.read_records, self.store.resume_checkpoints
+        )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
         status = Status(self.gateway, self.store, MoneyCheck(self.gateway.cuts, mute), self._issuer, _NO_HOLDERS)
         _add_watched(registered, status.describe)
@@ -464,7 +466,7 @@ class World:
         bank = self.banks["ICICI"]
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, registered)
         auditing = AuditService(
-            bank.store.chain, bank.loop.standings.find, bank.service.read_records, bank.store.thaw
+            bank.store.chain, bank.loop.standings.find, bank.service.read_records, bank.store.resume_checkpoints
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
         link: Any = SimpleNamespace(failure="")

@@ -9,7 +9,7 @@ import pytest
 from interbank.v1 import payment_pb2 as pb
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import RetiredKey, load_token_key, retired_keys_path, write_retired
-from tests.support.authority import make_token_key, put_in_place
+from tests.support.authority import make_token_key, swap_in
 from tests.support.watching import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -26,11 +26,11 @@ def changed(nodes, name, **fields):
     for user in users:
         if user["name"] == name:
             user.update(fields)
-    put_in_place(path, json.dumps({"users": users}).encode())
+    swap_in(path, json.dumps({"users": users}).encode())
     try:
         yield
     finally:
-        put_in_place(path, before)
+        swap_in(path, before)
 
 
 def is_logged_in(caller):
@@ -95,12 +95,12 @@ def test_a_mistake_in_the_users_file_changes_nothing_and_is_reported_with_its_li
     path = nodes.folder / "users.json"
     before = path.read_bytes()
     with nodes.client("alice") as alice:
-        put_in_place(path, b'{"users": [\n  {"name": "alice"}\n]}')
+        swap_in(path, b'{"users": [\n  {"name": "alice"}\n]}')
         wait_until(lambda: bool(nodes.status("gateway").warnings), "a warning")
         [warning] = nodes.status("gateway").warnings
         assert "users.json:2: users[0].role: is missing" in warning
         assert is_logged_in(alice)
-        put_in_place(path, before)
+        swap_in(path, before)
         wait_until(lambda: not nodes.status("gateway").warnings, "no warning")
 
 
@@ -119,13 +119,13 @@ def test_token_keys_roll_over_with_an_overlap_and_an_expired_key_is_refused(node
     old_key = load_token_key(nodes.token_key).public_key()
     old_name = nodes.status("gateway").certificate.token_key
     with nodes.client("alice") as before:
-        put_in_place(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, FAR_OFF)]))
+        swap_in(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, FAR_OFF)]))
         make_token_key(nodes.token_key)
         wait_until(lambda: nodes.status("gateway").certificate.token_key != old_name, "another key signs")
         with nodes.client("alice") as after:
             assert is_logged_in(before)
             assert is_logged_in(after)
-            put_in_place(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, 1)]))
+            swap_in(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, 1)]))
             wait_until(lambda: not is_logged_in(before), "the old key is past its time")
             assert is_logged_in(after)
 
@@ -136,7 +136,7 @@ def test_a_new_account_in_a_banks_file_is_opened_while_the_bank_runs(nodes):
     content["accounts"] |= {"charlie": 77_000, "bob": 1}
     with nodes.client("bob") as bob, nodes.client("charlie") as charlie:
         before = bob.balance("HDFC")
-        put_in_place(path, json.dumps(content).encode())
+        swap_in(path, json.dumps(content).encode())
         wait_until(lambda: nodes.status("HDFC").bank.customers == 3, "the account")
         assert bob.balance("HDFC") == before
         assert charlie.balance("HDFC").posted_minor == 77_000
@@ -149,9 +149,9 @@ def test_a_changed_opening_balance_pays_nothing_in_and_is_reported(nodes):
     before = path.read_bytes()
     content = json.loads(before)
     content["accounts"]["bob"] += 40_000
-    put_in_place(path, json.dumps(content).encode())
+    swap_in(path, json.dumps(content).encode())
     wait_until(lambda: bool(nodes.status("ICICI").warnings), "a warning")
     [warning] = nodes.status("ICICI").warnings
     assert warning.startswith("the account of bob was opened with ")
-    put_in_place(path, before)
+    swap_in(path, before)
     wait_until(lambda: not nodes.status("ICICI").warnings, "no warning")

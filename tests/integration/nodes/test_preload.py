@@ -13,7 +13,7 @@ from nodes.gateway.transaction_log import TransactionsFile
 from nodes.preload import main
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_books
+from nodes.storage.sqlite.reader import open_databases
 
 PAYMENTS = 25_000
 BANKS = ("HDFC", "ICICI", "SBI")
@@ -44,7 +44,10 @@ def folder(tmp_path_factory):
 
 
 def test_the_audit_finds_every_payment_and_nothing_wrong(folder):
-    with open_books(folder / "gateway.db", {bank: folder / f"{bank}.db" for bank in BANKS}) as (gateway, banks):
+    with open_databases(folder / "gateway.db", {bank: folder / f"{bank}.db" for bank in BANKS}) as (
+        gateway,
+        banks,
+    ):
         report = audit(gateway, banks)
     assert report.findings == []
     assert report.decisions == PAYMENTS

@@ -13,7 +13,7 @@ from interbank.tls import load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from tests.integration.handshakes.storm import shake_hands
-from tests.support.authority import Authority, put_in_place
+from tests.support.authority import Authority, swap_in
 from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, RunningNodes, read_lines
 from tests.support.watching import wait_until
@@ -107,7 +107,7 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
     ):
         watch = health_pb2_grpc.HealthStub(live).Watch(health_pb2.HealthCheckRequest(), timeout=60)
         next(watch)
-        put_in_place(old.ca, old_pem + new.ca.read_bytes())
+        swap_in(old.ca, old_pem + new.ca.read_bytes())
         for name in NODES:
             wait_until(lambda name=name: trusts(nodes, name, both), f"{name} trusts both")
         for name in NODES:
@@ -117,7 +117,7 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
         new.replace_leaf(new.identity(PeerKind.OPERATOR), nodes.operator_files)
         before = Counter(channels)
         wait_until(lambda: all(channels[user] > before[user] for user in before), "other channels")
-        put_in_place(old.ca, new.ca.read_bytes())
+        swap_in(old.ca, new.ca.read_bytes())
         for name in NODES:
             wait_until(lambda name=name: trusts(nodes, name, (new.serial,)), f"{name} trusts the new one alone")
         load.pay_more(3 * PER_CHANNEL)
@@ -141,9 +141,9 @@ def test_unusable_files_change_nothing_and_are_reported_in_the_status(nodes):
     files = nodes.leafs["HDFC"]
     good = files.certificate.read_bytes()
     serial = served_serial(nodes, "HDFC")
-    put_in_place(files.certificate, b"nonsense")
+    swap_in(files.certificate, b"nonsense")
     wait_until(lambda: bool(nodes.status("HDFC").warnings), "a warning")
     assert nodes.status("HDFC").warnings[0].endswith("HDFC.crt is not a PEM certificate: replace it")
     assert served_serial(nodes, "HDFC") == serial
-    put_in_place(files.certificate, good)
+    swap_in(files.certificate, good)
     wait_until(lambda: not nodes.status("HDFC").warnings, "no warning")

@@ -23,7 +23,7 @@ from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from tests.support.authority import put_in_place
+from tests.support.authority import swap_in
 from tests.support.running_nodes import Caller
 from tests.support.watching import until, wait_until
 
@@ -37,7 +37,7 @@ CODE = grpc.StatusCode
 def nodes(nodes):
     """Lift all revocations at the end."""
     yield nodes
-    put_in_place(nodes.revoked, b'{"revoked": []}')
+    swap_in(nodes.revoked, b'{"revoked": []}')
     if nodes.processes["gateway"].poll() is not None:
         nodes.spawn("gateway")
     wait_until(lambda: can_pay(nodes), "all are let in again")
@@ -56,7 +56,7 @@ def revoke(nodes, *identities):
     """Revoke all current certificates of these identities; return when, as (monotonic, seconds since 1970)."""
     since = int(time.time())
     rows = [{"identity": identity.uri, "before": since} for identity in identities]
-    put_in_place(nodes.revoked, json.dumps({"revoked": rows}).encode())
+    swap_in(nodes.revoked, json.dumps({"revoked": rows}).encode())
     return time.monotonic(), since
 
 
@@ -152,7 +152,7 @@ def trusting(nodes, tmp_path):
     files.revoked.write_text('{"revoked": []}')
     row = {"identity": nodes.authority.identity(PeerKind.GATEWAY).uri, "before": int(time.time())}
     tls = load_tls(files, kind=PeerKind.CLIENT)
-    return tls, lambda: put_in_place(files.revoked, json.dumps({"revoked": [row]}).encode())
+    return tls, lambda: swap_in(files.revoked, json.dumps({"revoked": [row]}).encode())
 
 
 @pytest.mark.parametrize("kind", [Client, ThreadedClient])
@@ -193,7 +193,7 @@ def test_a_lost_or_broken_file_of_revocations_lifts_none(nodes):
     with nodes.client("alice") as alice:
         revoke(nodes, shell)
         wait_until(lambda: is_refused(alice), "refused")
-        for spoil in (nodes.revoked.unlink, lambda: put_in_place(nodes.revoked, b"{}")):
+        for spoil in (nodes.revoked.unlink, lambda: swap_in(nodes.revoked, b"{}")):
             spoil()
             wait_until(lambda: bool(nodes.status("gateway").warnings), "a warning")
             assert is_refused(alice)

@@ -88,18 +88,18 @@ def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
 def i1_money_is_neither_made_nor_lost(evidence: Evidence) -> None:
     """Customers' balances, plus money that has left one bank and not reached the other, equal what was paid in."""
     posted = {name: _find_posted(books) for name, books in evidence.banks.items()}
-    on_the_way = Counter[str]()
+    in_transit = Counter[str]()
     for key, made in evidence.decisions.items():
         if made.is_committed:
             has_left, has_come = (
                 key in posted[bank] for bank in (made.payment.payer_bank, made.payment.payee_bank)
             )
-            on_the_way[made.payment.currency] += made.payment.amount_minor * (has_left - has_come)
+            in_transit[made.payment.currency] += made.payment.amount_minor * (has_left - has_come)
     for currency, (users, banks) in CURRENCIES.items():
         owned = sum(evidence.banks[bank].accounts[user][0] for bank in banks for user in users)
         paid_in = OPENING_MINOR * len(users) * len(banks)
-        found = currency, owned, on_the_way[currency], paid_in
-        demand(owned + on_the_way[currency] == paid_in, "I1 no money is made or lost", found)
+        found = currency, owned, in_transit[currency], paid_in
+        demand(owned + in_transit[currency] == paid_in, "I1 no money is made or lost", found)
 
 
 def _find_posted(books: Books) -> set[PaymentKey]:

@@ -2,10 +2,10 @@
 
 import pytest
 
-from nodes.audit.service import NotKept
 from nodes.bank import snapshot as accounts_at_cut
 from nodes.bank.snapshot import AccountsAtCut
 from nodes.core.ledger import Account, Changes
+from nodes.storage.sqlite.database import SnapshotExpired
 from tests.support.memory_stores import make_bank_store
 
 USERS = [f"user{number}" for number in range(10)]
@@ -54,7 +54,7 @@ def test_two_cuts_are_independent(store):
 
 
 def test_a_page_out_of_order_is_refused(store):
-    with pytest.raises(NotKept):
+    with pytest.raises(SnapshotExpired):
         store.keep_accounts().page(5, 5)
 
 
@@ -73,7 +73,7 @@ def test_accounts_that_nobody_reads_any_more_are_released(store, size, kept_s):
     kept.note(["user2"])
     assert kept.is_over
     assert not kept._before
-    with pytest.raises(NotKept):
+    with pytest.raises(SnapshotExpired):
         kept.page(0, size)
 
 

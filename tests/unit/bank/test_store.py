@@ -8,7 +8,7 @@ from nodes.core.ledger import BALANCE_MAX, Account, Changes, Entry, Hold
 from nodes.core.models import Outcome, Reason
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import CorruptDatabase, DatabaseUnusable, TamperDetected
+from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, TamperDetected
 from tests.support.altered_books import alter, flip_bit
 from tests.support.query_plans import find_scans
 
@@ -125,13 +125,13 @@ def test_a_transaction_ends_only_once(store):
 
 def test_another_banks_books_are_not_opened(store, path):
     store.close()
-    with pytest.raises(DatabaseUnusable, match="has the books of HDFC, not of ICICI"):
+    with pytest.raises(DatabaseError, match="has the books of HDFC, not of ICICI"):
         BankStore.open(path, "ICICI")
 
 
 def test_a_file_that_is_not_a_database_is_named(path):
     path.write_text("not a database, but long enough to be looked at as one " * 20)
-    with pytest.raises(DatabaseUnusable, match=r"HDFC\.db is damaged, or not a database"):
+    with pytest.raises(DatabaseError, match=r"HDFC\.db is damaged, or not a database"):
         BankStore.open(path, "HDFC")
 
 
@@ -217,7 +217,7 @@ def test_an_unreadable_file_is_refused_with_what_to_do(kept_path, monkeypatch):
     with kept_path.open("r+b") as file:
         file.seek((page - 1) * size)
         file.write(bytes(size))
-    with pytest.raises(DatabaseUnusable, match=r"is damaged: .*; restore the newest intact copy"):
+    with pytest.raises(DatabaseError, match=r"is damaged: .*; restore the newest intact copy"):
         BankStore.open(kept_path, "ICICI")
 
 
@@ -225,7 +225,7 @@ def test_books_of_too_old_a_release_are_refused_by_their_schema_version(store, p
     store._execute("PRAGMA user_version = 1")
     store.close()
     with pytest.raises(
-        DatabaseUnusable, match=r"too old a version of this program \(its schema is 1, this one's is 3\)"
+        DatabaseError, match=r"too old a version of this program \(its schema is 1, this one's is 3\)"
     ):
         BankStore.open(path, "HDFC")
 

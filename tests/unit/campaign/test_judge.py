@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 
 from interbank import OutboxItem, OutboxState, PaymentRequest
-from nodes.audit.checks import Report
+from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
 from orchestrator.chaos.run.couriers import read_item
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, REFUSED, UNKNOWN, Attempt, Look
@@ -183,7 +183,7 @@ def test_another_body_without_an_answer_counts_only_as_unanswered(case):
 
 
 def test_an_audit_finding_of_an_unknown_kind_is_found(case, monkeypatch):
-    report = Report([Finding("new", "HDFC", "is wrong")], {}, 1, 1, 0, ())
+    report = AuditReport([Finding("new", "HDFC", "is wrong")], {}, 1, 1, 0, ())
     monkeypatch.setattr("orchestrator.chaos.run.judge.audit", lambda *_: report)
     assert case.failed() == {"new": "new: HDFC: is wrong"}
 

@@ -28,7 +28,6 @@ from interbank.client import Login
 from interbank.errors import ClientClosed, Unauthenticated
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
-from nodes.audit.admin_client import BankInspector
 from tests.unit.client.failed import Failed
 
 CODE = grpc.StatusCode
@@ -219,15 +218,6 @@ def test_a_closed_client_says_so():
     client.close()
     with pytest.raises(ClientClosed):
         client.pay(request())
-
-
-def test_an_inspector_that_is_closed_while_pages_are_read_says_so(monkeypatch):
-    """It used to raise a ValueError of gRPC's, which no reader of the books expects."""
-    monkeypatch.setattr(connection, "dial_blocking", lambda *_, **__: grpc.insecure_channel("localhost:1"))
-    inspector = BankInspector("HDFC", "localhost:1", SimpleNamespace(identity=Identity("test", PeerKind.OPERATOR)))
-    inspector.close()
-    with pytest.raises(ClientClosed):
-        next(inspector.records(until=1))
 
 
 def test_a_call_whose_client_is_closed_by_another_thread_says_so():

@@ -33,7 +33,7 @@ from interbank import outbox_sender as delivery_module
 from interbank.errors import IdempotencyConflict, InternalError, NotStarted, Overloaded
 from interbank.outbox import EXPIRES_AFTER_S, IN_FLIGHT_MAX_S
 from interbank.outbox_sender import judge, lock_path
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 
 COMMITTED = PaymentResult("id", "committed", "", replayed=False)
 DECLINED = PaymentResult("id", "declined", "insufficient_funds", replayed=False)
@@ -381,7 +381,7 @@ def test_an_outbox_that_cannot_be_locked_is_reported_like_one_that_cannot_be_wri
     """Otherwise it would end the shell's courier, and payments would wait for a delivery that does not exist."""
     save(outbox)
     lock_path(outbox, "alice").mkdir()
-    with pytest.raises(DatabaseUnusable, match=r"cannot lock the outbox: .*alice\.delivering"):
+    with pytest.raises(DatabaseError, match=r"cannot lock the outbox: .*alice\.delivering"):
         deliver(outbox, Gateway(), patience_s=0.0)
 
 

@@ -14,7 +14,7 @@ from interbank import CannotCancel, Outbox, OutboxState, PaymentRequest, new_pay
 from interbank import outbox as outbox_module
 from interbank.errors import IdempotencyConflict, InvalidRequest
 from nodes.common.failpoints import Order, give_order, obey
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 
 
 def request(payment_id=""):
@@ -97,7 +97,7 @@ def test_a_cancelled_item_is_not_marked_as_sent(outbox):
 def test_an_item_that_is_gone_from_the_outbox_is_not_sent_but_may_still_be_settled(outbox):
     item = outbox.save("alice", request())
     outbox.path.unlink()
-    with pytest.raises(DatabaseUnusable, match="is no longer in the outbox"):
+    with pytest.raises(DatabaseError, match="is no longer in the outbox"):
         outbox.mark_sent(item)
     outbox.settle(item, OutboxState.COMMITTED, "")
     assert outbox.all_items() == []
@@ -176,7 +176,7 @@ def test_concurrent_writers_of_an_outbox_wait_for_each_other(outbox):
 def test_a_file_that_is_not_an_outbox_is_named(outbox):
     outbox.path.parent.mkdir()
     outbox.path.write_text("not a database, but long enough to be taken for one" * 100)
-    with pytest.raises(DatabaseUnusable, match=r"outbox\.db is damaged: move it away, and check the history"):
+    with pytest.raises(DatabaseError, match=r"outbox\.db is damaged: move it away, and check the history"):
         outbox.items("alice")
 
 
@@ -187,7 +187,7 @@ def test_a_truncated_outbox_is_reported_and_shows_nothing(outbox):
     for left in (0.9, 0.6, 0.3):
         os.truncate(outbox.path, int(size * left))
         for read in (outbox.waiting, outbox.items):
-            with pytest.raises(DatabaseUnusable, match=r"outbox\.db .* move it away"):
+            with pytest.raises(DatabaseError, match=r"outbox\.db .* move it away"):
                 read("alice")
 
 
@@ -196,9 +196,9 @@ def test_a_damaged_outbox_is_reported_by_its_own_name_also_when_it_is_copied(out
     with outbox.path.open("r+b") as file:
         file.seek(4096)  # after the first page, which has the schema
         file.write(bytes(4096))
-    with pytest.raises(DatabaseUnusable, match="move it away, and check the history before you pay again"):
+    with pytest.raises(DatabaseError, match="move it away, and check the history before you pay again"):
         outbox.items("alice")
-    with pytest.raises(DatabaseUnusable, match=str(outbox.path)):
+    with pytest.raises(DatabaseError, match=str(outbox.path)):
         outbox.copy_to(tmp_path / "copy.db")
 
 
@@ -217,14 +217,14 @@ def strike(tmp_path):
 
 def test_a_full_disk_saves_no_payment_and_says_so(outbox, strike):
     strike("client.outbox.unsaved", "full")
-    with pytest.raises(DatabaseUnusable, match=r"the outbox .* failed: database or disk is full"):
+    with pytest.raises(DatabaseError, match=r"the outbox .* failed: database or disk is full"):
         outbox.save("alice", request())
     assert outbox.waiting("alice") == []
 
 
 def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, strike):
     strike("client.outbox.saved", "commit-then-error")
-    with pytest.raises(DatabaseUnusable, match="check what is in it before you pay again"):
+    with pytest.raises(DatabaseError, match="check what is in it before you pay again"):
         outbox.save("alice", request())
     assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT]
 
@@ -233,7 +233,7 @@ def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, strike):
     item = outbox.save("alice", request())
     outbox.mark_sent(item)
     strike("client.outbox.unchanged", "full")
-    with pytest.raises(DatabaseUnusable, match="disk is full"):
+    with pytest.raises(DatabaseError, match="disk is full"):
         outbox.settle(item, OutboxState.COMMITTED, "")
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 

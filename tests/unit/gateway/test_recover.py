@@ -16,7 +16,7 @@ from nodes.gateway.banks.handshake import explain_told
 from nodes.recovery.gateway import main, recover
 from nodes.recovery.rebuilding import Unrecoverable
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import DatabaseUnusable, TamperDetected
+from nodes.storage.sqlite.database import DatabaseError, TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session
 from tests.support.altered_books import alter, make_chain_anew
@@ -259,7 +259,7 @@ def test_a_payment_that_was_unknown_and_is_settled_raises_no_alarm_after_another
 
 def test_the_new_file_is_durably_in_place_before_success_is_reported(cluster, monkeypatch):
     synced = []
-    monkeypatch.setattr("nodes.storage.sqlite.swap.sync_folder", synced.append)
+    monkeypatch.setattr("nodes.storage.sqlite.swap.fsync_directory", synced.append)
     cluster.paths["gateway"].unlink()
     run(cluster)
     assert synced == [cluster.paths["gateway"].parent]
@@ -303,7 +303,7 @@ def test_a_commit_by_hand_that_one_bank_has_not_heard_of_counts_as_on_its_way(cl
     report = cluster.audit()
     assert report.findings == []
     # The 8 were decided before the file was lost, and HDFC has not heard of that either.
-    assert report.money["INR"].on_the_way == 8 + 9
+    assert report.money["INR"].in_transit == 8 + 9
 
 
 def test_an_earlier_commit_by_hand_without_a_decision_is_no_fault(cluster):
@@ -313,7 +313,7 @@ def test_an_earlier_commit_by_hand_without_a_decision_is_no_fault(cluster):
     store = GatewayStore.open(cluster.paths["gateway"])
     store.write([], [], 5, [word])
     store.close()
-    on_the_way = cluster.audit().money["INR"].on_the_way
+    in_transit = cluster.audit().money["INR"].in_transit
     for bank, change in (("ICICI", 9), ("HDFC", 0)):
         books = BankStore.open(cluster.paths[bank], bank)
         participant = Participant(bank, Ledger(books.find_account, books.holds()))
@@ -323,7 +323,7 @@ def test_an_earlier_commit_by_hand_without_a_decision_is_no_fault(cluster):
         books.close()
         report = cluster.audit()
         assert report.findings == []
-        assert report.money["INR"].on_the_way == on_the_way + change
+        assert report.money["INR"].in_transit == in_transit + change
 
 
 def test_a_lost_file_is_rebuilt_even_if_nobody_had_paid(tmp_path):
@@ -397,7 +397,7 @@ def test_a_recovery_from_unsound_books_or_without_need_changes_nothing(cluster, 
     elif node:
         cluster.paths[node].unlink()
     before = cluster.paths["gateway"].read_bytes()
-    with pytest.raises((Unrecoverable, TamperDetected, DatabaseUnusable), match=said):
+    with pytest.raises((Unrecoverable, TamperDetected, DatabaseError), match=said):
         run(cluster)
     assert cluster.paths["gateway"].read_bytes() == before
     assert list(cluster.paths["gateway"].parent.glob("*.recovering*")) == []

@@ -4,7 +4,7 @@ from click.testing import CliRunner
 
 from interbank import Unavailable
 from orchestrator.cli.audit import audit
-from orchestrator.ops import auditing
+from orchestrator.ops import audit as auditing
 from orchestrator.supervisor.lock import is_held
 
 

@@ -51,13 +51,13 @@ def ground(tmp_path, monkeypatch):
     ground = Ground(tmp_path)
 
     @contextmanager
-    def call_gateway(*_):
+    def connect_gateway(*_):
         yield SimpleNamespace(
             collect_totals=lambda: ground.totals.pop(0) if ground.totals[1:] else ground.totals[0],
             status=lambda: SimpleNamespace(gateway=SimpleNamespace(committed=10)),
         )
 
-    monkeypatch.setattr(judging, "call_gateway", call_gateway)
+    monkeypatch.setattr(judging, "connect_gateway", connect_gateway)
     monkeypatch.setattr(judging, "IN_DOUBT_MAX_S", 0.2)
     return ground
 

@@ -26,13 +26,15 @@ FITS, DIFFERS = -5, -4
 def test_a_difference_that_the_next_cut_does_not_show_is_ignored(tmp_path, monkeypatch, owed, exit_code, said):
     cuts = iter(owed)
 
-    def take_cut():
+    def take_snapshot():
         due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(cuts)}}
         totals = {bank: bank_pb2.SnapshotTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
         banks = [bank_pb2.BankSnapshot(bank=bank, totals=[each]) for bank, each in totals.items()]
         return SimpleNamespace(banks=banks, head=bank_pb2.ChainHead(last_sequence=7))
 
-    monkeypatch.setattr(inspected, "call_gateway", lambda *_: nullcontext(SimpleNamespace(take_cut=take_cut)))
+    monkeypatch.setattr(
+        inspected, "connect_gateway", lambda *_: nullcontext(SimpleNamespace(take_snapshot=take_snapshot))
+    )
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}, SBI: {address: localhost:2}}")
     done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
     assert (done.exit_code, done.stderr) == (exit_code, said)

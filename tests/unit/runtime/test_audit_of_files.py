@@ -11,7 +11,7 @@ from nodes.recovery.rebuilding import decide_by_hand
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import reader as book_files
-from nodes.storage.sqlite.database import DatabaseUnusable
+from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.integrity import fingerprint_schema
 from tests.support.altered_books import alter, flip_bit, make_chain_anew, ruin_page
@@ -55,13 +55,13 @@ def test_an_untouched_cluster_has_no_findings(cluster):
     assert not (cluster.paths["HDFC"].parent / "HDFC.db-shm").exists()
 
 
-@pytest.mark.parametrize(("deaf", "on_the_way"), [("HDFC", 100), ("ICICI", -100)])
-def test_a_bank_that_has_not_heard_of_a_decision_yet_is_no_fault(cluster, deaf, on_the_way):
+@pytest.mark.parametrize(("deaf", "in_transit"), [("HDFC", 100), ("ICICI", -100)])
+def test_a_bank_that_has_not_heard_of_a_decision_yet_is_no_fault(cluster, deaf, in_transit):
     cluster.pay(deaf=deaf)
     cluster.stop()
     report = cluster.audit()
     assert report.findings == []
-    assert report.money["INR"] == (PAID_IN, PAID_IN - on_the_way, on_the_way)
+    assert report.money["INR"] == (PAID_IN, PAID_IN - in_transit, in_transit)
     assert report.in_doubt == 1
 
 
@@ -344,11 +344,11 @@ def test_what_clients_were_told_must_be_on_record(cluster):
 
 
 def test_a_file_that_is_in_use_or_missing_is_reported(cluster):
-    with pytest.raises(DatabaseUnusable, match="is in use by its running node"):
+    with pytest.raises(DatabaseError, match="is in use by its running node"):
         cluster.audit()
     cluster.stop()
     cluster.paths["SBI"].unlink()
-    with pytest.raises(DatabaseUnusable, match=r"there is no database .*SBI\.db"):
+    with pytest.raises(DatabaseError, match=r"there is no database .*SBI\.db"):
         cluster.audit()
 
 
@@ -357,14 +357,14 @@ def test_a_file_that_sqlite_cannot_open_is_reported_with_what_to_do(cluster):
     cluster.stop()
     path = cluster.paths["HDFC"]
     path.with_name(f"{path.name}-wal").mkdir()
-    with pytest.raises(DatabaseUnusable, match=r"cannot open .*HDFC\.db .*copy it into a folder of your own"):
+    with pytest.raises(DatabaseError, match=r"cannot open .*HDFC\.db .*copy it into a folder of your own"):
         cluster.audit()
 
 
 def test_a_file_that_is_no_database_is_named(cluster):
     cluster.stop()
     cluster.paths["gateway"].write_bytes(b"garbage" * 1000)
-    with pytest.raises(DatabaseUnusable, match=r"gateway\.db cannot be read as a node's database"):
+    with pytest.raises(DatabaseError, match=r"gateway\.db cannot be read as a node's database"):
         cluster.audit()
 
 
@@ -373,7 +373,7 @@ def test_a_file_with_a_damaged_page_is_named(cluster, node, table):
     cluster.pay()
     cluster.stop()
     ruin_page(cluster.paths[node], table)
-    with pytest.raises(DatabaseUnusable, match=rf"{node}\.db cannot be read as a node's database"):
+    with pytest.raises(DatabaseError, match=rf"{node}\.db cannot be read as a node's database"):
         cluster.audit()
 
 
@@ -384,7 +384,7 @@ def test_a_file_with_altered_tables_is_named(cluster, node, statement):
     cluster.pay(deaf="HDFC")
     cluster.stop()
     alter(cluster.paths[node], statement.format("decision" if node == "gateway" else "journal"))
-    with pytest.raises(DatabaseUnusable, match=rf"{node}\.db cannot be read as a node's database"):
+    with pytest.raises(DatabaseError, match=rf"{node}\.db cannot be read as a node's database"):
         cluster.audit()
 
 
@@ -392,7 +392,7 @@ def test_a_view_in_place_of_a_table_is_not_read(cluster):
     """It might return rows without end."""
     cluster.stop()
     alter(cluster.paths["SBI"], "ALTER TABLE account RENAME TO kept", "CREATE VIEW account AS SELECT * FROM kept")
-    with pytest.raises(DatabaseUnusable, match="cannot be read as a node's database: access to view"):
+    with pytest.raises(DatabaseError, match="cannot be read as a node's database: access to view"):
         cluster.audit()
 
 
@@ -403,7 +403,7 @@ def test_money_on_its_way_is_summed_over_all_parts(cluster, monkeypatch):
     cluster.stop()
     report = cluster.audit()
     assert report.findings == []
-    assert report.money["INR"].on_the_way == 35
+    assert report.money["INR"].in_transit == 35
 
 
 def test_many_payments_are_compared_in_parts(cluster, monkeypatch):

@@ -5,19 +5,20 @@ import time
 from itertools import pairwise
 
 from interbank.v1 import audit_pb2 as pb
-from nodes.audit.service import _CUTS_KEPT, AuditService, NotKept, Standing, Standings
+from nodes.audit.service import _CUTS_KEPT, AuditService, SnapshotCache, SnapshotState
+from nodes.storage.sqlite.database import SnapshotExpired
 
 
 def is_kept(standings, cut):
     try:
         return bool(standings.find(cut))
-    except NotKept:
+    except SnapshotExpired:
         return False
 
 
 def test_only_the_books_of_the_newest_cuts_are_kept():
-    standings = Standings()
-    kept = {cut: Standing() for cut in range(1, _CUTS_KEPT + 2)}
+    standings = SnapshotCache()
+    kept = {cut: SnapshotState() for cut in range(1, _CUTS_KEPT + 2)}
     for cut, standing in kept.items():
         standings.keep(cut, standing)
     assert not is_kept(standings, 1)
@@ -26,20 +27,20 @@ def test_only_the_books_of_the_newest_cuts_are_kept():
 
 
 def test_a_gateway_that_restarts_its_numbering_gets_its_own_books():
-    standings = Standings()
+    standings = SnapshotCache()
     for _ in range(2):
         for cut in range(1, _CUTS_KEPT + 1):
-            newest = Standing()
+            newest = SnapshotState()
             standings.keep(cut, newest)
             assert standings.find(cut) is newest
-    standings.keep(9, Standing())
+    standings.keep(9, SnapshotState())
     assert not is_kept(standings, 1)
     assert is_kept(standings, 2)
 
 
 async def test_other_work_runs_between_pages_however_many_are_requested_at_once():
     read = []
-    service = AuditService(None, lambda _: read.append(0) or Standing(), lambda *_: read.append(0), None)
+    service = AuditService(None, lambda _: read.append(0) or SnapshotState(), lambda *_: read.append(0), None)
     asked = [
         *(asyncio.create_task(service.ReadRecords(pb.ReadRecordsRequest(), None)) for _ in range(8)),
         *(asyncio.create_task(service.ReadSnapshot(pb.ReadSnapshotRequest(), None)) for _ in range(8)),

@@ -148,11 +148,11 @@ def test_a_crash_point_takes_less_than_2_us_in_a_process_that_does_not_obey():
 
 COMMITTER = """
 import pathlib, sys
-from nodes.storage.sqlite.failpoint_vfs import obey_at_files
+from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
 from nodes.common.failpoints import Order, give_order
 from nodes.storage.sqlite.database import open_database
 order, books, point = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3]
-obey_at_files(order)
+enable_storage_failpoints(order)
 connection = open_database(books, "CREATE TABLE kept (number INTEGER) STRICT", 1)
 connection.execute("INSERT INTO kept VALUES (1)")
 give_order(order, Order("1", point, "kill", 1, 2**40))

@@ -12,16 +12,16 @@ import pytest
 
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.database import (
-    CommitCount,
+    CommitCounter,
+    DatabaseError,
     DatabaseInUse,
-    DatabaseUnusable,
     copy_database,
-    freeze,
     insert_rows,
-    is_of_the_disk,
+    is_disk_failure,
     open_database,
+    pause_checkpoints,
+    resume_checkpoints,
     select_in,
-    thaw,
 )
 from tests.support.powers import WITHOUT_POWERS
 
@@ -34,7 +34,7 @@ def frozen(tmp_path):
     path = tmp_path / "x.db"
     connection = open_database(path, SCHEMA, 1)
     connection.execute("INSERT INTO kept VALUES (1)")
-    freeze(connection)
+    pause_checkpoints(connection)
     as_it_was = path.read_bytes()
     connection.execute("INSERT INTO kept VALUES (2)")
     yield path, connection, as_it_was
@@ -105,7 +105,7 @@ def test_an_orderly_end_saves_what_was_in_a_removed_log(tmp_path):
 def test_each_counted_commit_is_one_sync_of_the_log(tmp_path, syncs):
     connection = open_database(tmp_path / "kept.db", SCHEMA, 1)
     connection.execute("INSERT INTO kept VALUES (0)")  # begins the log, which takes one more sync
-    commits, before = CommitCount(connection), syncs.log_syncs
+    commits, before = CommitCounter(connection), syncs.log_syncs
     for number in range(20):
         with connection:
             connection.execute("INSERT INTO kept VALUES (?)", (number,))
@@ -169,7 +169,7 @@ def test_a_frozen_file_can_be_copied_unchanged_while_writing_continues(frozen, t
     copy = open_database(tmp_path / "copy.db", SCHEMA, 1)
     assert copy.execute("SELECT number FROM kept").fetchall() == [(1,)]
     copy.close()
-    thaw(connection)
+    resume_checkpoints(connection)
     connection.execute("INSERT INTO kept VALUES (3)")
     assert path.read_bytes() != as_it_was
 
@@ -212,9 +212,9 @@ def test_a_disk_without_room_for_another_file_is_reported_as_full(tmp_path, monk
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(database.os, "open", refuse)
-    with pytest.raises(DatabaseUnusable, match="No space left on device") as told:
+    with pytest.raises(DatabaseError, match="No space left on device") as told:
         open_database(tmp_path / "x.db", SCHEMA, 1)
-    assert is_of_the_disk(told.value)
+    assert is_disk_failure(told.value)
 
 
 def test_threads_that_create_a_file_at_once_do_not_unlock_it_for_other_processes(tmp_path, monkeypatch):
@@ -269,9 +269,9 @@ def test_a_database_that_cannot_take_in_its_log_ends_the_process_and_is_not_open
         connection.execute("; ".join([insert] * 10))
     with suppress(apsw.IOError):
         connection.close()
-    with pytest.raises(DatabaseUnusable, match="disk I/O error") as told:
+    with pytest.raises(DatabaseError, match="disk I/O error") as told:
         open_database(path, SCHEMA, 1)
-    assert is_of_the_disk(told.value)
+    assert is_disk_failure(told.value)
     disk.fails = False
     connection = open_database(path, SCHEMA, 1)
     assert connection.execute("SELECT count(*) FROM kept").get >= 1

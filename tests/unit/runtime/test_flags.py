@@ -16,7 +16,7 @@ import pytest
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.parent_watch import parse_descriptor
 from nodes.common.process import EXIT_CRASHED, EXIT_LATER, EXIT_UNUSABLE, add_node_flags, parse_duration, run_node
-from nodes.storage.sqlite.database import CorruptDatabase, DatabaseInUse, DatabaseUnusable
+from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("500ms", 0.5), ("2s", 2.0), ("1.5s", 1.5), ("1m", 60.0)])
@@ -54,7 +54,7 @@ def test_a_wrong_flag_is_named_on_one_line(capsys):
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (DatabaseUnusable, EXIT_UNUSABLE),
+        (DatabaseError, EXIT_UNUSABLE),
         (ConfigError, EXIT_UNUSABLE),
         (TransientError, EXIT_LATER),
         (DatabaseInUse, EXIT_LATER),
@@ -90,7 +90,7 @@ def from_cause(error, cause):
         OSError(errno.EIO, "Input/output error"),
         OSError(errno.EROFS, "Read-only file system"),
         apsw.IOError("disk I/O error"),
-        from_cause(DatabaseUnusable("cannot open it"), apsw.FullError("database or disk is full")),
+        from_cause(DatabaseError("cannot open it"), apsw.FullError("database or disk is full")),
         from_cause(ConfigError("cannot write it"), OSError(errno.ENOSPC, "No space left on device")),
     ],
     ids=str,

@@ -7,7 +7,7 @@ import pytest
 
 from nodes.common.file_watch import FileWatch
 from nodes.storage.sqlite.database import copy_database, open_database
-from nodes.storage.sqlite.swap import WrittenBack, keep_in_place
+from nodes.storage.sqlite.swap import DatabaseReplaced, guard_database
 
 SCHEMA = "CREATE TABLE kept (number INTEGER) STRICT"
 
@@ -21,7 +21,7 @@ def database(tmp_path):
 def watch(database):
     with closing(open_database(database, SCHEMA, 1)) as connection:
         watch = FileWatch(lambda _: None)
-        keep_in_place(watch, database, lambda path: copy_database(connection, path))
+        guard_database(watch, database, lambda path: copy_database(connection, path))
         connection.execute("INSERT INTO kept VALUES (7)")
         watch.look()
         yield watch
@@ -36,14 +36,16 @@ def test_a_database_is_written_back_when_its_whole_folder_was_removed(database, 
     for file in database.parent.iterdir():
         file.unlink()
     database.parent.rmdir()
-    with pytest.raises(WrittenBack, match=r"HDFC\.db was removed or replaced while in use, and was written back"):
+    with pytest.raises(
+        DatabaseReplaced, match=r"HDFC\.db was removed or replaced while in use, and was written back"
+    ):
         watch.look()
     assert read(database) == [(7,)]
 
 
 def test_a_database_is_written_back_when_only_its_log_was_removed(database, watch):
     database.with_name("HDFC.db-wal").unlink()
-    with pytest.raises(WrittenBack):
+    with pytest.raises(DatabaseReplaced):
         watch.look()
     assert read(database) == [(7,)]
 
@@ -51,7 +53,7 @@ def test_a_database_is_written_back_when_only_its_log_was_removed(database, watc
 def test_another_file_that_was_put_in_its_place_is_kept_beside_it(database, watch):
     open_database(database.with_name("old.db"), SCHEMA, 1).close()
     database.with_name("old.db").replace(database)
-    with pytest.raises(WrittenBack, match=r"the file found in its place is now .*HDFC\.db\.before-recovery-"):
+    with pytest.raises(DatabaseReplaced, match=r"the file found in its place is now .*HDFC\.db\.before-recovery-"):
         watch.look()
     assert read(database) == [(7,)]
     (beside,) = (path for path in database.parent.glob("*.before-recovery-*") if not path.name.endswith("-wal"))
@@ -63,7 +65,7 @@ def test_the_log_of_a_file_that_was_put_in_its_place_is_kept_beside_it_too(datab
     database.with_name("old.db").replace(database)
     database.with_name("old.db-wal").write_text("what it had not written yet")
     database.with_name("old.db-wal").replace(f"{database}-wal")
-    with pytest.raises(WrittenBack):
+    with pytest.raises(DatabaseReplaced):
         watch.look()
     (log,) = database.parent.glob("*.before-recovery-*-wal")
     assert log.read_text() == "what it had not written yet"
@@ -86,10 +88,10 @@ def test_a_failure_to_write_back_is_reported_and_the_attempt_repeated(database, 
 
     database.unlink()
     with monkeypatch.context() as full:
-        full.setattr("nodes.storage.sqlite.swap.put_in_place", fail)
+        full.setattr("nodes.storage.sqlite.swap.swap_in", fail)
         watch.look()
     assert "cannot be written back ([Errno 28] No space left on device)" in watch.faults[0]
     database.touch()  # as the message says
-    with pytest.raises(WrittenBack):
+    with pytest.raises(DatabaseReplaced):
         watch.look()
     assert read(database) == [(7,)]

@@ -3,7 +3,7 @@
 import shutil
 
 from nodes.storage.sqlite.database import open_database
-from nodes.storage.sqlite.swap import make_beside, put_in_place
+from nodes.storage.sqlite.swap import staging_path, swap_in
 
 
 def write(path, word):
@@ -20,9 +20,9 @@ def test_the_log_of_a_lost_file_is_not_taken_for_that_of_the_new_one(tmp_path):
     lost.close()
     database.unlink()
     shutil.move(tmp_path / "left", log)
-    with make_beside(database) as made:
+    with staging_path(database) as made:
         write(made, "new").close()
-        assert put_in_place(made, database) is None
+        assert swap_in(made, database) is None
     connection = write(database, "newer")
     assert connection.execute("SELECT word FROM said").fetchall() == [("new",), ("newer",)]
     connection.close()

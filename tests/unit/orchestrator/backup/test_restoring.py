@@ -373,7 +373,7 @@ class Line:
         self.name = name
         self.banks = banks
 
-    def take_cut(self, *, pause_checkpoints):
+    def take_snapshot(self, *, pause_checkpoints):
         assert pause_checkpoints
         self.frozen.clear()
         self.frozen.update(("gateway", *self.banks))
@@ -386,8 +386,8 @@ class Line:
 @pytest.mark.parametrize("banks", [BANKS[:2], (*BANKS, "AXIS"), BANKS])
 def test_a_live_backup_has_every_bank_or_fails_and_thaws_the_files(folder, monkeypatch, banks):
     monkeypatch.setattr(taking, "is_answering", lambda _: True)
-    monkeypatch.setattr(taking, "call_gateway", lambda *_: nullcontext(Line("gateway", banks)))
-    monkeypatch.setattr(taking, "call_bank", lambda *given: nullcontext(Line(given[-1], ())))
+    monkeypatch.setattr(taking, "connect_gateway", lambda *_: nullcontext(Line("gateway", banks)))
+    monkeypatch.setattr(taking, "connect_bank", lambda *given: nullcontext(Line(given[-1], ())))
     if banks == BANKS:
         assert save(folder)[1].decisions == 1
     else:
@@ -398,13 +398,13 @@ def test_a_live_backup_has_every_bank_or_fails_and_thaws_the_files(folder, monke
 
 def test_a_failed_cut_thaws_the_files(folder, monkeypatch):
     class Failing(Line):
-        def take_cut(self, *, pause_checkpoints):
-            super().take_cut(pause_checkpoints=pause_checkpoints)
+        def take_snapshot(self, *, pause_checkpoints):
+            super().take_snapshot(pause_checkpoints=pause_checkpoints)
             raise Unavailable("SBI went away")
 
     monkeypatch.setattr(taking, "is_answering", lambda _: True)
-    monkeypatch.setattr(taking, "call_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
-    monkeypatch.setattr(taking, "call_bank", lambda *given: nullcontext(Line(given[-1], ())))
+    monkeypatch.setattr(taking, "connect_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
+    monkeypatch.setattr(taking, "connect_bank", lambda *given: nullcontext(Line(given[-1], ())))
     with pytest.raises(Unavailable):
         save(folder)
     assert Line.frozen == set()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodes.audit.checks import Report
+from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
 from orchestrator.chaos.bench import measuring
 from orchestrator.chaos.bench.measuring import find_audit_faults, find_open_faults
@@ -39,7 +39,7 @@ def test_lost_payments_and_lasting_doubt_are_reported(monkeypatch, in_doubt, ack
 @pytest.mark.parametrize(("count", "lines"), [(0, 0), (1, 1), (5, 5), (6, 6), (1000, 6)])
 def test_the_first_five_audit_findings_are_listed_and_the_rest_counted(count, lines):
     findings = [Finding("money", "HDFC", f"thing {number}") for number in range(count)]
-    told = find_audit_faults(lambda: Report(findings, {}, 0, 0, 0, ()))
+    told = find_audit_faults(lambda: AuditReport(findings, {}, 0, 0, 0, ()))
     assert len(told) == lines
     assert told[:5] == [f"money: HDFC: thing {number}" for number in range(min(count, 5))]
     assert count <= 5 or told[5] == f"and {count - 5} more"

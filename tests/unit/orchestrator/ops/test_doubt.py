@@ -9,8 +9,8 @@ import pytest
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2
 from orchestrator.config.config import load
+from orchestrator.ops import admin_client as operator_line
 from orchestrator.ops import in_doubt as doubt
-from orchestrator.ops import operator_line
 
 HOLD = bank_pb2.HoldRecord(key=bank_pb2.TransactionKey(payer="alice"))
 
@@ -28,7 +28,7 @@ def test_banks_that_hang_are_waited_for_at_once_and_keep_no_other_from_asking(tm
     banks = ["HDFC", "ICICI", "SBI"]
     monkeypatch.setattr(
         operator_line,
-        "call_bank",
+        "connect_bank",
         lambda _, name: nullcontext(SimpleNamespace(ask_gateway=lambda: ask(name))),
     )
     addresses = ", ".join(f"{name}: {{address: localhost:{port}}}" for port, name in enumerate(banks, 1))
@@ -43,8 +43,8 @@ def test_transactions_in_doubt_are_listed_though_the_gateway_is_away_or_hangs(tm
         raise error
 
     gateway, bank = SimpleNamespace(judge_in_doubt=judge), SimpleNamespace(in_doubt=lambda: [HOLD])
-    monkeypatch.setattr(doubt, "call_gateway", lambda *_: nullcontext(gateway))
-    monkeypatch.setattr(operator_line, "call_bank", lambda *_: nullcontext(bank))
+    monkeypatch.setattr(doubt, "connect_gateway", lambda *_: nullcontext(gateway))
+    monkeypatch.setattr(operator_line, "connect_bank", lambda *_: nullcontext(bank))
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     assert doubt.list_in_doubt(load(tmp_path / "cluster.yaml")) == (
         [("HDFC", HOLD, f"cannot be asked: {error}")],

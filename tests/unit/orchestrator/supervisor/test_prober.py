@@ -11,7 +11,7 @@ from interbank.names import PeerKind
 from interbank.tls import TlsFiles
 from interbank.v1 import operator_pb2 as pb
 from orchestrator.supervisor import probing
-from tests.support.authority import Authority, put_in_place
+from tests.support.authority import Authority, swap_in
 from tests.support.dead_line import way_to
 
 pytestmark = pytest.mark.cluster
@@ -207,7 +207,7 @@ async def test_probing_goes_on_after_certificates_and_authority_are_replaced(ban
     other.leaf(other.identity(PeerKind.BANK, "HDFC"), file_name="node")
     await bank.start()
     await prober.hear("error")
-    put_in_place(files.ca, other.ca.read_bytes())
+    swap_in(files.ca, other.ca.read_bytes())
     other.replace_leaf(other.identity(PeerKind.OPERATOR), files)
     await prober.hear("is_ready", True)
 

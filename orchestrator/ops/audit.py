@@ -7,16 +7,16 @@ from pathlib import Path
 from interbank import Outbox, OutboxItem, OutboxState, PaymentRequest
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
-from nodes.audit.checks import Report, audit
+from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
-from nodes.audit.remote import read_books
+from nodes.audit.remote import read_snapshot
 from nodes.core.models import Outcome
 from nodes.core.records import Told
 from nodes.core.validation import parse_payment_id
-from nodes.storage.sqlite.reader import make_writable, open_books
+from nodes.storage.sqlite.reader import make_writable, open_databases
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.ops.operator_line import call_bank, call_gateway
+from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.output.errors import CommandError
 
 _LOOKS = 3
@@ -30,7 +30,7 @@ _OUTCOMES = {
 """The outcome that an item's final state claims; None means that it was never paid."""
 
 
-def find_books(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str, Path]:
+def bank_databases(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str, Path]:
     """Return the path of each bank's books: the ``given`` file, else the local one. Raises `CommandError`."""
     for name in given:
         if name not in config.banks:
@@ -45,34 +45,34 @@ def find_books(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str, Pa
     return {name: given.get(name, config.folder.database(name)) for name in config.banks}
 
 
-def audit_files(folder: ClusterFolder, books: Mapping[str, Path], told: Iterable[Told] = ()) -> Report:
+def audit_files(folder: ClusterFolder, books: Mapping[str, Path], told: Iterable[Told] = ()) -> AuditReport:
     """Audit the database files of a stopped cluster without changing them; ``books`` has the file of each bank.
 
-    Raises `nodes.storage.sqlite.database.DatabaseUnusable` for a file that is missing, in use or unreadable.
+    Raises `nodes.storage.sqlite.database.DatabaseError` for a file that is missing, in use or unreadable.
     """
-    with open_books(folder.database("gateway"), books) as (gateway, opened):
+    with open_databases(folder.database("gateway"), books) as (gateway, opened):
         return audit(gateway, opened, told)
 
 
-def audit_running(config: ClusterConfig, outbox: Path | None = None) -> Report:
+def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditReport:
     """Audit a running cluster; raises `interbank.ClientError` while a node is unavailable.
 
     Findings are checked again at later cuts; only those that appear in every look are reported.
     """
     with ExitStack() as lines:
-        gateway = lines.enter_context(call_gateway(config))
-        banks = {name: lines.enter_context(call_bank(config, name)) for name in config.banks}
+        gateway = lines.enter_context(connect_gateway(config))
+        banks = {name: lines.enter_context(connect_bank(config, name)) for name in config.banks}
 
-        def look() -> Report:
+        def look() -> AuditReport:
             # Read the outbox first, so that everything it says is on record by the time of the cut.
-            told = read_told(outbox) if outbox else []
-            with read_books(gateway, banks) as books:
+            told = read_receipts(outbox) if outbox else []
+            with read_snapshot(gateway, banks) as books:
                 return audit(*books, told)
 
         return look_again(look)
 
 
-def look_again(look: Callable[[], Report]) -> Report:
+def look_again(look: Callable[[], AuditReport]) -> AuditReport:
     """Return a report with only those findings that several looks agree on; stop at the first clean one."""
     report = look()
     for _ in range(_LOOKS - 1):
@@ -89,17 +89,17 @@ def _what(finding: Finding) -> tuple[object, ...]:
     return finding.check, finding.node, finding.key
 
 
-def describe_money(report: Report) -> str:
+def describe_money(report: AuditReport) -> str:
     """Return whether the books of all banks add up, and the totals."""
     money = report.money.items()
     amounts = ", ".join(f"{format_amount(sums.paid_in, currency)} {currency}" for currency, sums in money)
     return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {escape_unprintable(amounts)}"
 
 
-def read_told(outbox: Path) -> list[Told]:
+def read_receipts(outbox: Path) -> list[Told]:
     """Return the final outcomes recorded in this outbox; nothing if it does not exist."""
     items = (item for item in read_items(outbox) if item.state.is_final)
-    return [note_told(item.user, item.request, _OUTCOMES[item.state]) for item in items]
+    return [make_receipt(item.user, item.request, _OUTCOMES[item.state]) for item in items]
 
 
 def read_items(outbox: Path) -> list[OutboxItem]:
@@ -108,7 +108,7 @@ def read_items(outbox: Path) -> list[OutboxItem]:
         return Outbox(file).all_items()
 
 
-def note_told(user: str, request: PaymentRequest, outcome: Outcome | None) -> Told:
+def make_receipt(user: str, request: PaymentRequest, outcome: Outcome | None) -> Told:
     """Return a record of what a user was told about a payment."""
     return Told(
         key=(parse_payment_id(request.payment_id), user),

@@ -1,0 +1,179 @@
+"""The operator's client for the gateway and the banks. It authenticates with the operator's certificate."""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TypeVar
+
+from interbank import ClientError, OutcomeUnknown, Unavailable
+from interbank.connection import Connection
+from interbank.errors import InternalError
+from interbank.names import Identity, PeerKind
+from interbank.tls import Tls, TlsFiles, load_tls
+from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
+from nodes.core.soundness import INQUIRY_MAX, Unsound
+from nodes.core.validation import parse_payment_id
+from nodes.rpc.bank_responses import require_own_holds, require_own_transactions
+from orchestrator.config.config import ClusterConfig
+from orchestrator.config.folder import ClusterFolder, require_certificates
+
+Result = TypeVar("Result")
+
+NO_RESPONSE = "it does not respond"
+"""The reason given for a node that is down or timed out."""
+_SLOW_CALL_TIMEOUT_S = 60.0
+"""For calls that wait for all banks or read many records."""
+
+
+class AdminClient(Connection):
+    """A blocking connection to the gateway or, if ``bank`` is given, to that bank.
+
+    Every method raises `interbank.ClientError`. Responses of banks are validated before they are returned.
+    """
+
+    def __init__(self, address: str, tls: Tls, bank: str | None = None) -> None:
+        super().__init__(address, tls, peer=Identity(tls.identity.cluster, PeerKind.BANK, bank) if bank else None)
+
+    def _open(self) -> None:
+        super()._open()
+        self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
+        self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
+        self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
+        self._bank = bank_pb2_grpc.BankServiceStub(self._channel)
+
+    # -- any node ---------------------------------------------------------------
+
+    def status(self) -> operator_pb2.GetStatusResponse:
+        """Return the node's health and counters."""
+        return self._call(lambda: self._node.GetStatus, operator_pb2.GetStatusRequest())
+
+    def read_state(self, snapshot: int, start: int) -> audit_pb2.ReadSnapshotResponse:
+        """Return one page of the node's mutable state as of a snapshot."""
+        request = audit_pb2.ReadSnapshotRequest(snapshot_number=snapshot, start=start)
+        return self._call(lambda: self._audit.ReadSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
+        """Return the first page of the decisions or journal entries with sequences in (after, until]."""
+        request = audit_pb2.ReadRecordsRequest(after=after, until=until)
+        return self._call(lambda: self._audit.ReadRecords, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def read_chain(self, after: int, until: int) -> audit_pb2.ReadChainResponse:
+        """Return the first page of the chain entries with numbers in (after, until]."""
+        request = audit_pb2.ReadChainRequest(after=after, until=until)
+        return self._call(lambda: self._audit.ReadChain, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def resume_checkpoints(self) -> None:
+        """Resume the WAL checkpoints that `take_snapshot` paused."""
+        self._call(lambda: self._audit.ResumeCheckpoints, audit_pb2.ResumeCheckpointsRequest())
+
+    # -- the gateway ------------------------------------------------------------
+
+    def take_snapshot(
+        self, *, retain_state: bool = False, pause_checkpoints: bool = False
+    ) -> operator_pb2.CreateSnapshotResponse:
+        """Take a consistent snapshot of all nodes. Raises `interbank.Unavailable` while a bank is unavailable.
+
+        With ``retain_state``, banks keep their accounts and holds for `read_state`. With ``pause_checkpoints``,
+        each node's database file stays as of the snapshot until `resume_checkpoints` is called on it.
+        """
+        request = operator_pb2.CreateSnapshotRequest(
+            retain_state=retain_state, pause_checkpoints=pause_checkpoints
+        )
+        return self._call(lambda: self._operator.CreateSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def collect_totals(self) -> operator_pb2.CollectTotalsResponse:
+        """Return the totals of every bank's ledger."""
+        request = operator_pb2.CollectTotalsRequest()
+        return self._call(lambda: self._operator.CollectTotals, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def show_payment(self, payment_id: str) -> operator_pb2.TracePaymentResponse:
+        """Return the gateway's and the banks' records of a payment id."""
+        request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
+        return self._call(lambda: self._operator.TracePayment, request)
+
+    def describe_in_doubt(self, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
+        """Return the gateway's status of each in-doubt transaction, as one line of text."""
+        statuses: list[str] = []
+        for start in range(0, len(keys), INQUIRY_MAX):
+            request = operator_pb2.GetInDoubtStatusRequest(transactions=keys[start : start + INQUIRY_MAX])
+            statuses += self._call(lambda: self._operator.GetInDoubtStatus, request).statuses
+        return statuses
+
+    def resolve_in_doubt(self, request: operator_pb2.ResolveInDoubtRequest) -> None:
+        """Record a heuristic decision. The gateway rejects one that contradicts any record."""
+        self._call(lambda: self._operator.ResolveInDoubt, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    # -- a bank -----------------------------------------------------------------
+
+    def list_in_doubt(self) -> list[bank_pb2.HoldRecord]:
+        """Return the holds of all transactions that are in doubt at the bank."""
+        response = self._call(lambda: self._bank.ListInDoubt, bank_pb2.ListInDoubtRequest())
+        with self._validating():
+            require_own_holds(response)
+        return list(response.holds)
+
+    def retry_in_doubt(self) -> tuple[int, int]:
+        """Make the bank ask the gateway about its in-doubt transactions now; return (asked, answered)."""
+        response = self._call(lambda: self._bank.SendInquiry, bank_pb2.SendInquiryRequest())
+        return response.requested, response.decided
+
+    def transactions(self, payment_id: str) -> list[bank_pb2.BankTransaction]:
+        """Return the bank's transactions under a payment id, of any payer."""
+        request = bank_pb2.GetTransactionsRequest(payment_id=parse_payment_id(payment_id))
+        response = self._call(lambda: self._bank.GetTransactions, request)
+        with self._validating():
+            require_own_transactions(response)
+        return list(response.transactions)
+
+    def is_prepared(self, payment_id: str) -> bool:
+        """Return whether the bank has voted yes on a payment and has not received the decision."""
+        return any(each.state == bank_pb2.TRANSACTION_STATE_PREPARED for each in self.transactions(payment_id))
+
+    @contextmanager
+    def _validating(self) -> Iterator[None]:
+        try:
+            yield
+        except Unsound as error:
+            raise InternalError(f"{self._whom} sent an invalid response: {error}") from error
+
+
+def connect_gateway(config: ClusterConfig) -> AdminClient:
+    """Return a client of the gateway. Raises if the operator's certificate is missing or unusable."""
+    return AdminClient(config.gateway.address, _load_operator_tls(config.folder))
+
+
+def connect_bank(config: ClusterConfig, name: str) -> AdminClient:
+    """Return a client of a bank. Raises if the operator's certificate is missing or unusable."""
+    return AdminClient(config.banks[name].address, _load_operator_tls(config.folder), name)
+
+
+def query_banks(
+    config: ClusterConfig, query: Callable[[AdminClient], Result], names: Collection[str] = ()
+) -> tuple[dict[str, Result], dict[str, str]]:
+    """Run ``query`` at the named banks, by default at all. Return the results and the errors, both by bank.
+
+    The banks are queried concurrently, because a bank that hangs takes seconds to time out.
+    """
+
+    def run(name: str) -> Result:
+        with connect_bank(config, name) as bank:
+            return query(bank)
+
+    names = names or config.banks
+    with ThreadPoolExecutor(len(names)) as threads:
+        futures = {name: threads.submit(run, name) for name in names}
+    results, errors = {}, {}
+    for name, future in futures.items():
+        try:
+            results[name] = future.result()
+        except (Unavailable, OutcomeUnknown):
+            errors[name] = NO_RESPONSE
+        except ClientError as error:
+            errors[name] = str(error)
+    return results, errors
+
+
+def _load_operator_tls(folder: ClusterFolder) -> Tls:
+    require_certificates(folder)
+    files = TlsFiles(folder.ca_certificate, folder.certificate("operator"), folder.key("operator"), folder.revoked)
+    return load_tls(files, kind=PeerKind.OPERATOR)
