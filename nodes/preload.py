@@ -15,13 +15,13 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.bank.accounts import OpeningAccounts, load_accounts
+from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.parent_watch import end_with_parent, parse_descriptor
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.participant import Participant
-from nodes.gateway.transaction_log import TransactionsFile
+from nodes.gateway.transaction_log import TransactionLog
 from nodes.recovery.replaying import replay
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError
@@ -64,7 +64,7 @@ def write_past(gateway: GatewayStore, transactions: Path, banks: Mapping[str, Ba
 
     The file of transactions gets only the last one, as if the earlier lines had been moved away.
     """
-    lines = TransactionsFile(transactions, gateway)
+    lines = TransactionLog(transactions, gateway)
     epoch, payments, sequence = gateway.begin_epoch(), imagine(past), 0
     participants = [Participant(name, Ledger(store.find_account)) for name, store in banks.items()]
     decisions: list[Decision] = []

@@ -23,8 +23,7 @@ from nodes.core.ledger import Account
 from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page
 from nodes.core.recovery import GATEWAY, Recovery
-from nodes.rpc.codec import read_hold, read_key
-from nodes.rpc.columns import read_columns
+from nodes.wire.codec import columns_from_proto, hold_from_proto, key_from_proto
 
 Response = TypeVar("Response", bound=Message)
 
@@ -158,13 +157,18 @@ class _RemoteReader:
         """Return what was fetched from the gateway."""
         contradictions = [
             Contradiction(
-                *read_key(each.transaction), escape_unprintable(each.received), escape_unprintable(each.recorded)
+                *key_from_proto(each.transaction),
+                escape_unprintable(each.received),
+                escape_unprintable(each.recorded),
             )
             for page in self._state
             for each in page.contradictions
         ]
         resolutions = [
-            (each.chain_entry, Resolution(*read_key(each.key), each.commit, each.actor, each.reason, each.at_us))
+            (
+                each.chain_entry,
+                Resolution(*key_from_proto(each.key), each.commit, each.actor, each.reason, each.at_us),
+            )
             for page in self._state
             for each in page.resolutions
             if each.chain_entry <= self._head.number  # The gateway also returns those made after the snapshot.
@@ -181,7 +185,7 @@ class _RemoteReader:
             for page in self._state
             for each in page.accounts
         ]
-        holds = [read_hold(hold) for page in self._state for hold in page.holds]
+        holds = [hold_from_proto(hold) for page in self._state for hold in page.holds]
         return BankRecords(self._name, accounts, holds, self._entries, self._hash_chain())
 
     def _recoveries(self) -> list[Recovery]:
@@ -200,13 +204,13 @@ class _RemoteReader:
         ]
 
     def _decisions(self) -> Iterator[Page]:
-        pages = (read_columns(page.decisions) for page in self._records)
+        pages = (columns_from_proto(page.decisions) for page in self._records)
         return (columns for columns in pages if columns[0])
 
     def _entries(self) -> Iterator[Page]:
         for page in self._records:
             try:
-                sequences, payment_ids, *others = read_columns(page.entries)
+                sequences, payment_ids, *others = columns_from_proto(page.entries)
             except ValueError as error:
                 raise InternalError(f"{self._name} sent unreadable records: {error}") from error
             # An opening balance has no payment id; the hash covers it as NULL.

@@ -18,11 +18,11 @@ from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE
 from nodes.core.recovery import Recovery
 from nodes.core.soundness import EPOCH_MAX
-from nodes.rpc.codec import write_contradiction, write_head, write_hold_record, write_key
 from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.database import SnapshotExpired
+from nodes.wire.codec import contradiction_to_proto, head_to_proto, hold_to_proto, key_to_proto
 
 _CUTS_KEPT = 3
 """How many audits can read at their own pace. For each, the node keeps the old state of accounts changed since."""
@@ -97,8 +97,8 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         is_last = not has_more and len(standing.holds) <= page.stop
         return pb.ReadSnapshotResponse(
             accounts=map(_write_account, accounts),
-            holds=map(write_hold_record, standing.holds[page]),
-            contradictions=[] if request.start else map(write_contradiction, standing.contradictions),
+            holds=map(hold_to_proto, standing.holds[page]),
+            contradictions=[] if request.start else map(contradiction_to_proto, standing.contradictions),
             resolutions=[] if request.start else map(_write_resolution, standing.resolutions),
             recoveries=[]
             if request.start
@@ -118,7 +118,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
             for link, told in self._chain.heard_with(after, until)
         ]
         return pb.ReadChainResponse(
-            entries=map(write_head, self._chain.links(after, until)), peer_checkpoints=heard
+            entries=map(head_to_proto, self._chain.links(after, until)), peer_checkpoints=heard
         )
 
     async def ResumeCheckpoints(
@@ -147,5 +147,5 @@ def _write_account(account: Account) -> pb.AccountRecord:
 
 def _write_resolution(chained: tuple[int, Resolution]) -> pb.ResolutionRecord:
     link, (payment_id, payer, epoch, commit, who, why, at_us) = chained
-    key = write_key((payment_id, payer, epoch))
+    key = key_to_proto((payment_id, payer, epoch))
     return pb.ResolutionRecord(key=key, commit=commit, actor=who, reason=why, at_us=at_us, chain_entry=link)

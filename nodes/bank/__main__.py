@@ -12,11 +12,10 @@ from pathlib import Path
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
 from nodes.audit.service import AuditService
-from nodes.bank.accounts import AccountsDiffer, parse_part, split_accounts
 from nodes.bank.authorization import Grants
 from nodes.bank.engine import BankEngine
-from nodes.bank.gateway_client import GatewayLink
-from nodes.bank.provisioning import Opener
+from nodes.bank.gateway_client import GatewayClient
+from nodes.bank.provisioning import AccountsDiffer, Opener, parse_part, split_accounts
 from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
 from nodes.common.parent_watch import end_with_parent
@@ -101,7 +100,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     log.info("started", in_doubt=len(loop.ledger.holds), accounts_opened=opened)
     audit = AuditLog(flags.audit)
     server = NodeServer(flags.listen, tls, log, denied=audit.deny)
-    link = GatewayLink(flags.gateway, server, loop, log)
+    link = GatewayClient(flags.gateway, server, loop, log)
     service = BankService(flags.name, loop, store, link.ask_now)
     status = BankStatus(loop, service, link, store, currency)
 
@@ -160,7 +159,7 @@ class BankStatus:
     """Reports a bank's health. ``customers``: the number of customer accounts, to be kept up to date."""
 
     def __init__(
-        self, loop: BankEngine, service: BankService, link: GatewayLink, store: BankStore, currency: str
+        self, loop: BankEngine, service: BankService, link: GatewayClient, store: BankStore, currency: str
     ) -> None:
         self._loop = loop
         self._service = service

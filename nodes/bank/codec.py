@@ -8,11 +8,10 @@ from nodes.core.authorization import Fields, Grant, is_rightful
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Decide, Outcome, Prepare, Reason, make_all
 from nodes.core.soundness import Unsound, require_sound_keys
-from nodes.rpc.codec import write_head, write_key
-from nodes.rpc.columns import read_columns
+from nodes.wire.codec import columns_from_proto, head_to_proto, key_to_proto
 
 
-def read_prepares(request: pb.TransactRequest, find_grant: Callable[[str], Grant | None]) -> list[Prepare]:
+def prepares_from_proto(request: pb.TransactRequest, find_grant: Callable[[str], Grant | None]) -> list[Prepare]:
     """Return the prepares of a message, each with whether it is rightful; all have the message's epoch.
 
     ``find_grant`` returns the content of a login. Raises `nodes.core.soundness.Unsound` if a login is missing, and
@@ -38,21 +37,21 @@ def _judge(said: pb.Prepares, fields: Iterable[Fields], find_grant: Callable[[st
     ]
 
 
-def read_decides(decides: pb.Decisions) -> list[Decide]:
+def decisions_from_proto(decides: pb.Decisions) -> list[Decide]:
     """Return the decisions of a message; raises `nodes.core.soundness.Unsound`."""
-    read = make_all(Decide, *read_columns(decides))
+    read = make_all(Decide, *columns_from_proto(decides))
     require_sound_keys(read)
     return read
 
 
-def write_cut(cut: Cut, bank: str) -> pb.BankSnapshot:
+def snapshot_to_proto(cut: Cut, bank: str) -> pb.BankSnapshot:
     """Write the state of the books of ``bank``."""
     totals = [
         pb.SnapshotTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)
         for currency, clearing in sorted(cut.clearing.items())
     ]
     return pb.BankSnapshot(
-        number=cut.number, bank=bank, head=write_head(cut.head), totals=totals, in_doubt=cut.in_doubt
+        number=cut.number, bank=bank, head=head_to_proto(cut.head), totals=totals, in_doubt=cut.in_doubt
     )
 
 
@@ -72,7 +71,7 @@ def write_entry(entry: Entry) -> pb.BankTransaction:
 
 def _write_transaction(known: Hold | Entry, state: pb.TransactionState.ValueType) -> pb.BankTransaction:
     return pb.BankTransaction(
-        key=write_key(known[:3]),
+        key=key_to_proto(known[:3]),
         state=state,
         at_us=known.at_us,
         debit_account=known.debit_account,

@@ -10,16 +10,15 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.audit.service import SnapshotCache, SnapshotState
 from nodes.bank.authorization import Grants
 from nodes.bank.batch import Event, Opened, Received, Said, process_batch
-from nodes.bank.codec import read_decides, read_prepares, write_cut
+from nodes.bank.codec import decisions_from_proto, prepares_from_proto, snapshot_to_proto
 from nodes.common.batch_queue import Inbox
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Ledger
 from nodes.core.models import Contradiction
 from nodes.core.participant import Participant
 from nodes.core.soundness import require_sound_prepares
-from nodes.rpc.codec import read_head, write_contradiction, write_head, write_key
-from nodes.rpc.columns import write_columns
 from nodes.storage.sqlite.bank import BankStore
+from nodes.wire.codec import contradiction_to_proto, head_from_proto, head_to_proto, key_to_proto, rows_to_proto
 
 Reply = Callable[[pb.TransactResponse], None]
 
@@ -52,19 +51,22 @@ class BankEngine:
         """Queue a message of the gateway; ``reply`` gets the answer once it is durable. Raises ValueError."""
         if request.token_keys:
             self._grants.use_keys(request.token_keys)
-        prepares, decides = read_prepares(request, self._grants.find), read_decides(request.decisions)
+        prepares, decides = (
+            prepares_from_proto(request, self._grants.find),
+            decisions_from_proto(request.decisions),
+        )
         require_sound_prepares(self._participant.bank, prepares)
         if prepares:
             failpoint("bank.prepare.received")
         elif decides:
             failpoint("bank.decision.received")
         cut = request.snapshot_number, request.retain_state, request.pause_checkpoints
-        head = read_head(request.head) if request.HasField("head") else None
+        head = head_from_proto(request.head) if request.HasField("head") else None
         self._inbox.put(Received(prepares, decides, reply, request.number, *cut, head))
 
     def receive_decisions(self, decides: pb.Decisions) -> None:
         """Queue the answer to an inquiry. Raises ValueError."""
-        self._inbox.put(Received([], read_decides(decides), None))
+        self._inbox.put(Received([], decisions_from_proto(decides), None))
 
     def _turn(self, events: list[Event]) -> None:
         failpoint("bank.turn.gathered")
@@ -81,14 +83,14 @@ class BankEngine:
 
     def _write_response(self, said: Said) -> pb.TransactResponse:
         response = pb.TransactResponse(
-            votes=write_columns(pb.Votes, said.votes),
+            votes=rows_to_proto(pb.Votes, said.votes),
             acked_number=said.number,
-            in_doubt=map(write_key, said.in_doubt),
-            contradictions=map(write_contradiction, said.contradictions),
-            head=write_head(self._store.chain.head),
+            in_doubt=map(key_to_proto, said.in_doubt),
+            contradictions=map(contradiction_to_proto, said.contradictions),
+            head=head_to_proto(self._store.chain.head),
         )
         if said.cut is not None:
-            response.snapshot.CopyFrom(write_cut(said.cut, self._bank))
+            response.snapshot.CopyFrom(snapshot_to_proto(said.cut, self._bank))
             if said.cut.accounts is not None:
                 self.standings.keep(said.cut.number, SnapshotState(said.cut.accounts.page, said.cut.holds))
         return response

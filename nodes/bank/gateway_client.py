@@ -24,9 +24,9 @@ from nodes.common.retrying import double_wait
 from nodes.core.ledger import Hold
 from nodes.core.soundness import INQUIRY_MAX
 from nodes.rpc.client_calls import log_calls
-from nodes.rpc.codec import write_key
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import EventLog
+from nodes.wire.codec import key_to_proto
 
 _WAIT_MIN_S = 0.1
 _WAIT_MAX_S = 2.0
@@ -35,7 +35,7 @@ _DOUBT_AGE_S = 1.0
 """A transaction held for longer is asked about; a vote is usually decided in milliseconds."""
 
 
-class GatewayLink:
+class GatewayClient:
     """Keeps this bank registered, and resolves what it holds in doubt as soon as possible."""
 
     def __init__(self, gateway: str, server: NodeServer, loop: BankEngine, log: EventLog) -> None:
@@ -97,7 +97,7 @@ class GatewayLink:
         if not held:
             return 0, 0
         start = self._asked if self._asked < len(held) else 0
-        lingering = [write_key(hold[:3]) for hold in held[start : start + INQUIRY_MAX]]
+        lingering = [key_to_proto(hold[:3]) for hold in held[start : start + INQUIRY_MAX]]
         self._asked = start + len(lingering)
         failpoint("bank.inquiry.unsent")
         request = pb.GetDecisionsRequest(transactions=lingering)

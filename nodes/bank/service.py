@@ -14,11 +14,10 @@ from nodes.common.batch_queue import Inbox
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Account
 from nodes.core.soundness import EPOCH_MAX, Unsound
-from nodes.rpc.codec import read_key, write_head, write_hold_record, write_key
-from nodes.rpc.columns import write_columns
 from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.sqlite.bank import BankStore
+from nodes.wire.codec import head_to_proto, hold_to_proto, key_from_proto, key_to_proto, rows_to_proto
 
 _ID_BYTES = 16
 _DECISIONS_WITHIN_S = 0.05
@@ -110,15 +109,15 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         heard = chain.last_heard("gateway")
         posted = self._store.newest_posted()
         return pb.CompareHeadsResponse(
-            entry=write_head(link) if link else None,
+            entry=head_to_proto(link) if link else None,
             peer_checkpoint=pb.ChainHead(number=heard.number, hash=heard.hash) if heard else None,
-            knows_committed=knows_committed(self._loop.ledger, self._store, read_key(request.committed)),
-            posted=write_key(posted) if posted else None,
+            knows_committed=knows_committed(self._loop.ledger, self._store, key_from_proto(request.committed)),
+            posted=key_to_proto(posted) if posted else None,
         )
 
     async def ListInDoubt(self, request: pb.ListInDoubtRequest, context: Context) -> pb.ListInDoubtResponse:
         """Return everything that is held."""
-        return pb.ListInDoubtResponse(holds=map(write_hold_record, self._loop.ledger.holds.values()))
+        return pb.ListInDoubtResponse(holds=map(hold_to_proto, self._loop.ledger.holds.values()))
 
     async def SendInquiry(self, request: pb.SendInquiryRequest, context: Context) -> pb.SendInquiryResponse:
         """Ask the gateway about everything held, now."""
@@ -133,7 +132,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
         """Return a page of the journal for an auditor."""
         rows = self._store.read_rows(after, until)
-        return audit_pb2.ReadRecordsResponse(entries=write_columns(audit_pb2.EntryRecords, rows))
+        return audit_pb2.ReadRecordsResponse(entries=rows_to_proto(audit_pb2.EntryRecords, rows))
 
     async def GetBalances(self, request: pb.GetBalancesRequest, context: Context) -> pb.GetBalancesResponse:
         """Return the account of a user, if there is one."""

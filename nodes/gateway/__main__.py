@@ -29,11 +29,11 @@ from nodes.gateway.audit_log import PaymentAudit
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.gateway.auth.users import AccountHolders, Users, load_in_steps, load_users
-from nodes.gateway.balance_monitor import MoneyCheck
-from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.balance_monitor import BalanceMonitor
+from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.registry import load_bank_list
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.transaction_log import TransactionsFile
+from nodes.gateway.transaction_log import TransactionLog
 from nodes.rpc.client_calls import log_calls
 from nodes.rpc.failed_handshakes import FailedHandshakes
 from nodes.rpc.node_service import NodeService
@@ -92,7 +92,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     failpoint("gateway.start.epoch-unraised")
     epoch = store.begin_epoch()
     failpoint("gateway.start.epoch-durable")
-    transactions = TransactionsFile(flags.transactions, store)
+    transactions = TransactionLog(flags.transactions, store)
     audit = PaymentAudit(flags.audit)
     failpoint("gateway.start.file-caught-up")
     coordinator = Coordinator(
@@ -113,7 +113,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     registry = RegistryService(loop, store, audit, banks.dial)
     server.add(registry_pb2_grpc.add_RegistryServiceServicer_to_server, registry)
     _offer_to_operators(server, loop, store, audit)
-    money = MoneyCheck(loop.cuts, log)
+    money = BalanceMonitor(loop.cuts, log)
     status = Status(loop, store, money, issuer, AccountHolders(flags.users))
     status.holders.use_users(users)
     _watch_files(flags, server.watch, (logins.use_users, status.holders.use_users), users_read, issuer, log)
@@ -223,7 +223,7 @@ class Banks:
         link = self._loop.links.get(name)
         if link is None:
             keys = self._issuer.public_keys
-            link = BankLink(name, self._open_channel, self._loop, self._log, token_keys=keys)
+            link = BankConnection(name, self._open_channel, self._loop, self._log, token_keys=keys)
             self._loop.add_bank(link)
             # In a context of its own, so that the link does not inherit this call's request id.
             self._tasks.append(asyncio.create_task(run_or_die(link.run()), context=Context()))
@@ -263,7 +263,7 @@ class Status:
         self,
         loop: PaymentEngine,
         store: GatewayStore,
-        money: MoneyCheck,
+        money: BalanceMonitor,
         issuer: TokenIssuer,
         holders: AccountHolders,
     ) -> None:

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.banks.connection import BankConnection
 
 Answer = TypeVar("Answer")
 
 
 async def ask_all(
-    links: Sequence[BankLink], ask: Callable[[BankLink], Awaitable[Answer]]
+    links: Sequence[BankConnection], ask: Callable[[BankConnection], Awaitable[Answer]]
 ) -> tuple[dict[str, Answer], dict[str, str]]:
     """Return the banks' answers, and the reasons of those that gave none, by name and in the order of ``links``.
 

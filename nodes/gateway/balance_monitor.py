@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from interbank.money import format_amount
 from nodes.core.settlement import find_imbalances, sum_paid_in
-from nodes.gateway.snapshots import CutImpossible, Cuts
+from nodes.gateway.snapshots import SnapshotManager, SnapshotUnavailable
 from nodes.telemetry.logs import EventLog
 
 _EVERY_S = 10.0
@@ -32,10 +32,10 @@ class Verdict(NamedTuple):
     at_s: float
 
 
-class MoneyCheck:
+class BalanceMonitor:
     """Keeps the newest verdict, None before the first; ``unknown`` says why there is none now, if that failed."""
 
-    def __init__(self, cuts: Cuts, log: EventLog) -> None:
+    def __init__(self, cuts: SnapshotManager, log: EventLog) -> None:
         self.verdict: Verdict | None = None
         self.unknown = ""
         self._cuts = cuts
@@ -47,13 +47,13 @@ class MoneyCheck:
             await asyncio.sleep(_EVERY_S if self.verdict and not self.unknown else _AGAIN_S)
             try:
                 await self.check()
-            except CutImpossible as error:
+            except SnapshotUnavailable as error:
                 self.unknown = str(error)
             else:
                 self.unknown = ""
 
     async def check(self) -> Verdict:
-        """Take a cut and judge it; raises `nodes.gateway.snapshots.CutImpossible`."""
+        """Take a cut and judge it; raises `nodes.gateway.snapshots.SnapshotUnavailable`."""
         imbalances: list[str] = []
         for look in range(_LOOKS):
             if look:

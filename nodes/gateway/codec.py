@@ -19,8 +19,8 @@ from nodes.core.models import (
     make_all,
 )
 from nodes.core.validation import Malformed, format_payment_id, parse_payment, parse_payment_id
-from nodes.rpc.columns import read_columns
 from nodes.rpc.errors import invalid_fields
+from nodes.wire.codec import columns_from_proto
 
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
 _NONE = Authority("", 0, 0)
@@ -46,18 +46,18 @@ def read_payment_id(text: str) -> bytes:
         raise invalid_fields(*error.violations) from error
 
 
-def read_votes(votes: bank_pb2.Votes) -> list[Vote]:
+def votes_from_proto(votes: bank_pb2.Votes) -> list[Vote]:
     """Return the votes in a message; an unknown kind or reason counts as a plain no.
 
     Raises `nodes.core.soundness.Unsound`.
     """
-    *keys, kinds, reasons = read_columns(votes)
+    *keys, kinds, reasons = columns_from_proto(votes)
     known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
     known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
     return make_all(Vote, *keys, known_kinds, known_reasons)
 
 
-def write_prepares(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
+def prepares_to_proto(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
     """Write prepares as columns; their epoch is that of the message.
 
     A missing authority is written as an empty one, and banks vote no on it.

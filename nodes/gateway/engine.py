@@ -17,8 +17,8 @@ from nodes.core.authorization import Authority
 from nodes.core.coordinator import Answer, Coordinator, Effects
 from nodes.core.heuristic import Resolution, State
 from nodes.core.models import Contradiction, Decide, Decision, Payment, TransactionKey
-from nodes.gateway.banks.connection import BankLink
-from nodes.gateway.banks.handshake import Heads
+from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import (
     Begin,
@@ -33,11 +33,11 @@ from nodes.gateway.batch import (
     process_batch,
     recall,
 )
-from nodes.gateway.codec import read_votes
-from nodes.gateway.snapshots import Cuts
-from nodes.rpc.codec import read_head, read_keys
+from nodes.gateway.codec import votes_from_proto
+from nodes.gateway.snapshots import SnapshotManager
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.metrics import Durations
+from nodes.wire.codec import head_from_proto, keys_from_proto
 
 T = TypeVar("T")
 _SEVERAL = 6
@@ -67,9 +67,9 @@ class PaymentEngine:
     ) -> None:
         self.coordinator = coordinator
         recall(coordinator, store)
-        self.links: dict[str, BankLink] = {}
+        self.links: dict[str, BankConnection] = {}
         self._expects_all = True
-        self.heads = Heads(store, self._leave_banks)
+        self.heads = DivergenceCheck(store, self._leave_banks)
         self._unanswered: dict[str, list[TransactionKey]] = {}
         """What banks have listed as in doubt while records might have been missing here."""
         self._store = store
@@ -85,7 +85,7 @@ class PaymentEngine:
         self._pausing: asyncio.Future[None] | None = None
         self._catching_up: list[asyncio.Future[None]] = []
         self._alarm: asyncio.TimerHandle | None = None
-        self.cuts = Cuts(coordinator, store.chain, self.links, lambda: self._inbox.put(TurnDue()))
+        self.cuts = SnapshotManager(coordinator, store.chain, self.links, lambda: self._inbox.put(TurnDue()))
 
     async def run(self) -> None:
         """Take turns until cancelled. After an exception the process must end at once."""
@@ -177,12 +177,12 @@ class PaymentEngine:
         """Tell whether a bank may register: a listed or known one, or any if there is no list."""
         return self._expects_all or bank in self.coordinator.connected
 
-    def add_bank(self, link: BankLink) -> None:
+    def add_bank(self, link: BankConnection) -> None:
         """Accept payments with this bank as soon as it connects."""
         self.links[link.name] = link
         self.coordinator.connected.setdefault(link.name, False)
 
-    def sorted_links(self) -> list[BankLink]:
+    def sorted_links(self) -> list[BankConnection]:
         """Return the links to all banks, ordered by name."""
         return [link for _, link in sorted(self.links.items())]
 
@@ -192,7 +192,7 @@ class PaymentEngine:
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle a bank's opening message on a stream: everything that it holds in doubt."""
-        self._inbox.put(Connected(bank, read_keys(opening.in_doubt)))
+        self._inbox.put(Connected(bank, keys_from_proto(opening.in_doubt)))
 
     def bank_left(self, bank: str) -> None:
         """Note that a bank has no stream any more."""
@@ -202,17 +202,17 @@ class PaymentEngine:
     def bank_said(self, bank: str, response: pb.TransactResponse) -> None:
         """Handle a bank's votes, or its answer to a cut; raises `nodes.core.soundness.Unsound`."""
         if response.HasField("head"):
-            self._store.chain.hear(bank, read_head(response.head))
+            self._store.chain.hear(bank, head_from_proto(response.head))
         if response.HasField("snapshot"):
             self.cuts.take_answer(bank, response.snapshot)
         if response.votes.payment_ids or response.contradictions:
             failpoint("gateway.vote.received")
             contradictions = _read_contradictions(bank, response.contradictions)
-            self._inbox.put(Voted(bank, read_votes(response.votes), contradictions))
+            self._inbox.put(Voted(bank, votes_from_proto(response.votes), contradictions))
 
     def _leave_banks(self, reason: str) -> None:
         for link in self.links.values():
-            link.break_off(reason)
+            link.disconnect(reason)
 
     # -- a turn -----------------------------------------------------------------
 
@@ -301,7 +301,7 @@ class _Peak:
 
 
 def _read_contradictions(bank: str, found: Sequence[pb.Contradiction]) -> list[Contradiction]:
-    keys = read_keys(contradiction.transaction for contradiction in found)
+    keys = keys_from_proto(contradiction.transaction for contradiction in found)
     return [
         Contradiction(*key, contradiction.received[:_SAID_MAX], f"{bank}: {contradiction.recorded[:_SAID_MAX]}")
         for key, contradiction in zip(keys, found, strict=True)

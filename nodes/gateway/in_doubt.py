@@ -13,12 +13,12 @@ from nodes.core.heuristic import WHY_MAX, Resolution, State, is_reason
 from nodes.core.ledger import find_other_bank
 from nodes.core.models import TransactionKey
 from nodes.core.soundness import Unsound
-from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
 from nodes.recovery.rebuilding import decide_by_hand
-from nodes.rpc.codec import read_hold, read_key, read_keys
 from nodes.rpc.errors import RpcError
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.wire.codec import hold_from_proto, key_from_proto, keys_from_proto
 
 _Record = bank_pb2.BankTransaction | None
 """A bank's record of a transaction, if it has one."""
@@ -51,7 +51,9 @@ async def resolve_in_doubt(loop: PaymentEngine, request: pb.ResolveInDoubtReques
         raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=1.0) from error
     resolution = Resolution(*key, request.commit, request.actor, request.reason, time.time_ns() // 1000)
     banks = {bank: State(known.state) if known else None for bank, known in found.items()}
-    held = {bank: read_hold(known) for bank, known in found.items() if known and banks[bank] is not State.ABORTED}
+    held = {
+        bank: hold_from_proto(known) for bank, known in found.items() if known and banks[bank] is not State.ABORTED
+    }
     if request.commit and len({(hold.amount_minor, hold.currency) for hold in held.values()}) > 1:
         # The decision has one amount, and a compromised bank could have its own recorded as what another owes it.
         said = f"{' and '.join(held)} name different amounts: it can only be aborted"
@@ -61,7 +63,9 @@ async def resolve_in_doubt(loop: PaymentEngine, request: pb.ResolveInDoubtReques
         raise RpcError(grpc.StatusCode.FAILED_PRECONDITION, objection)
 
 
-async def _gather_records(links: Mapping[str, BankLink], bank: str, key: TransactionKey) -> dict[str, _Record]:
+async def _gather_records(
+    links: Mapping[str, BankConnection], bank: str, key: TransactionKey
+) -> dict[str, _Record]:
     """Return what each bank involved in a held transaction has on record of exactly this attempt."""
     if bank not in links:
         raise RpcError(grpc.StatusCode.NOT_FOUND, f"there is no bank {bank[:40]!r}")
@@ -75,15 +79,15 @@ async def _gather_records(links: Mapping[str, BankLink], bank: str, key: Transac
     return found
 
 
-async def _find_record(links: Mapping[str, BankLink], bank: str, key: TransactionKey) -> _Record:
+async def _find_record(links: Mapping[str, BankConnection], bank: str, key: TransactionKey) -> _Record:
     if bank not in links:
         raise ConnectionError(f"{bank} has never registered")
     answer = await links[bank].transactions(key[0])
-    return next((known for known in answer.transactions if read_key(known.key) == key), None)
+    return next((known for known in answer.transactions if key_from_proto(known.key) == key), None)
 
 
 def _read_sound_keys(asked: Iterable[bank_pb2.TransactionKey]) -> list[TransactionKey]:
     try:
-        return read_keys(asked)
+        return keys_from_proto(asked)
     except Unsound as error:
         raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error

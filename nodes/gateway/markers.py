@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
-from nodes.gateway.banks.connection import BankLink
-from nodes.gateway.banks.stream import Batch, Marker
-from nodes.rpc.bank_responses import require_own_cut
+from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.banks.stream import Barrier, Batch
 from nodes.storage.sqlite.chain_table import ChainTable
+from nodes.wire.validation import validate_bank_snapshot
 
 Ended = Callable[[list[pb.BankSnapshot], str], None]
 """Is called with the banks' answers, ordered by name; or with none, and the reason why there is no cut."""
@@ -21,7 +21,7 @@ Ended = Callable[[list[pb.BankSnapshot], str], None]
 class Markers:
     """The markers of one cut after another. ``head`` is the gateway's chain at the time the newest were sent."""
 
-    def __init__(self, coordinator: Coordinator, chain: ChainTable, links: Mapping[str, BankLink]) -> None:
+    def __init__(self, coordinator: Coordinator, chain: ChainTable, links: Mapping[str, BankConnection]) -> None:
         self.number = 0
         self.head = chain.head
         self._coordinator = coordinator
@@ -60,7 +60,7 @@ class Markers:
             return False
         self.head = self._chain.head
         self._answers = dict.fromkeys(self._links)
-        marker = Marker(self.number, self._keeps_books, self._freezes_files)
+        marker = Barrier(self.number, self._keeps_books, self._freezes_files)
         for link in self._links.values():
             link.send(Batch([], [], self.head, marker))
         return self._freezes_files
@@ -82,7 +82,7 @@ class Markers:
 
     def take_answer(self, bank: str, cut: pb.BankSnapshot) -> None:
         """Accept the state of a bank's books at the marker; raises `nodes.core.soundness.Unsound`."""
-        require_own_cut(bank, cut)
+        validate_bank_snapshot(bank, cut)
         if cut.number != self.number or bank not in self._answers:
             return
         self._answers[bank] = cut

@@ -18,10 +18,10 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import Head
 from nodes.core.settlement import Positions
-from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.markers import Markers
-from nodes.rpc.codec import read_clearing
 from nodes.storage.sqlite.chain_table import ChainTable
+from nodes.wire.codec import clearing_from_proto
 
 _ANSWERS_WITHIN_S = 10.0
 """How long a connected bank may take; one that stays silent soon counts as away."""
@@ -30,11 +30,11 @@ _BACK_WITHIN_S = 2.0
 _RETRY_S = 0.1
 
 
-class CutImpossible(Exception):
+class SnapshotUnavailable(Exception):
     """No cut can be taken now; the message says why."""
 
 
-class Cut(NamedTuple):
+class Snapshot(NamedTuple):
     """The books of one moment: the gateway's chain up to ``head``, and each bank's state."""
 
     number: int
@@ -44,23 +44,27 @@ class Cut(NamedTuple):
     @property
     def positions(self) -> Positions:
         """The balances of each bank's own accounts."""
-        return {bank.bank: read_clearing(bank) for bank in self.banks}
+        return {bank.bank: clearing_from_proto(bank) for bank in self.banks}
 
 
-class Cuts(Markers):
+class SnapshotManager(Markers):
     """Takes cuts, one at a time. The gateway's loop calls `mark` after each turn, and passes on what banks say."""
 
     def __init__(
-        self, coordinator: Coordinator, chain: ChainTable, links: Mapping[str, BankLink], wake: Callable[[], None]
+        self,
+        coordinator: Coordinator,
+        chain: ChainTable,
+        links: Mapping[str, BankConnection],
+        wake: Callable[[], None],
     ) -> None:
         super().__init__(coordinator, chain, links)
         self._wake = wake
         self._one_at_a_time = asyncio.Lock()
-        self._next: asyncio.Task[Cut] | None = None
+        self._next: asyncio.Task[Snapshot] | None = None
         self._next_keeps_books = self._next_freezes_files = False
 
-    async def take(self, *, retain_state: bool = False, pause_checkpoints: bool = False) -> Cut:
-        """Take a cut; raises `CutImpossible`.
+    async def take(self, *, retain_state: bool = False, pause_checkpoints: bool = False) -> Snapshot:
+        """Take a cut; raises `SnapshotUnavailable`.
 
         All callers that ask while a cut is being taken share the next one.
         """
@@ -71,7 +75,7 @@ class Cuts(Markers):
         self._next_freezes_files |= pause_checkpoints
         return await asyncio.shield(self._next)
 
-    async def _take_next(self) -> Cut:
+    async def _take_next(self) -> Snapshot:
         async with self._one_at_a_time:
             # Later callers get another cut: this one may predate what they have seen.
             self._next = None
@@ -81,12 +85,12 @@ class Cuts(Markers):
             while True:
                 try:
                     banks = await self._ask(keeps_books, freezes_files)
-                except CutImpossible:
+                except SnapshotUnavailable:
                     if time.monotonic() > gives_up_s:
                         raise
                     await asyncio.sleep(_RETRY_S)
                 else:
-                    return Cut(self.number, self.head, banks)
+                    return Snapshot(self.number, self.head, banks)
 
     async def _ask(self, keeps_books: bool, freezes_files: bool) -> list[pb.BankSnapshot]:
         asked: asyncio.Future[list[pb.BankSnapshot]] = asyncio.get_running_loop().create_future()
@@ -95,7 +99,7 @@ class Cuts(Markers):
             if asked.done():
                 return
             if why:
-                asked.set_exception(CutImpossible(why))
+                asked.set_exception(SnapshotUnavailable(why))
             else:
                 asked.set_result(banks)
 
@@ -106,12 +110,12 @@ class Cuts(Markers):
                 return await asked
         except TimeoutError:
             silent = ", ".join(self.silent)
-            raise CutImpossible(f"{silent} did not answer within {_ANSWERS_WITHIN_S:g} s") from None
+            raise SnapshotUnavailable(f"{silent} did not answer within {_ANSWERS_WITHIN_S:g} s") from None
         finally:
             self.give_up()
 
 
-def _look_at(ended: "asyncio.Task[Cut]") -> None:
+def _look_at(ended: "asyncio.Task[Snapshot]") -> None:
     """Mark an exception as retrieved even if every caller has gone."""
     if not ended.cancelled():
         ended.exception()

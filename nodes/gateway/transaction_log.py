@@ -30,7 +30,7 @@ _CHUNK_LINES = 10_000
 _LOOK_EVERY_S = 1.0
 
 
-class TransactionsFile:
+class TransactionLog:
     """The open file. Only for the gateway's loop.
 
     The constructor raises `ConfigError`, the methods raise nothing.

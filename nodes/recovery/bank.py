@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes.audit.checks import audit
-from nodes.bank.accounts import OpeningAccounts, load_accounts
 from nodes.bank.batch import Received, process_batch
+from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import Heard, explain_head
 from nodes.core.ledger import Ledger

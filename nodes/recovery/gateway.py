@@ -28,13 +28,13 @@ from nodes.core.records import BankRecords, read_payments
 from nodes.core.recovery import Recovery, write_heads
 from nodes.core.soundness import Unsound
 from nodes.core.validation import format_payment_id
-from nodes.gateway.banks.handshake import explain_told
+from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.recovery.rebuilding import Rebuilt, Unrecoverable, rebuild
-from nodes.rpc.bank_responses import require_own_records
 from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_bank_databases, open_databases
 from nodes.storage.sqlite.swap import open_old, staging_path, swap_in
+from nodes.wire.validation import validate_ledger_records
 
 _SHOWN = 5
 
@@ -101,7 +101,7 @@ def _require_sound(books: list[BankRecords]) -> None:
 
 def _require_possible(bank: str, records: Sequence[Entry | Hold]) -> None:
     try:
-        require_own_records(records)
+        validate_ledger_records(records)
     except Unsound as error:
         raise Unrecoverable(
             f"{bank}'s books have a record that no bank writes ({error}): they were altered"
@@ -152,7 +152,7 @@ def _require_need(store: GatewayStore, heads: list[Heard], rebuilt: Rebuilt) -> 
     """Refuse a file that is up to date: it already has the answer to what banks hold in doubt."""
     recoveries, epoch = store.recoveries(), store.epoch()
     is_new = not epoch  # The old one was lost, even if no bank can tell because nobody had paid.
-    differs = any(explain_told(store.chain, recoveries, head.node, head) for head in heads)
+    differs = any(check_gateway_checkpoint(store.chain, recoveries, head.node, head) for head in heads)
     if not (is_new or differs or rebuilt.ended[Outcome.COMMITTED] or rebuilt.epoch > epoch):
         raise Unrecoverable("the gateway's file is no older than its banks' books: there is nothing to recover")
 

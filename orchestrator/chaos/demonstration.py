@@ -16,8 +16,8 @@ from dataclasses import dataclass
 
 from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauthenticated, new_payment_id
 from nodes.core.settlement import Positions, find_imbalances, sum_paid_in
-from nodes.rpc.codec import read_clearing
 from nodes.security.users import Role
+from nodes.wire.codec import clearing_from_proto
 from orchestrator.config.accounts import read_users
 from orchestrator.config.config import ClusterConfig
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
@@ -163,7 +163,7 @@ class Demonstration:
                 cut = gateway.take_snapshot()
             except ClientError:
                 return False
-            positions = {bank.bank: read_clearing(bank) for bank in cut.banks}
+            positions = {bank.bank: clearing_from_proto(bank) for bank in cut.banks}
             return not find_imbalances(positions)
 
         with connect_gateway(self._config) as gateway:

@@ -13,7 +13,7 @@ from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
 from nodes.core.soundness import INQUIRY_MAX, Unsound
 from nodes.core.validation import parse_payment_id
-from nodes.rpc.bank_responses import require_own_holds, require_own_transactions
+from nodes.wire.validation import validate_holds, validate_transactions
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.folder import ClusterFolder, require_certificates
 
@@ -109,7 +109,7 @@ class AdminClient(Connection):
         """Return the holds of all transactions that are in doubt at the bank."""
         response = self._call(lambda: self._bank.ListInDoubt, bank_pb2.ListInDoubtRequest())
         with self._validating():
-            require_own_holds(response)
+            validate_holds(response)
         return list(response.holds)
 
     def retry_in_doubt(self) -> tuple[int, int]:
@@ -122,7 +122,7 @@ class AdminClient(Connection):
         request = bank_pb2.GetTransactionsRequest(payment_id=parse_payment_id(payment_id))
         response = self._call(lambda: self._bank.GetTransactions, request)
         with self._validating():
-            require_own_transactions(response)
+            validate_transactions(response)
         return list(response.transactions)
 
     def is_prepared(self, payment_id: str) -> bool:

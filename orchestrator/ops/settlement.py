@@ -9,7 +9,7 @@ import click
 
 from interbank.money import format_amount
 from nodes.core.settlement import Clearing, Positions, find_imbalances, subtract
-from nodes.rpc.codec import read_clearing
+from nodes.wire.codec import clearing_from_proto
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway
@@ -72,7 +72,7 @@ def ask_settlement(folder: ClusterFolder) -> Settlement:
     with connect_gateway(load(folder.config)) as gateway:
         for _ in range(_LOOKS):
             cut = gateway.take_snapshot()
-            positions = {bank.bank: read_clearing(bank) for bank in cut.banks}
+            positions = {bank.bank: clearing_from_proto(bank) for bank in cut.banks}
             if not find_imbalances(positions):
                 break
     return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), cut.head.last_sequence, positions)

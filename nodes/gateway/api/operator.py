@@ -11,14 +11,13 @@ from nodes.gateway.asking import ask_all
 from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.in_doubt import judge_in_doubt, resolve_in_doubt
-from nodes.gateway.snapshots import CutImpossible
-from nodes.rpc.codec import write_head
-from nodes.rpc.columns import write_columns
+from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RpcError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe
+from nodes.wire.codec import head_to_proto, rows_to_proto
 
 
 class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
@@ -58,7 +57,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             cut = await self._loop.cuts.take(
                 retain_state=request.retain_state, pause_checkpoints=request.pause_checkpoints
             )
-        except CutImpossible as error:
+        except SnapshotUnavailable as error:
             raise RpcError(
                 grpc.StatusCode.UNAVAILABLE,
                 f"the books of all banks cannot be read now: {error}",
@@ -66,7 +65,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             ) from error
         epoch = self._loop.coordinator.epoch
         return pb.CreateSnapshotResponse(
-            snapshot_number=cut.number, epoch=epoch, head=write_head(cut.head), banks=cut.banks
+            snapshot_number=cut.number, epoch=epoch, head=head_to_proto(cut.head), banks=cut.banks
         )
 
     async def GetInDoubtStatus(
@@ -90,7 +89,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
         """Return a page of decisions for an auditor."""
         rows = self._store.read_rows(after, until)
-        return audit_pb2.ReadRecordsResponse(decisions=write_columns(audit_pb2.DecisionRecords, rows))
+        return audit_pb2.ReadRecordsResponse(decisions=rows_to_proto(audit_pb2.DecisionRecords, rows))
 
     def standing(self, cut: int) -> SnapshotState:
         """Return the mutable part of the gateway's records for an auditor; it is the same for every cut."""

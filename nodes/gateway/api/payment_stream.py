@@ -213,9 +213,9 @@ def _write_results(results: Iterable[_Result]) -> pb.PayManyResponse:
             decision = answer.decision
             add(payment_id=payment_id, outcome=decision.outcome, reason=decision.reason, replayed=answer.replayed)
         elif isinstance(answer, pb.PayError):
-            add(payment_id=payment_id, refused=answer)
+            add(payment_id=payment_id, error=answer)
         else:
-            add(payment_id=payment_id, refused=_write_refusal(explain(answer)))
+            add(payment_id=payment_id, error=_write_refusal(explain(answer)))
     return response
 
 

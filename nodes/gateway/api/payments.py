@@ -23,7 +23,7 @@ from nodes.gateway.api.payment_stream import PaymentStreams
 from nodes.gateway.asking import ask_all
 from nodes.gateway.audit_log import PaymentAudit
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.banks.connection import BankLink
+from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment, write_time
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, Principal, current_caller, peer_host
@@ -198,7 +198,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             raise _explain_no_balance(user, request.bank, is_away=bool(response.unavailable_banks))
         return response
 
-    def _find_link(self, user: str, bank: str) -> BankLink:
+    def _find_link(self, user: str, bank: str) -> BankConnection:
         if bank in self._loop.awaited_banks():
             raise _explain_no_balance(user, bank, is_away=True)
         if not is_bank_name(bank) or bank not in self._loop.links:

@@ -13,13 +13,12 @@ from nodes.common.limits import LeakyBuckets
 from nodes.core.models import Decide, TransactionKey
 from nodes.core.soundness import INQUIRY_MAX, Unsound
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.codec import read_keys
-from nodes.rpc.columns import write_columns
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
+from nodes.wire.codec import keys_from_proto, rows_to_proto
 
 _INQUIRIES_MAX = 16
 """Inquiries in progress; a sound bank has one, or two when an operator requests another."""
@@ -83,11 +82,11 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
         with self._inquiries.hold(bank):
             decides = await self._inquire(bank, request.transactions)
-        return pb.GetDecisionsResponse(decisions=write_columns(bank_pb2.Decisions, decides))
+        return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decides))
 
     async def _inquire(self, bank: str, asked: Iterable[bank_pb2.TransactionKey]) -> list[Decide]:
         try:
-            transactions = read_keys(asked)
+            transactions = keys_from_proto(asked)
         except Unsound as error:
             raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, f"transactions.{error}") from error
         self._require_part(bank, transactions)

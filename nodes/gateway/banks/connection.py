@@ -27,10 +27,10 @@ from nodes.common.failpoints import failpoint
 from nodes.common.retrying import double_wait
 from nodes.common.tasks import cancel_all
 from nodes.core.soundness import Unsound
-from nodes.gateway.banks.handshake import Heads
+from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPENING_TIMEOUT_S, BankStream, Batch
-from nodes.rpc.bank_responses import require_own_balances, require_own_totals, require_own_transactions
 from nodes.telemetry.logs import EventLog
+from nodes.wire.validation import validate_balances, validate_totals, validate_transactions
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ _LEFT_ALONE_S = 2.0
 class Gateway(Protocol):
     """Is told what happens on the link; implemented by `nodes.gateway.engine`."""
 
-    heads: Heads
+    heads: DivergenceCheck
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the bank's opening message on a stream."""
@@ -64,11 +64,11 @@ class Gateway(Protocol):
         """Note that there is no stream any more."""
 
 
-class HeadsDiffer(ConnectionError):
+class StaleDatabaseError(ConnectionError):
     """The books of the bank, or of the gateway, do not match what the other has heard."""
 
 
-class BankLink:
+class BankConnection:
     """One bank, as the gateway reaches it."""
 
     def __init__(
@@ -137,14 +137,14 @@ class BankLink:
             self._revocations += 1
             asyncio.get_running_loop().call_later(within_s, self._cut)
 
-    def break_off(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Break off the stream, if there is one."""
         if self._stream is not None:
-            self._stream.break_off(reason)
+            self._stream.disconnect(reason)
 
     def _cut(self) -> None:
         if not self._is_newest:
-            self.break_off(_REVOKED)
+            self.disconnect(_REVOKED)
 
     def send(self, batch: Batch) -> None:
         """Queue a turn's batch for this bank; without a stream it is dropped, since the bank will ask."""
@@ -187,7 +187,7 @@ class BankLink:
         try:
             async with self._asking() as stub:
                 response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=CALL_TIMEOUT_S)
-                require_own_balances(self.name, user, response)
+                validate_balances(self.name, user, response)
                 return response
         except ConnectionError:
             self._asked_again_s = now_s() + _LEFT_ALONE_S
@@ -198,14 +198,14 @@ class BankLink:
         async with self._asking() as stub:
             request = pb.GetTransactionsRequest(payment_id=payment_id)
             response = await stub.GetTransactions(request, timeout=CALL_TIMEOUT_S)
-            require_own_transactions(response)
+            validate_transactions(response)
             return response
 
     async def totals(self) -> pb.GetTotalsResponse:
         """Request the totals of the bank's books; raises ConnectionError."""
         async with self._asking() as stub:
             response = await stub.GetTotals(pb.GetTotalsRequest(), timeout=60)
-            require_own_totals(self.name, response)
+            validate_totals(self.name, response)
             return response
 
     async def settle(self) -> None:
@@ -291,8 +291,8 @@ class BankLink:
             await self._compare_heads(bank_pb2_grpc.BankServiceStub(channel))
             stream = BankStream(channel, received, self._log, self._token_keys)
             opening = await stream.open()
-            if self._gateway.heads.fault:
-                raise HeadsDiffer(self._gateway.heads.fault)
+            if self._gateway.heads.gateway_error:
+                raise StaleDatabaseError(self._gateway.heads.gateway_error)
             if self._revocations != revocations:
                 # The bank showed the revoked certificate, and the stream would stay open with it.
                 raise ConnectionError(_REVOKED)
@@ -303,11 +303,11 @@ class BankLink:
 
     async def _compare_heads(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
         """Refuse a bank if its books, or ours, do not match what the other side knows."""
-        asked = self._gateway.heads.ask(self.name)
+        asked = self._gateway.heads.challenge(self.name)
         response = await stub.CompareHeads(asked.write(), timeout=OPENING_TIMEOUT_S)
-        self.difference = self._gateway.heads.find_difference(self.name, asked, response)
+        self.difference = self._gateway.heads.check(self.name, asked, response)
         if self.difference:
-            raise HeadsDiffer(self.difference)
+            raise StaleDatabaseError(self.difference)
 
     def _report(self, error: Exception) -> None:
         details = (
@@ -315,7 +315,7 @@ class BankLink:
         )
         details = details or type(error).__name__
         if details != self._told:
-            write = self._log.critical if isinstance(error, HeadsDiffer) else self._log.warning
+            write = self._log.critical if isinstance(error, StaleDatabaseError) else self._log.warning
             write("bank_away", address=self.address, details=details)
         self._told = details
 

@@ -20,9 +20,9 @@ from nodes.core.hash_chain import Heard, explain_head
 from nodes.core.models import TransactionKey
 from nodes.core.recovery import Recovery, find_last
 from nodes.core.validation import format_payment_id
-from nodes.rpc.codec import read_head, read_keys, write_key
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.wire.codec import head_from_proto, key_to_proto, keys_from_proto
 
 _MENDED_BY = (
     "run `cluster down` and `cluster recover gateway --reason WHY`, or, if nothing was paid since,"
@@ -36,7 +36,7 @@ Others may hold money until then, which `cluster status` takes for a fault after
 """
 
 
-def explain_told(chain: ChainTable, recoveries: Sequence[Recovery], bank: str, told: Heard) -> str:
+def check_gateway_checkpoint(chain: ChainTable, recoveries: Sequence[Recovery], bank: str, told: Heard) -> str:
     """Describe how what ``bank`` heard of the gateway's chain differs from that chain; empty if it does not."""
     recovery = find_last(recoveries)
     if recovery and told.number < recovery.link:
@@ -44,7 +44,7 @@ def explain_told(chain: ChainTable, recoveries: Sequence[Recovery], bank: str, t
     return explain_head(told, chain.head_at(told.number), bank)
 
 
-class Asked(NamedTuple):
+class Challenge(NamedTuple):
     """What a bank is asked about, since it must know both: a link of its chain, and a committed transaction.
 
     The bank may continue on another stream in the meantime, so its answer is compared with this and nothing newer.
@@ -57,11 +57,11 @@ class Asked(NamedTuple):
         """Build the request."""
         number = self.heard.number if self.heard else 0
         return pb.CompareHeadsRequest(
-            number=number, committed=write_key(self.committed) if self.committed else None
+            number=number, committed=key_to_proto(self.committed) if self.committed else None
         )
 
 
-class Heads:
+class DivergenceCheck:
     """Compares banks' answers with the records in the gateway's ``store``.
 
     ``give_up`` is called with the reason when the gateway's own file turns out to be out of date.
@@ -74,25 +74,25 @@ class Heads:
         self._witnesses: set[str] = set()
         self._compared: set[str] = set()
         self._awaited_until_s = time.monotonic() + _AWAITED_S
-        self.fault = ""
+        self.gateway_error = ""
         """Why the gateway refuses all banks, once two have reported it."""
 
-    def ask(self, bank: str) -> Asked:
+    def challenge(self, bank: str) -> Challenge:
         """Return what to ask a bank about."""
-        return Asked(self._store.chain.last_heard(bank), self._store.newest_committed(bank))
+        return Challenge(self._store.chain.last_heard(bank), self._store.newest_committed(bank))
 
     def may_lack_records(self, banks: Iterable[str]) -> bool:
         """Tell whether the gateway's file may be an old copy, as far as these ``banks`` have been asked."""
         is_awaiting = time.monotonic() < self._awaited_until_s and not self._compared.issuperset(banks)
         return is_awaiting or bool(self._witnesses)
 
-    def find_difference(self, bank: str, asked: Asked, response: pb.CompareHeadsResponse) -> str:
+    def check(self, bank: str, asked: Challenge, response: pb.CompareHeadsResponse) -> str:
         """Say what is wrong with a bank's books, or with the gateway's own; empty if nothing is.
 
         Raises `nodes.core.soundness.Unsound`.
         """
-        if self.fault:
-            return self.fault
+        if self.gateway_error:
+            return self.gateway_error
         self._compared.add(bank)
         said = _explain_bank(asked, response)
         if said:
@@ -109,12 +109,14 @@ class Heads:
     def _explain_own(self, bank: str, response: pb.CompareHeadsResponse) -> str:
         """Say what the bank knows and the gateway does not."""
         if response.HasField("peer_checkpoint"):
-            number, _, hash_ = read_head(response.peer_checkpoint)
-            said = explain_told(self._store.chain, self._recoveries, bank, Heard("gateway", number, hash_))
+            number, _, hash_ = head_from_proto(response.peer_checkpoint)
+            said = check_gateway_checkpoint(
+                self._store.chain, self._recoveries, bank, Heard("gateway", number, hash_)
+            )
             if said:
                 return said
         if response.HasField("posted"):
-            [posted] = read_keys([response.posted])
+            [posted] = keys_from_proto([response.posted])
             if not self._store.has_committed(posted):
                 return f"its records lack {_name(posted)}, which {bank} has carried out"
         return ""
@@ -123,16 +125,16 @@ class Heads:
         """Count a bank's report against the gateway's own file."""
         self._witnesses.add(bank)
         if len(self._witnesses) == _WITNESSES:
-            self.fault = fault
+            self.gateway_error = fault
             self._give_up(fault)
-        return self.fault or f"{fault}; but only {bank} says so, and may be at fault itself"
+        return self.gateway_error or f"{fault}; but only {bank} says so, and may be at fault itself"
 
 
-def _explain_bank(asked: Asked, response: pb.CompareHeadsResponse) -> str:
+def _explain_bank(asked: Challenge, response: pb.CompareHeadsResponse) -> str:
     """Say what the bank should know and does not."""
     if asked.heard:
         said = explain_head(
-            asked.heard, read_head(response.entry) if response.HasField("entry") else None, "the gateway"
+            asked.heard, head_from_proto(response.entry) if response.HasField("entry") else None, "the gateway"
         )
         if said:
             return said

@@ -17,12 +17,11 @@ from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import Head
 from nodes.core.models import Decide, Prepare
 from nodes.core.soundness import IN_DOUBT_MAX, Unsound
-from nodes.gateway.codec import write_prepares
+from nodes.gateway.codec import prepares_to_proto
 from nodes.gateway.owed import Owed
-from nodes.rpc.codec import read_keys, write_head
-from nodes.rpc.columns import write_columns
 from nodes.telemetry.call_log import CALLED, CallLog
 from nodes.telemetry.logs import EventLog
+from nodes.wire.codec import head_to_proto, keys_from_proto, rows_to_proto
 
 OPENING_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = 2.0
@@ -49,7 +48,7 @@ _MESSAGE_ITEMS_MAX = 8192
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[pb.TransactRequest, pb.TransactResponse]"
 
 
-class Marker(NamedTuple):
+class Barrier(NamedTuple):
     """Asks the bank for the state of its books when this arrives."""
 
     cut: int
@@ -64,7 +63,7 @@ class Batch(NamedTuple):
     decides: list[Decide]
     head: Head
     """The gateway's chain after that turn."""
-    marker: Marker | None = None
+    marker: Barrier | None = None
 
 
 class BankStream:
@@ -106,7 +105,7 @@ class BankStream:
             raise ConnectionError("the stream was closed before its opening message")
         if not isinstance(opening, pb.TransactResponse) or len(opening.in_doubt) > IN_DOUBT_MAX:
             raise Unsound(_TOO_MUCH)
-        read_keys(opening.in_doubt)
+        keys_from_proto(opening.in_doubt)
         return opening
 
     async def carry(self) -> None:
@@ -124,7 +123,7 @@ class BankStream:
             # They are part of a reference cycle, which would keep the connection open until garbage collection.
             del self._call, self._channel, self._stub
 
-    def break_off(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Break off the stream."""
         if not self._broken.done():
             self._broken.set_exception(ConnectionError(reason))
@@ -144,7 +143,7 @@ class BankStream:
         self._outgoing.put(batch)
         self._waiting_items += len(batch.prepares) + len(batch.decides)
         if self._waiting_items > _WAITING_ITEMS_MAX:
-            self.break_off("the bank falls further and further behind")
+            self.disconnect("the bank falls further and further behind")
         if batch.prepares or batch.marker or self._waiting_items > _LINGERING_MAX:
             self._be_due()
         elif self._lingering is None:
@@ -272,7 +271,7 @@ def _messages(batches: list[Batch]) -> list[pb.TransactRequest]:
             merged = merged or [pb.TransactRequest()]
             merged[-1].snapshot_number, merged[-1].retain_state, merged[-1].pause_checkpoints = batch.marker
         if merged:
-            merged[-1].head.CopyFrom(write_head(batch.head))
+            merged[-1].head.CopyFrom(head_to_proto(batch.head))
         messages += merged
         start = end
     return messages
@@ -285,8 +284,8 @@ def _merge(batches: list[Batch]) -> list[pb.TransactRequest]:
     return [
         pb.TransactRequest(
             epoch=epoch,
-            prepares=write_prepares(prepares[start : start + _MESSAGE_ITEMS_MAX]),
-            decisions=write_columns(pb.Decisions, decides[start : start + _MESSAGE_ITEMS_MAX]),
+            prepares=prepares_to_proto(prepares[start : start + _MESSAGE_ITEMS_MAX]),
+            decisions=rows_to_proto(pb.Decisions, decides[start : start + _MESSAGE_ITEMS_MAX]),
         )
         for start in range(0, max(len(prepares), len(decides)), _MESSAGE_ITEMS_MAX)
     ]

@@ -24,11 +24,10 @@ from interbank.names import Identity
 from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
 from nodes.core.models import Decide, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
-from nodes.gateway.codec import write_prepares
-from nodes.rpc.codec import write_key
-from nodes.rpc.columns import write_columns
+from nodes.gateway.codec import prepares_to_proto
 from nodes.rpc.errors import RpcError
 from nodes.security.users import UsersMistaken, parse_users
+from nodes.wire.codec import key_to_proto, rows_to_proto
 from orchestrator.config import config as cluster_config
 from orchestrator.shell import parser as language
 from orchestrator.supervisor import control_server
@@ -185,8 +184,8 @@ class Transactions(RpcTarget):
         decide = Decide(ends.payment_id, "alice", ends.epoch, rng.random() < 0.5)
         return bank_pb2.TransactRequest(
             epoch=epoch,
-            prepares=write_prepares([prepare]),
-            decisions=write_columns(bank_pb2.Decisions, [decide]),
+            prepares=prepares_to_proto([prepare]),
+            decisions=rows_to_proto(bank_pb2.Decisions, [decide]),
             number=1,
             head=_HEAD,
             token_keys=keys,
@@ -222,7 +221,7 @@ class BankAnswers(RpcTarget):
     def _vote(self, rng: random.Random) -> bank_pb2.TransactResponse:
         vote = Vote((self._used + 1).to_bytes(16), "alice", 1, rng.choice(list(VoteKind)), Reason.NONE)
         alarms = [bank_pb2.Contradiction(transaction=_draw_key(rng), received="commit", recorded="nothing")]
-        votes = write_columns(bank_pb2.Votes, [vote])
+        votes = rows_to_proto(bank_pb2.Votes, [vote])
         return bank_pb2.TransactResponse(votes=votes, contradictions=alarms[: rng.randint(0, 1)], head=_HEAD)
 
 
@@ -425,7 +424,7 @@ def _draw_id(rng: random.Random) -> str:
 
 
 def _draw_key(rng: random.Random) -> bank_pb2.TransactionKey:
-    return write_key(past.draw_transaction(rng))
+    return key_to_proto(past.draw_transaction(rng))
 
 
 def _read(name: str) -> str:

@@ -49,14 +49,13 @@ from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.gateway.auth.users import AccountHolders
-from nodes.gateway.balance_monitor import MoneyCheck
+from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake as heads
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import Begin, TurnDue
-from nodes.gateway.codec import write_prepares
+from nodes.gateway.codec import prepares_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.access import Gatekeeper, collect_rules
-from nodes.rpc.columns import write_columns
 from nodes.rpc.context import Caller
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.node_service import NodeService
@@ -68,6 +67,7 @@ from nodes.storage.sqlite.bank import SCHEMA as BANK_SCHEMA
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import SCHEMA as GATEWAY_SCHEMA
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.wire.codec import rows_to_proto
 from tests.integration.fuzz import past
 
 CLUSTER = "payments.test"
@@ -186,7 +186,7 @@ class BankBeside:
 
     def send(self, batch: Batch) -> None:
         epoch = batch.prepares[0].epoch if batch.prepares else 0
-        prepares, decides = write_prepares(batch.prepares), write_columns(bank_pb2.Decisions, batch.decides)
+        prepares, decides = prepares_to_proto(batch.prepares), rows_to_proto(bank_pb2.Decisions, batch.decides)
         keys = self._issuer.public_keys()
         request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decisions=decides, token_keys=keys)
         if batch.marker is not None:
@@ -213,7 +213,7 @@ class BankBeside:
         held = list(self.loop.ledger.holds.values())
         keys = [(hold.payment_id, hold.payer, hold.epoch) for hold in held[:1000]]
         decides = await self._gateway.inquire(self.name, keys)
-        self.loop.receive_decisions(write_columns(bank_pb2.Decisions, decides))
+        self.loop.receive_decisions(rows_to_proto(bank_pb2.Decisions, decides))
         return len(keys), len(decides)
 
 
@@ -457,7 +457,9 @@ class World:
             self.store.chain, operator.standing, operator.read_records, self.store.resume_checkpoints
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
-        status = Status(self.gateway, self.store, MoneyCheck(self.gateway.cuts, mute), self._issuer, _NO_HOLDERS)
+        status = Status(
+            self.gateway, self.store, BalanceMonitor(self.gateway.cuts, mute), self._issuer, _NO_HOLDERS
+        )
         _add_watched(registered, status.describe)
         return registered
 

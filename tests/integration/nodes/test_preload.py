@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from nodes.audit.checks import audit
-from nodes.gateway.transaction_log import TransactionsFile
+from nodes.gateway.transaction_log import TransactionLog
 from nodes.preload import main
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -66,7 +66,7 @@ def test_the_nodes_open_the_files_as_their_own(folder):
     assert {decision.payment.payment_id[8] >> 6 for decision in decisions} == {2}
     assert decisions[-1].decided_at_us < time.time_ns() // 1000
     size = (folder / "transactions.json").stat().st_size
-    TransactionsFile(folder / "transactions.json", gateway).close()
+    TransactionLog(folder / "transactions.json", gateway).close()
     assert (folder / "transactions.json").stat().st_size == size < 1000  # nothing is written again
     gateway.close()
     for bank in BANKS:

@@ -7,23 +7,23 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_turn
-from nodes.bank.accounts import OpeningAccounts
 from nodes.bank.batch import knows_committed
+from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.hash_chain import Head
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decide, Decision, Outcome, Payment, Prepare, Reason
 from nodes.core.participant import Participant
-from nodes.gateway.banks.handshake import Heads
+from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.recovery import bank as recover_bank
 from nodes.recovery import gateway as recover_gateway
 from nodes.recovery.bank import Bank, main, recover
 from nodes.recovery.rebuilding import Unrecoverable
-from nodes.rpc.codec import write_head, write_key
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support.altered_books import alter, make_chain_anew
 from tests.support.paper_cluster import BANKS, OPENING_MINOR, PaperCluster
 
@@ -86,18 +86,18 @@ def compare(cluster, bank="HDFC"):
     """Return why the gateway would refuse a bank; empty if it would not."""
     gateway = GatewayStore.open(cluster.paths["gateway"])
     books = BankStore.open(cluster.paths[bank], bank)
-    heads = Heads(gateway)
-    asked = heads.ask(bank)
+    heads = DivergenceCheck(gateway)
+    asked = heads.challenge(bank)
     link = books.chain.head_at(asked.heard.number if asked.heard else 0)
     heard = books.chain.last_heard("gateway")
     posted, ledger = books.newest_posted(), Ledger(books.find_account, books.holds())
     response = pb.CompareHeadsResponse(
-        entry=write_head(link) if link else None,
-        peer_checkpoint=write_head(Head(heard.number, 0, heard.hash)) if heard else None,
+        entry=head_to_proto(link) if link else None,
+        peer_checkpoint=head_to_proto(Head(heard.number, 0, heard.hash)) if heard else None,
         knows_committed=not asked.committed or knows_committed(ledger, books, asked.committed),
-        posted=write_key(posted) if posted else None,
+        posted=key_to_proto(posted) if posted else None,
     )
-    said = heads.find_difference(bank, asked, response)
+    said = heads.check(bank, asked, response)
     books.close()
     gateway.close()
     return said

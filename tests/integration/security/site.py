@@ -22,9 +22,9 @@ from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.authorization import Authority, fingerprint
 from nodes.core.models import Decide, Prepare
-from nodes.gateway.codec import write_prepares
-from nodes.rpc.columns import write_columns
+from nodes.gateway.codec import prepares_to_proto
 from nodes.security.signing_keys import public_key_to_pem
+from nodes.wire.codec import rows_to_proto
 from tests.support.running_nodes import RunningNodes
 
 CODE = grpc.StatusCode
@@ -216,14 +216,14 @@ def write_transact(
     """Write a message from the gateway to a bank; its epoch is that of the first prepare."""
     return bank_pb2.TransactRequest(
         epoch=prepares[0].epoch if prepares else 0,
-        prepares=write_prepares(prepares),
-        decisions=write_columns(bank_pb2.Decisions, decides),
+        prepares=prepares_to_proto(prepares),
+        decisions=rows_to_proto(bank_pb2.Decisions, decides),
         number=number,
         token_keys=[public_key_to_pem(key.public_key()) for key in keys],
     )
 
 
-def read_votes(end: End) -> list[tuple[int, int]]:
+def votes_from_proto(end: End) -> list[tuple[int, int]]:
     """Return (epoch, kind) of each vote that a stream to a bank has brought."""
     votes = [bank_pb2.TransactResponse.FromString(response).votes for response in end.responses]
     return [vote for said in votes for vote in zip(said.epochs, said.kinds, strict=True)]

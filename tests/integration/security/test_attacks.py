@@ -54,7 +54,7 @@ from tests.integration.security.site import (
     bearer,
     credentials,
     end_of,
-    read_votes,
+    votes_from_proto,
     write_transact,
 )
 from tests.support.authority import CLUSTER, Authority
@@ -312,7 +312,7 @@ def test_A15_replayed_prepares_and_decisions_change_nothing(site):
     captured = write_transact([prepare], [Decide(payment_id, "alice", epoch, commit=True)])
     for bank in ("ICICI", "HDFC"):
         end = site.stream("BankService/Transact", [captured], node=bank, files=site.leaf(GATEWAY))
-        assert read_votes(end) == [(epoch, bank_pb2.VOTE_KIND_COMMITTED)]
+        assert votes_from_proto(end) == [(epoch, bank_pb2.VOTE_KIND_COMMITTED)]
     assert site.books() == before
 
 
@@ -326,7 +326,7 @@ def test_A16_a_prepare_of_an_older_epoch_than_the_held_one_gets_no_answer(site):
     ]
     before = site.books()
     end = site.stream("BankService/Transact", requests, node="ICICI", files=site.leaf(GATEWAY))
-    assert read_votes(end) == [(1000, bank_pb2.VOTE_KIND_YES)]
+    assert votes_from_proto(end) == [(1000, bank_pb2.VOTE_KIND_YES)]
     assert site.books() == before
 
 

@@ -55,7 +55,8 @@ WHAT IS NOT REAL. The protocol rules, turns, stores, hash chains, cut markers, o
 product's own code, so their bugs show up here. The rest is replaced by a stand-in. Bugs in the originals are left
 to other tests (tests/unit/gateway, tests/unit/bank, tests/integration/nodes):
 
-    messages                            network.py has no protobuf, streams or TLS; `BankLine` replaces `BankLink`
+    messages                            network.py has no protobuf, streams or TLS; `BankLine` replaces
+                                        `BankConnection`
     who may pay                         `Gateway.pay` records the login that `PaymentService` would find
     the state of a payment              `Gateway._find` replaces `PaymentService.GetPayment`
     whether the payer ordered it        `bank._is_rightful` replaces `nodes.bank.codec`; the rule is real

@@ -4,15 +4,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_turn
-from nodes.bank.codec import write_cut
+from nodes.bank.codec import snapshot_to_proto
 from nodes.core import authorization as authority
 from nodes.core.hash_chain import Head, Heard
 from nodes.core.ledger import Ledger
 from nodes.core.models import Prepare, TransactionKey
 from nodes.core.participant import Participant
-from nodes.gateway.banks.handshake import Asked
-from nodes.rpc.codec import write_head, write_key
+from nodes.gateway.banks.handshake import Challenge
 from nodes.storage.sqlite.bank import BankStore
+from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.simulation.simulator.network import GATEWAY, Message
 
 if TYPE_CHECKING:
@@ -32,14 +32,14 @@ class Compared(NamedTuple):
     def write(self) -> pb.CompareHeadsResponse:
         """Return it as the wire message."""
         return pb.CompareHeadsResponse(
-            entry=write_head(self.link) if self.link else None,
+            entry=head_to_proto(self.link) if self.link else None,
             peer_checkpoint=pb.ChainHead(number=self.heard.number, hash=self.heard.hash) if self.heard else None,
             knows_committed=self.knows_committed,
-            posted=write_key(self.posted) if self.posted else None,
+            posted=key_to_proto(self.posted) if self.posted else None,
         )
 
 
-def compare(store: BankStore, ledger: Ledger, asked: Asked) -> Compared:
+def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> Compared:
     """Return what a bank has recorded of the gateway's books, and what it knows itself."""
     link = store.chain.head_at(asked.heard.number) if asked.heard else None
     knows = asked.committed is None or bank_turn.knows_committed(ledger, store, asked.committed)
@@ -104,7 +104,7 @@ class Bank:
                 body = epoch, said.in_doubt, asked, compare(self.store, self.ledger, asked)
                 world.network.send(self.name, GATEWAY, "hear_opening", body)
             else:
-                cut = None if said.cut is None else write_cut(said.cut, self.name)
+                cut = None if said.cut is None else snapshot_to_proto(said.cut, self.name)
                 answer = said.stream, cut, self.store.chain.head, said.votes, said.contradictions
                 world.network.send(self.name, GATEWAY, "hear", answer)
 

@@ -16,7 +16,7 @@ from nodes.core.hash_chain import Head
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, PaymentKey
 from nodes.core.settlement import Clearing
-from nodes.rpc.codec import read_clearing
+from nodes.wire.codec import clearing_from_proto
 from tests.simulation.simulator.network import BANKS
 from tests.simulation.simulator.records import (
     Sums,
@@ -80,7 +80,7 @@ class Cuts:
         banks = {cut.bank: self._find_bank(number, cut) for cut in said}
         unsettled = find_unsettled({name: _due_minor(bank) for name, bank in banks.items()})
         demand(not unsettled, "I1 no money is made or lost at a cut: banks agree on what they owe", unsettled)
-        positions = {name: read_clearing(bank.said) for name, bank in banks.items()}
+        positions = {name: clearing_from_proto(bank.said) for name, bank in banks.items()}
         _check_settlement(positions)
         _check_paid_in(positions, [entry for bank in banks.values() for entry in bank.journal])
         for name, bank in banks.items():

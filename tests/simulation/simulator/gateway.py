@@ -13,7 +13,7 @@ from nodes.core.coordinator import Coordinator
 from nodes.core.models import Decide, Outcome, Payment, PaymentKey, Reason, TransactionKey
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_turn
-from nodes.gateway.banks.handshake import Heads
+from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.markers import Markers
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -87,7 +87,7 @@ class Gateway:
             capacity=world.capacity,
             bank_capacity=world.bank_capacity,
         )
-        self.heads = Heads(self.store)
+        self.heads = DivergenceCheck(self.store)
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
         self.inbox: list[gateway_turn.Event] = []
         self._unfound: list[Call] = []
@@ -138,7 +138,7 @@ class Gateway:
         bank = message.sender
         if self._world.network.is_orderly and epoch != self.coordinator.epoch:
             return  # it belongs to a stream of the previous gateway process, which has ended
-        self._world.witness.books_compared(self.heads.find_difference(bank, asked, compared.write()))
+        self._world.witness.books_compared(self.heads.check(bank, asked, compared.write()))
         self.connect(bank, in_doubt)
 
     def connect(self, bank: str, in_doubt: list[TransactionKey]) -> None:

@@ -9,7 +9,7 @@ from nodes.bank import batch as bank_turn
 from nodes.core.hash_chain import Heard, begin_chain, extend_chain
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision
-from nodes.gateway.banks.handshake import Heads, explain_told
+from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -138,12 +138,12 @@ def _check_old_copy(world: World, node: str, image: bytes) -> int:
     }
     newer = {listener: link for listener, link in told.items() if link.number > chain.head.number}
     for listener, link in newer.items():
-        demand(explain_told(chain, (), listener, link), f"I9 an old copy of {node} is noticed", link)
+        demand(check_gateway_checkpoint(chain, (), listener, link), f"I9 an old copy of {node} is noticed", link)
     if newer:
         newest = max(link.number for link in newer.values())
         while chain.head.number < newest:
             chain.append([], 0, acts=["something else"])
-        found = [explain_told(chain, (), listener, link) for listener, link in told.items()]
+        found = [check_gateway_checkpoint(chain, (), listener, link) for listener, link in told.items()]
         demand(any(found), f"I9 an old copy of {node} that went on is noticed", newest)
     if isinstance(store, BankStore):
         _check_emptied(store, copy)
@@ -173,16 +173,16 @@ def _check_newest_payments(world: World, node: str, store: GatewayStore | BankSt
     for name, bank in world.banks.items():
         assert bank is not None
         newest = find_posted(read_journal(world.disks[name]))[-1:]
-        difference = _compare_payments(Heads(store), name, bank.store, bank.ledger)
+        difference = _compare_payments(DivergenceCheck(store), name, bank.store, bank.ledger)
         demand(
             bool(difference) != {*find_committed(decisions, name)}.issuperset(newest), said, (newest, difference)
         )
 
 
-def _compare_payments(heads: Heads, bank: str, store: BankStore, ledger: Ledger) -> str:
+def _compare_payments(heads: DivergenceCheck, bank: str, store: BankStore, ledger: Ledger) -> str:
     """Return how gateway and bank differ, judged only by the newest payment that each has recorded."""
-    asked = heads.ask(bank)._replace(heard=None)
-    return heads.find_difference(bank, asked, compare(store, ledger, asked)._replace(heard=None).write())
+    asked = heads.challenge(bank)._replace(heard=None)
+    return heads.check(bank, asked, compare(store, ledger, asked)._replace(heard=None).write())
 
 
 def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:

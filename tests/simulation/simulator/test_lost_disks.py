@@ -7,12 +7,12 @@ from uuid import UUID
 import apsw
 import pytest
 
-from nodes.bank.accounts import OpeningAccounts
+from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome, PaymentKey, Reason
 from nodes.core.records import Told
-from nodes.gateway.banks.handshake import Heads
+from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected
 from nodes.recovery import bank as recover_bank
 from nodes.recovery.bank import Bank
@@ -126,11 +126,11 @@ def test_a_gateway_with_an_old_file_aborts_nowhere_what_a_bank_has_carried_out(t
         _, copies = _spoil_a_day(seed, tmp_path)
         gateway = GatewayStore(Disk(copies[GATEWAY]).connection)
         disks = {name: Disk((tmp_path / f"{name}.db").read_bytes()) for name in BANKS}
-        heads, held = Heads(gateway), {}
+        heads, held = DivergenceCheck(gateway), {}
         for name, disk in disks.items():
-            store, asked = BankStore(disk.connection), heads.ask(name)
+            store, asked = BankStore(disk.connection), heads.challenge(name)
             ledger = Ledger(store.find_account, store.holds())
-            heads.find_difference(name, asked, compare(store, ledger, asked).write())
+            heads.check(name, asked, compare(store, ledger, asked).write())
             held[name] = {hold[:3] for hold in ledger.holds.values()}
         coordinator = Coordinator(epoch=gateway.begin_epoch(), last_sequence=gateway.last_sequence(), timeout_ms=1)
         coordinator.may_lack_records = heads.may_lack_records(BANKS)

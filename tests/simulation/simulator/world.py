@@ -244,7 +244,7 @@ class World:
     def open_stream(self, bank: str) -> None:
         """Let the gateway open its stream to a bank, and ask what the bank knows of its books."""
         if self.gateway is not None:
-            body = self.gateway.coordinator.epoch, self.gateway.heads.ask(bank)
+            body = self.gateway.coordinator.epoch, self.gateway.heads.challenge(bank)
             self.network.send(GATEWAY, bank, "open", body)
 
     def deliver(self, message: Message) -> None:

@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from nodes.bank.accounts import OpeningAccounts, load_accounts, require_unchanged
+from nodes.bank.provisioning import OpeningAccounts, load_accounts, require_unchanged
 from nodes.common.errors import ConfigError
 
 

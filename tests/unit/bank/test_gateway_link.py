@@ -10,7 +10,7 @@ import pytest
 from interbank.names import Identity, PeerKind
 from interbank.v1 import registry_pb2
 from nodes.bank import gateway_client as gateway_link
-from nodes.bank.gateway_client import GatewayLink
+from nodes.bank.gateway_client import GatewayClient
 from nodes.core.ledger import Hold
 from tests.support.silent_log import SILENT
 
@@ -23,7 +23,7 @@ async def test_the_pause_between_retries_is_bounded_however_long_the_gateway_is_
         waits.append(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    await GatewayLink("", None, None, None)._pause(failures)
+    await GatewayClient("", None, None, None)._pause(failures)
     assert 0 < waits[0] <= gateway_link._WAIT_MAX_S
 
 
@@ -35,7 +35,7 @@ def link_with(holds, asked):
         return registry_pb2.GetDecisionsResponse()
 
     ledger = SimpleNamespace(holds={each.key: each for each in holds})
-    link = GatewayLink("", None, SimpleNamespace(ledger=ledger, receive_decisions=lambda _: None), SILENT)
+    link = GatewayClient("", None, SimpleNamespace(ledger=ledger, receive_decisions=lambda _: None), SILENT)
     link._registry = SimpleNamespace(GetDecisions=get_decisions)
     return link
 
@@ -100,9 +100,9 @@ async def run(monkeypatch, registry, *, streams, receive=lambda _: None):
         registry.failures.append(failures)
         await asyncio.sleep(0)
 
-    monkeypatch.setattr(GatewayLink, "_pause", pause)
+    monkeypatch.setattr(GatewayClient, "_pause", pause)
     service = SimpleNamespace(bank="HDFC", streams=streams)
-    link = GatewayLink("localhost:2", SimpleNamespace(tls=tls), loop, SILENT)
+    link = GatewayClient("localhost:2", SimpleNamespace(tls=tls), loop, SILENT)
     running = asyncio.create_task(link.run(service, "localhost:1"))
     is_done = asyncio.create_task(registry.is_done.wait())
     await asyncio.wait([running, is_done], timeout=20, return_when=asyncio.FIRST_COMPLETED)

@@ -4,10 +4,9 @@ import json
 
 import pytest
 
-from nodes.bank import accounts as accounts_file
+from nodes.bank import provisioning as accounts_file
 from nodes.bank import provisioning as opening
-from nodes.bank.accounts import AccountsDiffer, parse_part, split_accounts
-from nodes.bank.provisioning import Opener
+from nodes.bank.provisioning import AccountsDiffer, Opener, parse_part, split_accounts
 from nodes.common.errors import ConfigError
 from nodes.storage.sqlite.bank import BankStore
 

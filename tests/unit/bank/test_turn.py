@@ -4,15 +4,15 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.batch import Received, process_batch
-from nodes.bank.codec import read_decides, read_prepares
+from nodes.bank.codec import decisions_from_proto, prepares_from_proto
 from nodes.core.authorization import Authority, Grant, fingerprint
 from nodes.core.hash_chain import Head
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decide, Prepare, Reason, Vote, VoteKind
 from nodes.core.participant import Participant
 from nodes.core.soundness import Unsound
-from nodes.gateway.codec import read_votes, write_prepares
-from nodes.rpc.columns import write_columns
+from nodes.gateway.codec import prepares_to_proto, votes_from_proto
+from nodes.wire.codec import rows_to_proto
 from tests.support.memory_stores import make_bank_store
 
 FIRST, SECOND = bytes([1]) * 16, bytes([2]) * 16
@@ -47,22 +47,22 @@ VOTES = [Vote(FIRST, "alice", 3, VoteKind.YES, Reason.NONE), Vote(SECOND, "bob",
 
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_columns_are_read_back_as_they_were_written(count):
-    request = pb.TransactRequest(epoch=3, prepares=write_prepares(PREPARES[:count]))
+    request = pb.TransactRequest(epoch=3, prepares=prepares_to_proto(PREPARES[:count]))
     wanted = [prepare._replace(is_rightful=False) for prepare in PREPARES[:count]]
-    assert read_prepares(request, lambda _: None) == wanted
-    assert read_decides(write_columns(pb.Decisions, DECIDES[:count])) == DECIDES[:count]
-    assert read_votes(write_columns(pb.Votes, VOTES[:count])) == VOTES[:count]
+    assert prepares_from_proto(request, lambda _: None) == wanted
+    assert decisions_from_proto(rows_to_proto(pb.Decisions, DECIDES[:count])) == DECIDES[:count]
+    assert votes_from_proto(rows_to_proto(pb.Votes, VOTES[:count])) == VOTES[:count]
 
 
 def test_columns_of_unequal_length_are_refused():
-    request = pb.TransactRequest(epoch=3, prepares=write_prepares(PREPARES))
+    request = pb.TransactRequest(epoch=3, prepares=prepares_to_proto(PREPARES))
     request.prepares.payers.append("carol")
     with pytest.raises(ValueError, match="longer than"):
-        read_prepares(request, lambda _: None)
-    votes = write_columns(pb.Votes, VOTES)
+        prepares_from_proto(request, lambda _: None)
+    votes = rows_to_proto(pb.Votes, VOTES)
     del votes.kinds[1:]
     with pytest.raises(Unsound, match="columns of Votes differ in length"):
-        read_votes(votes)
+        votes_from_proto(votes)
 
 
 def test_each_login_is_sent_once_and_each_payment_refers_to_its_own():
@@ -75,13 +75,13 @@ def test_each_login_is_sent_once_and_each_payment_refers_to_its_own():
         prepare._replace(authority=Authority(login, fingerprint((*prepare[:2], *prepare[3:8])), 50))
         for prepare, login in zip(prepares, (*logins, logins[0], logins[1]), strict=True)
     ]
-    request = pb.TransactRequest(epoch=3, prepares=write_prepares(sent))
+    request = pb.TransactRequest(epoch=3, prepares=prepares_to_proto(sent))
     assert tuple(request.prepares.tokens) == logins
-    read = read_prepares(request, lambda login: Grant(login.removeprefix("login of "), 0, 100))
+    read = prepares_from_proto(request, lambda login: Grant(login.removeprefix("login of "), 0, 100))
     assert [prepare.is_rightful for prepare in read] == [True, True, True, False]
     request.prepares.token_indexes[0] = 2
     with pytest.raises(Unsound, match="must each refer to a login in the message"):
-        read_prepares(request, lambda _: None)
+        prepares_from_proto(request, lambda _: None)
 
 
 def test_an_attempt_that_nobody_ordered_is_refused_for_good_whatever_else_is_wrong(bank):
@@ -95,7 +95,7 @@ def test_an_attempt_that_nobody_ordered_is_refused_for_good_whatever_else_is_wro
 
 def test_a_vote_of_an_unknown_kind_counts_as_no():
     votes = pb.Votes(payment_ids=[FIRST], payers=["alice"], epochs=[1], kinds=[99], reasons=[99])
-    assert read_votes(votes) == [Vote(FIRST, "alice", 1, VoteKind.NO, Reason.ABORTED_BY_BANK)]
+    assert votes_from_proto(votes) == [Vote(FIRST, "alice", 1, VoteKind.NO, Reason.ABORTED_BY_BANK)]
 
 
 def test_a_cut_shows_what_was_carried_out_before_it_and_nothing_later():

@@ -42,7 +42,7 @@ REFUSED_HANDSHAKE = "failed to connect to all addresses; last error: SSL_ERROR_S
 
 
 class Stream:
-    """One stream: ``sent`` has the amounts in each message; `answer` and `break_off` are the gateway's part."""
+    """One stream: ``sent`` has the amounts in each message; `answer` and `disconnect` are the gateway's part."""
 
     def __init__(self, metadata, gateway) -> None:
         self._gateway = gateway
@@ -84,7 +84,7 @@ class Stream:
     def end(self) -> None:
         self._responses.put_nowait(grpc.aio.EOF)
 
-    def break_off(self, code=grpc.StatusCode.UNAVAILABLE, *said: str) -> None:
+    def disconnect(self, code=grpc.StatusCode.UNAVAILABLE, *said: str) -> None:
         self._responses.put_nowait(failure(code, *said))
 
 
@@ -182,7 +182,7 @@ async def test_an_id_counts_as_used_only_once_the_gateway_says_so(client, gatewa
     stream = await has_sent(gateway, 8)
     with pytest.raises(NotStarted):
         await client.pay(asked)
-    stream.break_off(grpc.StatusCode.RESOURCE_EXHAUSTED)
+    stream.disconnect(grpc.StatusCode.RESOURCE_EXHAUSTED)
     with pytest.raises(Overloaded):
         await other
     again = begin(client, asked)
@@ -209,7 +209,7 @@ async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the
     stream.is_ready.clear()
     on_its_way, waiting = begin(client, request(2)), begin(client, request(3))
     await until(lambda: len(client._waiting) == 1)
-    stream.break_off()
+    stream.disconnect()
     for each in (first, on_its_way):
         with pytest.raises(OutcomeUnknown, match="the stream broke"):
             await each
@@ -230,7 +230,7 @@ async def test_a_payment_in_a_failed_write_is_unknown_and_not_sent_again(client,
     await until(lambda: gateway.streams)
     gateway.streams[0].fails_to_write = True
     gateway.is_reachable = True
-    (await has_sent(gateway, 1)).break_off()
+    (await has_sent(gateway, 1)).disconnect()
     with pytest.raises(OutcomeUnknown, match="the stream broke"):
         await paying
     later = begin(client, request(2))
@@ -278,7 +278,7 @@ async def test_a_client_with_nothing_to_pay_has_no_task(gateway):
 
 async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_begun(client, gateway):
     paying = begin(client, request(1))
-    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.RESOURCE_EXHAUSTED)
+    (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.RESOURCE_EXHAUSTED)
     with pytest.raises(Overloaded):
         await paying
 
@@ -329,7 +329,7 @@ async def test_a_cancelled_payment_is_not_sent_again_after_a_new_login_unless_re
     gateway.is_reachable = False
     if not is_late:
         paying.cancel()
-    stream.break_off(grpc.StatusCode.UNAUTHENTICATED)
+    stream.disconnect(grpc.StatusCode.UNAUTHENTICATED)
     await until(lambda: len(gateway.streams) == 2)
     paying.cancel()
     await asyncio.wait([paying])
@@ -348,7 +348,7 @@ async def test_a_login_is_renewed_whenever_it_has_ended_but_only_once_for_each_p
 
     async def refuse(amount, stream):
         await until(lambda: len(gateway.streams) > stream and [amount] in gateway.streams[stream].sent)
-        gateway.streams[stream].break_off(grpc.StatusCode.UNAUTHENTICATED)
+        gateway.streams[stream].disconnect(grpc.StatusCode.UNAUTHENTICATED)
 
     for amount in (1, 2):  # the second is sent on the stream that answered the first
         paying = begin(client, request(amount))
@@ -370,7 +370,7 @@ async def test_a_login_renewed_for_a_cancelled_payment_is_used_for_the_next(clie
     cancelled = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     cancelled.cancel()
-    stream.break_off(grpc.StatusCode.UNAUTHENTICATED)
+    stream.disconnect(grpc.StatusCode.UNAUTHENTICATED)
     await until(lambda: len(gateway.logins) == 2)
     paying = begin(client, request(2))
     (await has_sent(gateway, 2, stream=1)).answer()
@@ -386,11 +386,11 @@ async def test_a_failed_renewal_of_the_login_is_repeated_for_the_next_payment(cl
 
     gateway.Login = be_away
     paying = begin(client, request(1))
-    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAUTHENTICATED)
+    (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAUTHENTICATED)
     with pytest.raises(OutcomeUnknown):
         await paying
     paying = begin(client, request(2))
-    (await has_sent(gateway, 2, stream=1)).break_off(grpc.StatusCode.UNAUTHENTICATED)
+    (await has_sent(gateway, 2, stream=1)).disconnect(grpc.StatusCode.UNAUTHENTICATED)
     (await has_sent(gateway, 2, stream=2)).answer()
     await paying
 
@@ -421,7 +421,7 @@ async def test_a_payment_of_a_user_who_is_not_logged_in_is_never_sent(client, ga
 async def test_nothing_logs_a_user_in_again_after_a_logout(client, gateway):
     await client.log_out()
     paying = begin(client, request(1))
-    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAUTHENTICATED)
+    (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAUTHENTICATED)
     with pytest.raises(Unauthenticated):
         await paying
     assert gateway.logins == ["alice"]
@@ -432,7 +432,7 @@ async def test_a_payment_requested_during_a_logout_does_not_log_the_user_in_agai
     async def refuse_a_payment(*_, **__):
         paying = begin(client, request(1))
         await until(lambda: gateway.streams)
-        gateway.streams[0].break_off(grpc.StatusCode.UNAUTHENTICATED)
+        gateway.streams[0].disconnect(grpc.StatusCode.UNAUTHENTICATED)
         with pytest.raises(Unauthenticated):
             await paying
 
@@ -454,7 +454,7 @@ def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
         paying = [threads.submit(pay, number) for number in range(1, 6)]
         wait_until(lambda: len(getattr(shared._client, "_asked", ())) == 5, "all payments")
         shared._loop.call_soon_threadsafe(
-            gateway.streams[0].break_off, grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses"
+            gateway.streams[0].disconnect, grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses"
         )
         depths = {len(each.result(WITHIN_S).traceback) for each in paying}
     shared.close()
@@ -530,7 +530,7 @@ async def test_a_payment_requested_during_a_login_is_not_sent_as_the_earlier_use
     paying = begin(client, request(1))
     await until(lambda: gateway.streams)
     assert gateway.streams[0].token == ""
-    gateway.streams[0].break_off(grpc.StatusCode.UNAUTHENTICATED)
+    gateway.streams[0].disconnect(grpc.StatusCode.UNAUTHENTICATED)
     may_answer.set()
     await logging_in
     again = await has_sent(gateway, 1, stream=1)
@@ -585,7 +585,7 @@ async def test_a_refused_password_is_not_tried_again(client, gateway):
     for stream in range(3):
         paying = begin(client, request(1))
         await until(lambda opened=stream + 1: len(gateway.streams) == opened)
-        gateway.streams[stream].break_off(grpc.StatusCode.UNAUTHENTICATED)
+        gateway.streams[stream].disconnect(grpc.StatusCode.UNAUTHENTICATED)
         with pytest.raises(Unauthenticated):
             await paying
     assert gateway.logins == ["alice"]
@@ -597,7 +597,7 @@ async def test_payments_wait_while_the_client_switches_to_replaced_authorities(c
     gateway.is_reachable = False
     paying = begin(client, request(1))
     await until(lambda: gateway.streams)
-    gateway.streams[0].break_off(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
+    gateway.streams[0].disconnect(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
     await until(lambda: len(gateway.streams) > 1)
     gateway.is_reachable = True
     (await has_sent(gateway, 1, stream=1)).answer()
@@ -613,7 +613,7 @@ async def test_payments_sent_before_the_certificate_was_refused_are_unknown_at_o
 ):
     monkeypatch.setattr(async_client, "reload_if_changed", lambda _: on_disk)
     paying = begin(client, request(1))
-    (await has_sent(gateway, 1)).break_off(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
+    (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
     with pytest.raises(OutcomeUnknown, match="the stream broke"):
         await paying
 

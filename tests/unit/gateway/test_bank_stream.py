@@ -16,12 +16,12 @@ from nodes.core.hash_chain import Head
 from nodes.core.models import Decide, Prepare
 from nodes.gateway.banks import connection as bank_link
 from nodes.gateway.banks import stream as bank_stream
-from nodes.gateway.banks.stream import BankStream, Batch, Marker, _messages
+from nodes.gateway.banks.stream import BankStream, Barrier, Batch, _messages
 from tests.support.silent_log import SILENT
 from tests.support.watching import until
 
 HEADS = [Head(number, number, bytes([number]) * 32) for number in range(9)]
-MARKER = Marker(7, keeps_books=True)
+MARKER = Barrier(7, keeps_books=True)
 
 
 def batch(number, marker=None):
@@ -152,7 +152,7 @@ async def test_a_query_waits_only_for_what_was_sent_to_the_bank_before_it(stream
 
 
 async def test_a_query_on_an_ended_stream_fails_at_once(stream):
-    stream.break_off("the bank is gone")
+    stream.disconnect("the bank is gone")
     with pytest.raises(ConnectionError, match="the bank is gone"):
         await stream.carry()
     stream.send(batch(1))
@@ -166,7 +166,7 @@ async def test_a_waiting_query_fails_when_its_stream_ends(stream, in_flight):
     stream.send(batch(1))
     waiting = asyncio.ensure_future(stream.settle())
     await asyncio.sleep(0)
-    stream.break_off("the bank is gone")
+    stream.disconnect("the bank is gone")
     with pytest.raises(ConnectionError, match="the bank is gone"):
         await stream.carry()
     with pytest.raises(ConnectionError, match="the stream has ended"):
@@ -258,7 +258,7 @@ async def test_a_stream_with_an_impossible_opening_is_refused(stream, monkeypatc
 
 async def test_a_query_fails_if_the_bank_does_not_catch_up_in_time(stream, monkeypatch):
     monkeypatch.setattr(bank_link, "CALL_TIMEOUT_S", 0.01)
-    line = bank_link.BankLink("HDFC", lambda *_: None, None, SILENT, token_keys=list)
+    line = bank_link.BankConnection("HDFC", lambda *_: None, None, SILENT, token_keys=list)
     line._stream = stream
     stream.send(batch(1))
     with pytest.raises(ConnectionError, match="HDFC does not answer"):

@@ -7,7 +7,7 @@ import pytest
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
 from nodes.gateway import snapshots as cuts_module
-from nodes.gateway.snapshots import CutImpossible, Cuts
+from nodes.gateway.snapshots import SnapshotManager, SnapshotUnavailable
 from nodes.storage.sqlite.gateway import GatewayStore
 
 BANKS = ("HDFC", "SBI")
@@ -36,7 +36,7 @@ class Taken:
         self.coordinator = Coordinator(epoch=1, last_sequence=0, timeout_ms=1000)
         for name in BANKS:
             self.coordinator.connect(name, [], {})
-        self.cuts = Cuts(self.coordinator, self.store.chain, self.links, self._take_a_turn)
+        self.cuts = SnapshotManager(self.coordinator, self.store.chain, self.links, self._take_a_turn)
 
     def _take_a_turn(self):
         asyncio.get_running_loop().call_soon(self.cuts.mark)
@@ -101,7 +101,7 @@ async def test_a_cut_shows_the_moment_of_its_markers_whatever_is_decided_later(t
 async def test_a_bank_gets_no_marker_before_it_has_told_what_is_in_doubt(taken, monkeypatch):
     monkeypatch.setattr(cuts_module, "_BACK_WITHIN_S", 0)
     taken.coordinator.disconnect("HDFC")
-    with pytest.raises(CutImpossible, match="HDFC is away"):
+    with pytest.raises(SnapshotUnavailable, match="HDFC is away"):
         await taken.cuts.take()
     assert taken.links["SBI"].cuts == []
 
@@ -130,7 +130,7 @@ async def test_an_inquiry_held_back_by_a_cut_is_answered_when_the_cut_fails(take
     said = []
     taking = await taken.take_until_marked()
     taken.cuts.answer_inquiry(lambda: said.append("meanwhile"))
-    with pytest.raises(CutImpossible, match=r"HDFC, SBI did not answer within 0\.01 s"):
+    with pytest.raises(SnapshotUnavailable, match=r"HDFC, SBI did not answer within 0\.01 s"):
         await taking
     assert said == ["meanwhile"]
 
@@ -170,7 +170,7 @@ async def test_callers_during_a_cut_share_the_next_which_keeps_its_books_if_one_
 async def test_a_bank_that_stays_away_is_named(taken, monkeypatch):
     monkeypatch.setattr(cuts_module, "_BACK_WITHIN_S", 0)
     taken.coordinator.disconnect("SBI")
-    with pytest.raises(CutImpossible, match="SBI is away"):
+    with pytest.raises(SnapshotUnavailable, match="SBI is away"):
         await taken.cuts.take()
 
 
@@ -178,7 +178,7 @@ async def test_there_is_no_cut_before_all_banks_have_registered(taken, monkeypat
     """An audit reported money as missing, and a settlement left out what that bank owed."""
     monkeypatch.setattr(cuts_module, "_BACK_WITHIN_S", 0)
     taken.coordinator.connected["AXIS"] = False
-    with pytest.raises(CutImpossible, match="AXIS is away"):
+    with pytest.raises(SnapshotUnavailable, match="AXIS is away"):
         await taken.cuts.take()
     assert taken.links["SBI"].cuts == []
 

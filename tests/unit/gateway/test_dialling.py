@@ -17,7 +17,7 @@ from nodes.core.soundness import Unsound
 from nodes.gateway import __main__ as gateway_main
 from nodes.gateway.banks import connection as bank_link
 from nodes.gateway.banks import stream as bank_stream
-from nodes.gateway.banks.connection import BankLink, HeadsDiffer
+from nodes.gateway.banks.connection import BankConnection, StaleDatabaseError
 from nodes.gateway.banks.stream import BankStream, Batch
 from tests.support.silent_log import SILENT
 from tests.support.watching import until
@@ -37,7 +37,7 @@ class Gateway:
     bank_said = bank_left = bank_connected
 
 
-class Line(BankLink):
+class Line(BankConnection):
     """A link to HDFC; subclasses say what its streams do."""
 
     def __init__(self):
@@ -60,7 +60,7 @@ class Refused(Line):
     async def _hold_streams(self):
         self.dialled += 1
         self._has_dialled.set()
-        raise HeadsDiffer("its books are others")
+        raise StaleDatabaseError("its books are others")
 
 
 class Opened:
@@ -275,7 +275,7 @@ async def test_a_query_made_at_any_moment_while_a_bank_dies_is_answered_or_fails
     carrying = asyncio.create_task(stream.carry())
     for _ in range(5):
         await asyncio.sleep(0)
-    stream.break_off("the bank is gone")
+    stream.disconnect("the bank is gone")
     for _ in range(rounds):
         await asyncio.sleep(0)
     with suppress(ConnectionError):
@@ -345,7 +345,7 @@ def bank():
 async def line(bank):
     asked = SimpleNamespace(write=pb.CompareHeadsRequest)
     heads = SimpleNamespace(ask=lambda _: asked, find_difference=lambda *_: "", fault="")
-    line = BankLink("HDFC", bank.dial, Gateway(heads), SILENT, token_keys=list)
+    line = BankConnection("HDFC", bank.dial, Gateway(heads), SILENT, token_keys=list)
     line.dial("localhost:1")
     return line
 
@@ -366,7 +366,7 @@ async def test_a_stream_that_was_opening_when_its_bank_was_revoked_is_not_used(l
 async def test_a_stream_that_was_opening_when_banks_found_the_gateways_file_old_is_not_used(line, bank):
     dialling = asyncio.create_task(line.run())
     await asyncio.wait_for(bank._is_asked.wait(), 30)
-    line._gateway.heads.fault = "its file is an old copy"
+    line._gateway.heads.gateway_error = "its file is an old copy"
     await bank.let_open()
     await asyncio.wait_for(line.is_tried.wait(), 30)
     assert not line.is_connected
@@ -386,7 +386,7 @@ async def test_every_disconnect_is_logged_even_if_the_reason_is_the_same(line, b
         await until(lambda wanted=times: len(bank.lines) == wanted)
         await bank.let_open()
         await until(lambda: line.is_connected)
-        line.break_off("it is gone")
+        line.disconnect("it is gone")
         await until(lambda wanted=times: told.count(("bank_away", "it is gone")) == wanted)
     dialling.cancel()
 

@@ -7,14 +7,14 @@ from nodes.core.hash_chain import Head, Heard
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.soundness import Unsound
 from nodes.gateway.banks import handshake as heads_module
-from nodes.gateway.banks.handshake import Asked, Heads
-from nodes.rpc.codec import read_head, write_head, write_key
+from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.wire.codec import head_from_proto, head_to_proto, key_to_proto
 
 LINK = Head(3, 30, b"h" * 32)
 PAID = bytes(16), "alice", 1
-ASKED = Asked(Heard("HDFC", LINK.number, LINK.hash), PAID)
-NOTHING = Asked(None, None)
+ASKED = Challenge(Heard("HDFC", LINK.number, LINK.hash), PAID)
+NOTHING = Challenge(None, None)
 
 
 @pytest.fixture
@@ -33,19 +33,19 @@ def heard(number, hash_):
 
 
 def test_matching_heads_are_no_difference(store):
-    heads = Heads(store)
-    assert (heads.ask("HDFC"), heads.ask("SBI")) == (ASKED, NOTHING)
-    assert ASKED.write() == pb.CompareHeadsRequest(number=3, committed=write_key(PAID))
+    heads = DivergenceCheck(store)
+    assert (heads.challenge("HDFC"), heads.challenge("SBI")) == (ASKED, NOTHING)
+    assert ASKED.write() == pb.CompareHeadsRequest(number=3, committed=key_to_proto(PAID))
     assert NOTHING.write() == pb.CompareHeadsRequest()
     own = store.chain.head
     response = pb.CompareHeadsResponse(
-        entry=write_head(LINK),
+        entry=head_to_proto(LINK),
         peer_checkpoint=heard(own.number, own.hash),
         knows_committed=True,
-        posted=write_key(PAID),
+        posted=key_to_proto(PAID),
     )
-    assert heads.find_difference("HDFC", ASKED, response) == ""
-    assert heads.find_difference("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
+    assert heads.check("HDFC", ASKED, response) == ""
+    assert heads.check("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
 
 
 @pytest.mark.parametrize(
@@ -57,32 +57,32 @@ def test_matching_heads_are_no_difference(store):
             "its chain was truncated: the gateway has heard of link 3, which is missing",
         ),
         (
-            pb.CompareHeadsResponse(entry=write_head(LINK._replace(hash=b"x" * 32))),
+            pb.CompareHeadsResponse(entry=head_to_proto(LINK._replace(hash=b"x" * 32))),
             "HDFC's",
             "its chain was rewritten: link 3 is not the one that the gateway has heard of",
         ),
         (
             pb.CompareHeadsResponse(
-                entry=write_head(LINK), knows_committed=True, peer_checkpoint=heard(2, b"h" * 32)
+                entry=head_to_proto(LINK), knows_committed=True, peer_checkpoint=heard(2, b"h" * 32)
             ),
             "its",
             "its chain was truncated: HDFC has heard of link 2, which is missing",
         ),
         (
             pb.CompareHeadsResponse(
-                entry=write_head(LINK), knows_committed=True, peer_checkpoint=heard(1, b"h" * 32)
+                entry=head_to_proto(LINK), knows_committed=True, peer_checkpoint=heard(1, b"h" * 32)
             ),
             "its",
             "its chain was rewritten: link 1 is not the one that HDFC has heard of",
         ),
         (
-            pb.CompareHeadsResponse(entry=write_head(LINK)),
+            pb.CompareHeadsResponse(entry=head_to_proto(LINK)),
             "HDFC's",
             "its books lack payment 00000000-0000-0000-0000-000000000000 of alice, which was committed",
         ),
         (
             pb.CompareHeadsResponse(
-                entry=write_head(LINK), knows_committed=True, posted=write_key((*PAID[:2], 2))
+                entry=head_to_proto(LINK), knows_committed=True, posted=key_to_proto((*PAID[:2], 2))
             ),
             "its",
             "its records lack payment 00000000-0000-0000-0000-000000000000 of alice, which HDFC has carried out",
@@ -91,56 +91,56 @@ def test_matching_heads_are_no_difference(store):
 )
 def test_each_kind_of_difference_is_described(store, response, whose, said):
     node = "gateway" if whose == "its" else "HDFC"
-    found = Heads(store).find_difference("HDFC", ASKED, response)
+    found = DivergenceCheck(store).check("HDFC", ASKED, response)
     assert found.startswith(f"{whose} file is an old copy, or the wrong one ({said}): ")
     assert f"`cluster recover {node} --reason WHY`" in found
 
 
 def test_the_gateway_deals_with_no_bank_once_two_have_found_its_file_old(store):
     told = []
-    heads = Heads(store, give_up=told.append)
+    heads = DivergenceCheck(store, give_up=told.append)
     accuses = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32))
     for _ in range(2):
-        assert "ICICI has heard of link 9" in heads.find_difference("ICICI", NOTHING, accuses)
-    assert heads.find_difference("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
+        assert "ICICI has heard of link 9" in heads.check("ICICI", NOTHING, accuses)
+    assert heads.check("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
     assert told == []
-    assert "`cluster recover gateway --reason WHY`" in heads.find_difference("AXIS", NOTHING, accuses)
-    assert told == [heads.find_difference("SBI", NOTHING, pb.CompareHeadsResponse())]
+    assert "`cluster recover gateway --reason WHY`" in heads.check("AXIS", NOTHING, accuses)
+    assert told == [heads.check("SBI", NOTHING, pb.CompareHeadsResponse())]
 
 
 def test_a_bank_that_withdraws_its_objection_no_longer_counts(store):
     told = []
-    heads = Heads(store, give_up=told.append)
+    heads = DivergenceCheck(store, give_up=told.append)
     accuses = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32))
-    assert heads.find_difference("ICICI", NOTHING, accuses)
-    assert heads.find_difference("ICICI", NOTHING, pb.CompareHeadsResponse()) == ""
-    assert heads.find_difference("AXIS", NOTHING, accuses)
+    assert heads.check("ICICI", NOTHING, accuses)
+    assert heads.check("ICICI", NOTHING, pb.CompareHeadsResponse()) == ""
+    assert heads.check("AXIS", NOTHING, accuses)
     assert told == []
 
 
 def test_records_may_be_missing_until_all_banks_have_been_asked_and_while_one_says_so(store, monkeypatch):
-    heads = Heads(store)
+    heads = DivergenceCheck(store)
     accuses, agrees = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32)), pb.CompareHeadsResponse()
     assert heads.may_lack_records(["ICICI", "AXIS"])
-    heads.find_difference("AXIS", NOTHING, agrees)
+    heads.check("AXIS", NOTHING, agrees)
     assert heads.may_lack_records(["ICICI", "AXIS"])
     for answer in (agrees, accuses):
-        heads.find_difference("ICICI", NOTHING, answer)
+        heads.check("ICICI", NOTHING, answer)
         assert heads.may_lack_records(["ICICI", "AXIS"]) == (answer is accuses)
 
 
 def test_a_bank_that_is_away_is_not_awaited_for_long(store, monkeypatch):
     monkeypatch.setattr(heads_module, "_AWAITED_S", 0.0)
-    assert not Heads(store).may_lack_records(["ICICI"])
+    assert not DivergenceCheck(store).may_lack_records(["ICICI"])
 
 
 def test_an_objection_that_names_an_impossible_payment_is_refused(store):
-    nonsense = pb.CompareHeadsResponse(posted=write_key((b"short", "alice", 1)))
+    nonsense = pb.CompareHeadsResponse(posted=key_to_proto((b"short", "alice", 1)))
     with pytest.raises(Unsound, match="payment_id"):
-        Heads(store).find_difference("ICICI", NOTHING, nonsense)
+        DivergenceCheck(store).check("ICICI", NOTHING, nonsense)
 
 
 @pytest.mark.parametrize("head", [heard(1, b"short"), heard(2**63, b"h" * 32), heard(1, b"")])
 def test_an_impossible_head_is_refused(head):
     with pytest.raises(Unsound, match="head: must have a hash of 32 bytes"):
-        read_head(head)
+        head_from_proto(head)

@@ -19,12 +19,11 @@ from nodes.core.soundness import Unsound
 from nodes.gateway import engine as loop_module
 from nodes.gateway import snapshots as cuts
 from nodes.gateway.api.payments import PaymentService
-from nodes.gateway.banks.handshake import Asked
+from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import Begin, Voted, process_batch
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.codec import write_contradiction, write_head, write_key
-from nodes.rpc.columns import write_columns
 from nodes.rpc.context import set_caller
+from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, rows_to_proto
 from tests.support.memory_stores import make_gateway_store
 from tests.unit.gateway.callers import ALICE
 
@@ -54,7 +53,7 @@ class Bank:
         if batch.prepares:
             self.is_asked.set()
 
-    def break_off(self, reason):
+    def disconnect(self, reason):
         self.left_for = reason
 
     @property
@@ -86,7 +85,7 @@ class Gateway:
 
     def compare(self, bank):
         """Let a bank say that it knows of nothing that is missing here."""
-        self.loop.heads.find_difference(bank, Asked(None, None), pb.CompareHeadsResponse())
+        self.loop.heads.check(bank, Challenge(None, None), pb.CompareHeadsResponse())
 
     def _record(self, decisions):
         for decision in decisions:
@@ -94,7 +93,7 @@ class Gateway:
 
     def hear(self, bank, votes=(), contradictions=()):
         said = pb.TransactResponse(
-            votes=write_columns(pb.Votes, votes), contradictions=map(write_contradiction, contradictions)
+            votes=rows_to_proto(pb.Votes, votes), contradictions=map(contradiction_to_proto, contradictions)
         )
         self.loop.bank_said(bank, said)
 
@@ -128,7 +127,7 @@ async def test_a_payment_is_decided_even_if_its_caller_has_left(gateway):
 
 async def test_what_a_bank_holds_is_aborted_only_once_no_bank_may_know_of_a_decision_that_is_missing_here(gateway):
     gateway.loop.add_bank(Bank("AXIS"))
-    gateway.loop.bank_connected("HDFC", pb.TransactResponse(in_doubt=[write_key((*PAYMENT.key, 1))]))
+    gateway.loop.bank_connected("HDFC", pb.TransactResponse(in_doubt=[key_to_proto((*PAYMENT.key, 1))]))
     await gateway.loop.catch_up()
     assert not any(batch.decides for batch in gateway.banks[0].batches)
     gateway.compare("AXIS")
@@ -199,14 +198,14 @@ async def test_any_bank_may_register_until_there_is_a_list_then_only_those_on_it
 
 async def test_the_head_of_a_banks_chain_is_heard(gateway):
     head = Head(3, 30, b"h" * 32)
-    gateway.loop.bank_said("HDFC", pb.TransactResponse(head=write_head(head)))
+    gateway.loop.bank_said("HDFC", pb.TransactResponse(head=head_to_proto(head)))
     assert gateway.store.chain.last_heard("HDFC") == Heard("HDFC", head.number, head.hash)
 
 
 async def test_all_streams_end_when_the_gateways_file_turns_out_to_be_old(gateway):
     accuses = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
     for bank in ("HDFC", "ICICI"):
-        gateway.loop.heads.find_difference(bank, Asked(None, None), accuses)
+        gateway.loop.heads.check(bank, Challenge(None, None), accuses)
     assert all("has heard of link 9" in bank.left_for for bank in gateway.banks)
 
 

@@ -7,8 +7,8 @@ import pytest
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import begin_chain
 from nodes.gateway import balance_monitor as money_check
-from nodes.gateway.balance_monitor import MoneyCheck
-from nodes.gateway.snapshots import Cut, CutImpossible
+from nodes.gateway.balance_monitor import BalanceMonitor
+from nodes.gateway.snapshots import Snapshot, SnapshotUnavailable
 from tests.support.silent_log import SILENT
 
 
@@ -19,7 +19,7 @@ def cut(hdfc_owes_icici, icici_owes_hdfc):
         )
         for bank, other, due in (("HDFC", "ICICI", hdfc_owes_icici), ("ICICI", "HDFC", icici_owes_hdfc))
     ]
-    return Cut(1, begin_chain("gateway"), banks)
+    return Snapshot(1, begin_chain("gateway"), banks)
 
 
 class FakeCuts:
@@ -39,7 +39,7 @@ def no_waiting(monkeypatch):
 
 
 def check(*cuts):
-    return MoneyCheck(FakeCuts(*cuts), SILENT)
+    return BalanceMonitor(FakeCuts(*cuts), SILENT)
 
 
 async def test_balanced_books_are_ok_and_show_what_was_paid_in():
@@ -69,7 +69,7 @@ async def run_to_the_end(money):
 async def test_the_reason_why_a_check_failed_is_kept_until_one_succeeds(monkeypatch):
     monkeypatch.setattr(money_check, "_AGAIN_S", 0)
     monkeypatch.setattr(money_check, "_EVERY_S", 0)
-    away = CutImpossible("HDFC is away")
+    away = SnapshotUnavailable("HDFC is away")
     money = check(away)
     await run_to_the_end(money)
     assert (money.verdict, money.unknown) == (None, "HDFC is away")
@@ -85,4 +85,4 @@ async def test_a_failed_check_is_soon_repeated(monkeypatch):
     monkeypatch.setattr(money_check, "_AGAIN_S", 0)
     monkeypatch.setattr(money_check, "_EVERY_S", 10_000)
     async with asyncio.timeout(10):
-        await run_to_the_end(check(CutImpossible("HDFC is away")))
+        await run_to_the_end(check(SnapshotUnavailable("HDFC is away")))

@@ -159,7 +159,7 @@ async def test_a_payment_is_not_reported_as_missing_while_the_records_may_be_an_
     assert await code_of(service.GetPayment(request, None)) is CODE.UNAVAILABLE
     accuses = bank_pb2.CompareHeadsResponse(peer_checkpoint=bank_pb2.ChainHead(number=9, hash=b"h" * 32))
     for answer, code in ((accuses, CODE.UNAVAILABLE), (bank_pb2.CompareHeadsResponse(), CODE.NOT_FOUND)):
-        heads.find_difference("AXIS", heads.ask("AXIS"), answer)
+        heads.check("AXIS", heads.challenge("AXIS"), answer)
         assert await code_of(service.GetPayment(request, None)) is code
 
 

@@ -12,7 +12,7 @@ from nodes.core.ledger import Ledger
 from nodes.core.models import Decide, Outcome, Payment, Reason
 from nodes.core.participant import Participant
 from nodes.core.records import Told
-from nodes.gateway.banks.handshake import explain_told
+from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.recovery.gateway import main, recover
 from nodes.recovery.rebuilding import Unrecoverable
 from nodes.storage.sqlite.bank import BankStore
@@ -166,7 +166,7 @@ def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(clus
     assert store.chain.find_breaks(whole=True) == []
 
     def explain(bank, told):
-        return explain_told(store.chain, [recovery], bank, told)
+        return check_gateway_checkpoint(store.chain, [recovery], bank, told)
 
     for bank, told in recovery.given_up().items():
         assert explain("other", told)
@@ -275,7 +275,10 @@ def test_an_old_head_that_a_bank_heard_late_is_not_taken_for_the_newest(cluster)
     cluster.paths["gateway"].unlink()
     run(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
-    assert explain_told(store.chain, store.recoveries(), "HDFC", Heard("gateway", late.number, late.hash)) == ""
+    assert (
+        check_gateway_checkpoint(store.chain, store.recoveries(), "HDFC", Heard("gateway", late.number, late.hash))
+        == ""
+    )
     store.close()
 
 

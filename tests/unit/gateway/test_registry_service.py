@@ -10,9 +10,9 @@ from interbank.v1 import registry_pb2 as pb
 from nodes.core.models import UNKNOWN_USER, Decision, Outcome, Payment, Reason
 from nodes.gateway.api import registry as registry_service
 from nodes.gateway.api.registry import RegistryService
-from nodes.rpc.codec import write_key
 from nodes.rpc.context import Caller, set_caller
 from nodes.rpc.errors import RpcError
+from nodes.wire.codec import key_to_proto
 
 CODE = grpc.StatusCode
 EPOCH = 2
@@ -50,7 +50,7 @@ class Gateway:
     async def ask(self, bank, epoch, payment_id=PAYMENT.payment_id):
         """Have a bank ask about a payment of alice's; return the status code."""
         call_as(bank)
-        request = pb.GetDecisionsRequest(transactions=[write_key((payment_id, "alice", epoch))])
+        request = pb.GetDecisionsRequest(transactions=[key_to_proto((payment_id, "alice", epoch))])
         return await code_of(self.service.GetDecisions(request, None))
 
 

@@ -8,7 +8,7 @@ import pytest
 from nodes.common.errors import ConfigError
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.gateway import transaction_log as transactions_file
-from nodes.gateway.transaction_log import TransactionsFile
+from nodes.gateway.transaction_log import TransactionLog
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.support.file_size import file_size_limit
 
@@ -41,7 +41,7 @@ def decisions(*sequences):
 
 
 def opened(path, store, *new):
-    file = TransactionsFile(path, store)
+    file = TransactionLog(path, store)
     if new:
         store.write(decisions(*new), [], 0)
         file.append(decisions(*new))
@@ -136,7 +136,7 @@ def test_a_file_without_any_line_of_ours_is_set_aside(path, store):
 
 def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store, monkeypatch):
     monkeypatch.setattr(transactions_file, "_LOOK_EVERY_S", 0.0)
-    file = TransactionsFile(path, store)
+    file = TransactionLog(path, store)
     for sequence in (1, 2, 3, 4):
         store.write(decisions(sequence), [], 0)
         limit = path.stat().st_size + 100 if sequence in (2, 3) else resource.RLIM_INFINITY
@@ -149,7 +149,7 @@ def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, sto
 def test_a_file_that_is_removed_or_moved_while_it_is_used_is_written_again(path, store, monkeypatch):
     """Later payments were written to the removed file until the gateway's next start."""
     monkeypatch.setattr(transactions_file, "_LOOK_EVERY_S", 0.0)
-    file = TransactionsFile(path, store)
+    file = TransactionLog(path, store)
     for sequence, take_away in ((1, path.unlink), (2, lambda: path.rename(path.with_suffix(".old"))), (3, str)):
         store.write(decisions(sequence), [], 0)
         file.append(decisions(sequence))
@@ -167,4 +167,4 @@ def test_a_file_that_is_removed_or_moved_while_it_is_used_is_written_again(path,
 def test_a_file_that_cannot_be_written_at_startup_is_named(path, store):
     path.parent.write_text("in the way of its folder")
     with pytest.raises(ConfigError, match=r"cannot write .*transactions\.json"):
-        TransactionsFile(path, store)
+        TransactionLog(path, store)
