@@ -38,7 +38,7 @@ def main() -> int:
     """Run a bank until it is told to stop; return the exit code."""
     flags = _parse_flags()
     enable_storage_failpoints(flags.crash_points)
-    failpoint("bank.start.untied")
+    failpoint("bank.start.before-parent-watch")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
 
@@ -91,7 +91,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     currency = parse_part(flags.accounts, parts[0]).currency
     log = open_event_log(flags.log, flags.name)
     store = BankStore.open(flags.database, flags.name)
-    failpoint("bank.start.accounts-unopened")
+    failpoint("bank.start.before-provisioning")
     opener, opened = Opener(flags.accounts, store), 0
     # Such differences are reported while the bank runs: it can serve without the new accounts.
     with suppress(AccountsDiffer):
@@ -137,7 +137,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     await _stop(server, tasks, log)
     audit.close()
     store.close()
-    failpoint("bank.stop.books-closed")
+    failpoint("bank.stop.database-closed")
 
 
 async def _tell_health(server: NodeServer, service: BankService) -> None:
@@ -147,10 +147,10 @@ async def _tell_health(server: NodeServer, service: BankService) -> None:
 
 
 async def _stop(server: NodeServer, tasks: list["asyncio.Task[None]"], log: EventLog) -> None:
-    failpoint("bank.stop.told")
+    failpoint("bank.stop.requested")
     log.info("stopping")
     await server.stop(_GRACE_S)
-    failpoint("bank.stop.calls-ended")
+    failpoint("bank.stop.calls-drained")
     await cancel_all(*tasks)
     log.info("stopped")
 

@@ -128,11 +128,11 @@ def _look_up(participant: Participant, store: BankStore, events: list[Event]) ->
             asked += [prepare[:2] for prepare in event.prepares]
             late = [key for decide in event.decides if (key := decide[:2]) not in holds]
             if late:
-                failpoint("bank.decision.nothing-held")
+                failpoint("bank.decision.without-hold")
             asked += late
     recorded = store.find_entries(asked)
     if recorded:
-        failpoint("bank.message.repeated")
+        failpoint("bank.message.duplicate")
     return recorded
 
 

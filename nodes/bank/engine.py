@@ -69,16 +69,16 @@ class BankEngine:
         self._inbox.put(Received([], decisions_from_proto(decides), None))
 
     def _turn(self, events: list[Event]) -> None:
-        failpoint("bank.turn.gathered")
+        failpoint("bank.batch.collected")
         for said in process_batch(self._participant, self._store, events, time.time_ns() // 1000):
             for contradiction in said.contradictions:
-                failpoint("bank.contradiction.unreported")
+                failpoint("bank.conflict.before-report")
                 self._report(contradiction)
             if said.stream is not None:
                 if said.votes:
-                    failpoint("bank.vote.durable-unsent")
+                    failpoint("bank.vote.before-send")
                 elif said.number and said.cut is None:
-                    failpoint("bank.entry.durable-unconfirmed")
+                    failpoint("bank.entry.before-confirm")
                 said.stream(self._write_response(said))
 
     def _write_response(self, said: Said) -> pb.TransactResponse:

@@ -71,10 +71,10 @@ class GatewayClient:
             await self._pause(failures)
 
     async def _register(self, name: str, address: str) -> None:
-        failpoint("bank.register.unsent")
+        failpoint("bank.register.before-send")
         request = pb.RegisterBankRequest(name=name, address=address)
         response = await self._registry.RegisterBank(request, timeout=_CALL_TIMEOUT_S)
-        failpoint("bank.register.answered")
+        failpoint("bank.register.after-response")
         self.failure = ""
         self._log.info("registered", epoch=response.epoch)
 
@@ -99,10 +99,10 @@ class GatewayClient:
         start = self._asked if self._asked < len(held) else 0
         lingering = [key_to_proto(hold[:3]) for hold in held[start : start + INQUIRY_MAX]]
         self._asked = start + len(lingering)
-        failpoint("bank.inquiry.unsent")
+        failpoint("bank.inquiry.before-send")
         request = pb.GetDecisionsRequest(transactions=lingering)
         response = await self._registry.GetDecisions(request, timeout=_CALL_TIMEOUT_S)
-        failpoint("bank.inquiry.answered")
+        failpoint("bank.inquiry.after-response")
         try:
             self._loop.receive_decisions(response.decisions)
         except ValueError as error:

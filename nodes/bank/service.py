@@ -52,7 +52,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     ) -> AsyncIterator[pb.TransactResponse]:
         """Pass the stream's messages to the loop; send back each turn's answers."""
         answers: Inbox[pb.TransactResponse | None] = Inbox()
-        failpoint("bank.line.opened")
+        failpoint("bank.gateway-stream.opened")
         self._loop.open_stream(answers.put)
         reading = asyncio.create_task(self._read(request_iterator, answers))
         self._answers.append(answers)
@@ -66,14 +66,14 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                     merged = _merge(said)
                     yield merged
                     if merged.votes.payment_ids:
-                        failpoint("bank.vote.sent")
+                        failpoint("bank.vote.after-send")
                     elif merged.acked_number and not merged.HasField("snapshot"):
-                        failpoint("bank.entry.confirmed")
+                        failpoint("bank.entry.after-confirm")
                 if self._is_leaving or (reading.done() and answered > reading.result()):
                     return
         finally:
             self._answers.remove(answers)
-            failpoint("bank.line.lost")
+            failpoint("bank.gateway-stream.lost")
             reading.cancel()
 
     async def leave(self) -> None:

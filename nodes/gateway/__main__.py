@@ -56,7 +56,7 @@ def main() -> int:
     """Run the gateway until it is told to stop; return the exit code."""
     flags = _parse_flags()
     enable_storage_failpoints(flags.crash_points)
-    failpoint("gateway.start.untied")
+    failpoint("gateway.start.before-parent-watch")
     end_with_parent(flags.lifeline_fd)
     return run_node(lambda told: _serve(flags, told))
 
@@ -89,12 +89,12 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     issuer = TokenIssuer(load_token_keys(flags.token_key), tls.identity.cluster)
     log = open_event_log(flags.log, "gateway")
     store = GatewayStore.open(flags.database)
-    failpoint("gateway.start.epoch-unraised")
+    failpoint("gateway.start.before-new-epoch")
     epoch = store.begin_epoch()
-    failpoint("gateway.start.epoch-durable")
+    failpoint("gateway.start.after-new-epoch")
     transactions = TransactionLog(flags.transactions, store)
     audit = PaymentAudit(flags.audit)
-    failpoint("gateway.start.file-caught-up")
+    failpoint("gateway.start.after-log-catch-up")
     coordinator = Coordinator(
         epoch=epoch, last_sequence=store.last_sequence(), timeout_ms=int(flags.payment_timeout * 1000)
     )
@@ -132,16 +132,16 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     await server.start()
     failpoint("gateway.start.listening")
     await banks.settle()
-    failpoint("gateway.start.banks-met")
+    failpoint("gateway.start.banks-connected")
     status.is_ready = True
     server.set_ready(True)
     await told.wait()
-    failpoint("gateway.stop.told")
+    failpoint("gateway.stop.requested")
     log.info("stopping", in_flight=len(coordinator.open))
     await _stop(server, payments, banks, tasks)
     for used in (logins, transactions, audit, store):
         used.close()
-    failpoint("gateway.stop.books-closed")
+    failpoint("gateway.stop.database-closed")
     log.info("stopped")
 
 
@@ -201,9 +201,9 @@ async def _stop(
 ) -> None:
     """Stop in this order: calls from outside, links to banks, the gateway's own tasks."""
     await asyncio.gather(server.stop(_GRACE_S), payments.streams.end())
-    failpoint("gateway.stop.calls-ended")
+    failpoint("gateway.stop.calls-drained")
     await banks.leave()
-    failpoint("gateway.stop.lines-closed")
+    failpoint("gateway.stop.streams-closed")
     for task in tasks:
         task.cancel()
 

@@ -40,5 +40,5 @@ class PaymentAudit(AuditLog):
     def flush(self) -> None:
         """Hand the buffered lines to the operating system."""
         if self.has_lines:
-            failpoint("gateway.audit-log.unwritten")
+            failpoint("gateway.audit-log.before-write")
         super().flush()

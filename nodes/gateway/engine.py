@@ -217,7 +217,7 @@ class PaymentEngine:
     # -- a turn -----------------------------------------------------------------
 
     def _turn(self, events: list[Event]) -> None:
-        failpoint("gateway.turn.gathered")
+        failpoint("gateway.batch.collected")
         catching_up, self._catching_up = self._catching_up, []
         self._judge_records(events)
         now = Now(time.monotonic_ns() // 1_000_000, time.time_ns() // 1000)
@@ -226,15 +226,15 @@ class PaymentEngine:
         if self.cuts.mark():
             self._store.pause_checkpoints()
         for inquiry, decides in spoken.inquiries:
-            failpoint("gateway.inquiry.unanswered")
+            failpoint("gateway.inquiry.before-response")
             self.cuts.answer_inquiry(partial(inquiry.caller, decides))
         for asked, objection in spoken.objections:
             asked.caller(objection)
-        failpoint("gateway.turn.callers-told")
+        failpoint("gateway.transaction-log.before-write")
         decisions = spoken.effects.decisions.values()
         self.durations.note(decisions, time.time_ns() // 1000)
         self._record(decisions)
-        failpoint("gateway.turn.lines-written")
+        failpoint("gateway.transaction-log.after-write")
         for contradiction in spoken.contradictions:
             self._report(contradiction)
         for future in catching_up:
@@ -255,14 +255,14 @@ class PaymentEngine:
 
     def _speak(self, effects: Effects) -> None:
         if effects.decisions:
-            failpoint("gateway.decision.durable-none-told")
+            failpoint("gateway.decision.before-dispatch")
         # Callers first: they are waiting, and nobody waits for the banks' part.
         for caller, answer in effects.answers:
             caller(answer)
         if effects.decisions:
-            failpoint("gateway.decision.banks-untold")
+            failpoint("gateway.decision.before-send")
         if effects.prepares:
-            failpoint("gateway.prepare.none-sent")
+            failpoint("gateway.prepare.before-send")
         for bank in {*effects.prepares, *effects.decides}:
             prepares, decides = effects.prepares.get(bank, []), effects.decides.get(bank, [])
             self.links[bank].send(Batch(prepares, decides, self._store.chain.head))
@@ -277,7 +277,7 @@ class PaymentEngine:
 
     def _ring(self) -> None:
         self._alarm = None
-        failpoint("gateway.timeout.rang")
+        failpoint("gateway.timeout.expired")
         self._inbox.put(TurnDue())
 
 

@@ -143,7 +143,7 @@ class NodeServer:
         before = self.tls
         if tls == before:
             return
-        failpoint("node.certificate.untaken")
+        failpoint("node.certificate.before-swap")
         self._log.info(
             "certificate_taken",
             serial=tls.serial,

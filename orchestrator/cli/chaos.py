@@ -27,7 +27,7 @@ def chaos() -> None:
       cluster chaos pause gateway       frozen until it counts as hung, then killed and restarted
       cluster chaos pause SBI --hold    frozen until it is resumed
       cluster chaos resume SBI
-      cluster chaos crash gateway --at gateway.decision.durable-none-told
+      cluster chaos crash gateway --at gateway.decision.before-dispatch
       cluster chaos cut 'HDFC->gateway' --for 20s     (links: in clusters with `profile: test`)
       cluster chaos run --for 60s --report report     a campaign in a new cluster, with a verdict
     """

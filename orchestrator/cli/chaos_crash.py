@@ -54,9 +54,9 @@ def crash(
 
     \b
     Examples:
-      cluster chaos crash gateway --at gateway.decision.durable-none-told
-      cluster chaos crash HDFC --at bank.hold.uncommitted --action full
-      cluster chaos crash SBI --at bank.vote.durable-unsent --action sleep --sleep 5s --hit 3
+      cluster chaos crash gateway --at gateway.decision.before-dispatch
+      cluster chaos crash HDFC --at bank.hold.before-commit --action full
+      cluster chaos crash SBI --at bank.vote.before-send --action sleep --sleep 5s --hit 3
     """
     from orchestrator.chaos.crashing import Crash, Crashing, find_point
     from orchestrator.config.config import load

@@ -14,7 +14,7 @@ import click
 from orchestrator.cli.options import DURATION, folder_option, output_option
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.proxy.faults import Kind
+from orchestrator.proxy.faults import FaultKind
 from orchestrator.supervisor.control import SupervisorNotRunning, ask, ask_nodes, follow
 
 _SILENT_AFTER_S = 5.0
@@ -68,7 +68,7 @@ def _link_command(text: str, *examples: str) -> Callable[[Callable[..., None]], 
 @click.option("--jitter", "jitter_s", type=DURATION, default=0.0, help="Additional random delay, up to this long.")
 def delay(**fields: Any) -> None:
     """Delay one direction."""
-    _hold(Kind.DELAY, **fields)
+    _hold(FaultKind.DELAY, **fields)
 
 
 @_link_command("Drop packets from A to B, which TCP then sends again.", "drop gateway:SBI --rate 20 --for 1m")
@@ -82,7 +82,7 @@ def delay(**fields: Any) -> None:
 )
 def drop(*, percent: float, **fields: Any) -> None:
     """Lose packets in one direction."""
-    _hold(Kind.DROP, loss=percent / 100, **fields)
+    _hold(FaultKind.DROP, loss=percent / 100, **fields)
 
 
 @_link_command("Limit the bandwidth from A to B.", "limit client:gateway --to 4")
@@ -96,25 +96,25 @@ def drop(*, percent: float, **fields: Any) -> None:
 )
 def limit(*, kib_per_s: float, **fields: Any) -> None:
     """Limit the bandwidth of one direction."""
-    _hold(Kind.LIMIT, bytes_per_s=kib_per_s * 1024, **fields)
+    _hold(FaultKind.LIMIT, bytes_per_s=kib_per_s * 1024, **fields)
 
 
 @_link_command("Block everything from A to B, but nothing from B to A.", "cut 'HDFC->gateway' --for 20s")
 def cut(**fields: Any) -> None:
     """Cut one direction."""
-    _hold(Kind.CUT, **fields)
+    _hold(FaultKind.CUT, **fields)
 
 
 @_link_command("Block everything between A and B, in both directions.", "partition 'gateway->*' --for 10s")
 def partition(**fields: Any) -> None:
     """Cut both directions."""
-    _hold(Kind.PARTITION, **fields)
+    _hold(FaultKind.PARTITION, **fields)
 
 
 @_link_command("Reset each connection in the middle of what A sends to B.", "reset client:gateway --for 5s")
 def reset(**fields: Any) -> None:
     """Reset the connections between two nodes."""
-    _hold(Kind.RESET, **fields)
+    _hold(FaultKind.RESET, **fields)
 
 
 @click.command()
@@ -170,7 +170,13 @@ def heal(*, fault_id: str | None, is_all: bool, output: str, folder: ClusterFold
 
 
 def _hold(
-    kind: Kind, *, folder: ClusterFolder, output: str, direction: tuple[str, str], for_s: float, **amounts: float
+    kind: FaultKind,
+    *,
+    folder: ClusterFolder,
+    output: str,
+    direction: tuple[str, str],
+    for_s: float,
+    **amounts: float,
 ) -> None:
     """Inject the fault, and wait until it has healed."""
     source, target = direction

@@ -37,7 +37,7 @@ def matrix(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: st
       cluster chaos matrix --points "gateway.decision.*"
       cluster chaos matrix --every-bank --seed 7 -o json
     """
-    from orchestrator.chaos.harness.cluster import scratch_folder
+    from orchestrator.chaos.harness.scratch import scratch_folder
     from orchestrator.chaos.matrix.cells import is_any_point, make_cells
     from orchestrator.chaos.matrix.ground import SHAPE, Ground
     from orchestrator.chaos.matrix.running import Matrix

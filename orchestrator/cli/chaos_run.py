@@ -99,7 +99,7 @@ def run(
     config = load(require_folder(file).config) if here else None
     plan = _read_plan(schedule_file, config) if schedule_file else _draw_plan(config, seed, for_s, every_s, kinds)
     # Imported only now, since they load slowly: mistakes in the arguments are reported at once.
-    from orchestrator.chaos.harness.cluster import scratch_folder
+    from orchestrator.chaos.harness.scratch import scratch_folder
     from orchestrator.chaos.run.campaign import Campaign
     from orchestrator.chaos.run.report import make_verdict, write_report
     from orchestrator.chaos.run.stage import set_up, take_over

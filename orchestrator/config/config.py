@@ -191,10 +191,10 @@ class ClusterConfig(_Model):
         """The links between the nodes of a test cluster; none in any other."""
         return make_links(self.addresses) if self.is_test else ()
 
-    def address_for(self, dialler: str, server: str) -> str:
-        """Return where ``dialler`` reaches ``server``: through their link, if there is one."""
-        links = {(link.dialler, link.server): link.address for link in self.links}
-        return links.get((dialler, server), self.addresses[server])
+    def address_for(self, caller: str, server: str) -> str:
+        """Return where ``caller`` reaches ``server``: through their link, if there is one."""
+        links = {(link.caller, link.server): link.address for link in self.links}
+        return links.get((caller, server), self.addresses[server])
 
 
 def advise_export(bank: str) -> str:

@@ -22,11 +22,11 @@ def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
             os.fchmod(file.fileno(), mode)
             file.write(content)
             file.flush()
-            failpoint("up.file.unsynced")
+            failpoint("up.file.before-fsync")
             os.fsync(file.fileno())
-        failpoint("up.file.unplaced")
+        failpoint("up.file.before-rename")
         beside.replace(path)
-        failpoint("up.file.placed")
+        failpoint("up.file.after-rename")
     except BaseException:
         beside.unlink(missing_ok=True)
         raise

@@ -147,7 +147,7 @@ def write_authority(folder: ClusterFolder, authority: Authority) -> None:
     # Remove the certificate first: beside a key that does not match it would never be replaced after a crash.
     folder.ca_certificate.unlink(missing_ok=True)
     atomic_write(folder.ca_key, key_pem(authority.key))
-    failpoint("up.certificates.authority-half-made")
+    failpoint("up.certificates.after-ca-key")
     atomic_write(folder.ca_certificate, certificate_pem(authority.certificate), mode=0o644)
 
 

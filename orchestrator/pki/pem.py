@@ -96,7 +96,7 @@ def write_pair(certificate_path: Path, key_path: Path, certificate: x509.Certifi
         atomic_write(certificate_path, certificate_pem(certificate), mode=0o644)
     atomic_write(key_path, key_pem(key))
     if old_key is None:
-        failpoint("up.certificates.leaf-half-made")
+        failpoint("up.certificates.after-leaf-key")
         atomic_write(certificate_path, certificate_pem(certificate), mode=0o644)
 
 

@@ -1,1 +1,1 @@
-"""The network links between nodes of a test cluster and the faults injected into them: rules, relay, proxy."""
+"""The fault proxy, which carries the network links of a test cluster: their addresses, faults and relay."""

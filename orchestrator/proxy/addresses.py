@@ -1,8 +1,8 @@
-"""The links of a test cluster: every connection between two nodes leads through an address of the proxy.
+"""The network links of a test cluster: every connection to a node leads through an address of the fault proxy.
 
-Links need no ports of their own. Each has the port of the node that it leads to, on its own address in
-127.77.0.0/16, which is the loopback interface like 127.0.0.1 (RFC 1122, 3.2.1.3). So `up`, the nodes and the
-shell derive the same addresses from cluster.yaml alone, and no two links or clusters collide.
+Links need no ports of their own. Each uses the port of its server on its own address in 127.77.0.0/16, which is
+part of the loopback network (RFC 1122, 3.2.1.3). `up`, the nodes and the shell therefore derive the same addresses
+from cluster.yaml alone, and no two links or clusters collide.
 
     client -> gateway     127.77.0.1:<port of the gateway>
     gateway -> bank       127.77.0.2:<port of the bank>
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 CLIENT = "client"
 GATEWAY = "gateway"
-_BANKS_A_BLOCK = 250
+_BANKS_PER_SUBNET = 250
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -25,34 +25,34 @@ def split_address(address: str) -> tuple[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A connection from ``dialler`` to ``server``, through the proxy at ``address`` to the node at ``target``."""
+    """The network link from ``caller`` to ``server``: the proxy listens at ``address``, the node at ``target``."""
 
-    dialler: str
+    caller: str
     server: str
     address: str
     target: str
 
     @property
     def name(self) -> str:
-        """The name shown to people."""
-        return f"{self.dialler}->{self.server}"
+        """The display name, such as ``HDFC->gateway``."""
+        return f"{self.caller}->{self.server}"
 
 
 def make_links(addresses: Mapping[str, str]) -> tuple[Link, ...]:
-    """Return all links of a cluster whose nodes listen at ``addresses``, the gateway's first."""
-    gateway = addresses[GATEWAY]
+    """Return all links of a cluster whose nodes listen at ``addresses``, the client's first."""
+
+    def link(caller: str, server: str, host: str) -> Link:
+        target = addresses[server]
+        return Link(caller, server, f"{host}:{split_address(target)[1]}", target)
+
     banks = [name for name in addresses if name != GATEWAY]
     return (
-        Link(CLIENT, GATEWAY, _at("127.77.0.1", gateway), gateway),
-        *(Link(GATEWAY, name, _at("127.77.0.2", addresses[name]), addresses[name]) for name in banks),
-        *(Link(name, GATEWAY, _at(_bank_host(n), gateway), gateway) for n, name in enumerate(banks)),
+        link(CLIENT, GATEWAY, "127.77.0.1"),
+        *(link(GATEWAY, bank, "127.77.0.2") for bank in banks),
+        *(link(bank, GATEWAY, _bank_host(index)) for index, bank in enumerate(banks)),
     )
 
 
 def _bank_host(index: int) -> str:
-    block, place = divmod(index, _BANKS_A_BLOCK)
-    return f"127.77.{block + 1}.{place + 1}"
-
-
-def _at(host: str, address: str) -> str:
-    return f"{host}:{address.rpartition(':')[2]}"
+    subnet, host = divmod(index, _BANKS_PER_SUBNET)
+    return f"127.77.{subnet + 1}.{host + 1}"

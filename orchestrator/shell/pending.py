@@ -67,12 +67,12 @@ class WaitingPayments:
     def save(self, request: PaymentRequest) -> OutboxItem:
         """Save a new payment in the outbox."""
         self._paying_id = request.payment_id
-        failpoint("client.payment.unsaved")
+        failpoint("client.payment.before-save")
         item = self._outbox.save(self._user, request)
         with self._lock:
             self._items[request.payment_id] = item
         self.is_saved = True
-        failpoint("client.payment.saved-untold")
+        failpoint("client.payment.after-save")
         return item
 
     def find_saved(self) -> OutboxItem | None:

@@ -297,7 +297,7 @@ class ShellSession:
                 try:
                     self._client.log_in(user, password)
                     self.is_logged_in = True
-                    failpoint("client.login.renewed")
+                    failpoint("client.session.renewed")
                 except Unauthenticated:
                     self._forget_password()
                 self._kept_password = None

@@ -89,7 +89,7 @@ class Supervisor:
 
     async def run(self) -> None:
         """Start all nodes and keep them running; return once told to stop and all of them have ended."""
-        failpoint("supervisor.start.unheard")
+        failpoint("supervisor.start.before-listen")
         self._server = await self._listen()
         failpoint("supervisor.start.listening")
         loop = asyncio.get_running_loop()
@@ -105,13 +105,13 @@ class Supervisor:
         for node in self.nodes.values():
             node.start()
         await self._told_to_stop.wait()
-        failpoint("supervisor.down.told")
+        failpoint("supervisor.down.requested")
         await self._stop_nodes()
-        failpoint("supervisor.down.nodes-down")
+        failpoint("supervisor.down.nodes-stopped")
         await cancel_all(*tasks)
         self._server.close()
         Path(self._plan.socket).unlink(missing_ok=True)  # noqa: ASYNC240 - one system call
-        failpoint("supervisor.down.unlistening")
+        failpoint("supervisor.down.socket-closed")
         self.report("", "supervisor-ended", "all nodes are stopped")
         self._lifeline.close()
         self.journal.close()
@@ -164,7 +164,7 @@ class Supervisor:
                 keeper.stop()
             while not all(keeper.is_down for keeper in group):
                 await self.has_changed.wait()
-            failpoint("supervisor.down.half-down")
+            failpoint("supervisor.down.gateway-stopped")
 
     async def _listen(self) -> asyncio.Server:
         return await serve(listen(Path(self._plan.socket)), lambda request: answer(self, request))

@@ -39,7 +39,7 @@ class Journal:
         """Record an event and pass it to the followers; one that lags too far loses events but never blocks."""
         entry = {"time": format_time(time.time()), "node": node, "event": event, "text": text}
         self._recent.append(entry)
-        failpoint("supervisor.journal.unwritten")
+        failpoint("supervisor.event.before-write")
         self._file.emit(logging.makeLogRecord({"msg": json.dumps(entry, ensure_ascii=False)}))
         for queue in self._followers:
             if queue.qsize() < _QUEUED_MAX:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.proxy.addresses import Link
-from orchestrator.proxy.faults import ANY, Fault, grant
+from orchestrator.proxy.faults import ANY, Fault, parse_fault
 from orchestrator.supervisor.companion import Companion, Line
 from orchestrator.supervisor.events import Report
 
@@ -45,7 +45,7 @@ class Injector:
     def describe(self) -> list[dict[str, Any]]:
         """Return the faults that are active, as JSON."""
         now_s = _now_s()
-        return [fault.write(now_s) for fault in self._faults.values() if now_s < fault.ends_at_s]
+        return [fault.to_json(now_s) for fault in self._faults.values() if now_s < fault.ends_at_s]
 
     async def inject(self, fields: Line) -> AsyncGenerator[Fault, None]:
         """Inject a fault and yield it repeatedly while it lasts; it ends when the caller stops iterating.
@@ -53,7 +53,7 @@ class Injector:
         Raises ValueError for a fault that is not possible.
         """
         self._require_link(str(fields.get("source")), str(fields.get("target")))
-        fault = grant(fields, f"f{self._granted + 1}", _now_s())
+        fault = parse_fault(fields, f"f{self._granted + 1}", _now_s())
         self._granted += 1
         self._faults[fault.id] = fault
         self._tell(fault, "fault", f"{fault}, for at most {fault.ends_at_s - _now_s():.0f} s")
@@ -94,9 +94,7 @@ class Injector:
                 "links can be broken only in test clusters: write `profile: test` into cluster.yaml, "
                 "then run `cluster down` and `cluster up`"
             )
-        pairs = {
-            pair for link in self._links for pair in ((link.dialler, link.server), (link.server, link.dialler))
-        }
+        pairs = {pair for link in self._links for pair in ((link.caller, link.server), (link.server, link.caller))}
         if not any(source in (ANY, one) and target in (ANY, other) for one, other in pairs):
             others = ", ".join(sorted({one for one, _ in pairs} - {"gateway"}))
             raise ValueError(f"there is no link {source}->{target}; the gateway is linked with: {others}")

@@ -12,7 +12,7 @@ request                                       answers
 ``resume``                                    once: whether the node was frozen
 ``pause`` ``for_s``                           the same every second, until the node is thawed:
                                               when the time is over or the client hangs up
-``inject`` and the fields of `Fault.write`    the fault, at least every second, until it ends;
+``inject`` and the fields of `Fault.to_json`    the fault, at least every second, until it ends;
                                               it ends when the client hangs up
 ``heal`` ``id`` (``*``: all, and all pauses)  the faults that it ended
 ``stop``                                      all nodes, until all are down
@@ -120,7 +120,7 @@ async def _inject(supervisor: "Supervisor", request: Message) -> AsyncGenerator[
     fields = {name: value for name, value in request.items() if name != "do"}
     async with aclosing(supervisor.injector.inject(fields)) as faults:
         async for fault in faults:
-            yield {"fault": fault.write(asyncio.get_running_loop().time())}
+            yield {"fault": fault.to_json(asyncio.get_running_loop().time())}
 
 
 async def _heal(supervisor: "Supervisor", request: Message) -> AsyncGenerator[Message, None]:

@@ -239,7 +239,7 @@ class Keeper:
         self._health = Health()
         launch = self.launch
         try:
-            failpoint("supervisor.spawn.unspawned")
+            failpoint("supervisor.spawn.before-exec")
             command = launch.command_for(self._instance, self._lifeline_fd)
             process = spawn(command, output=Path(launch.output), lifeline_fd=self._lifeline_fd)
         except OSError as error:
@@ -248,7 +248,7 @@ class Keeper:
             return
         self._process = process
         self._started_s = _since_boot_s()
-        failpoint("supervisor.spawn.unwatched")
+        failpoint("supervisor.spawn.before-watch")
         process.watch(self._end)
         self._watcher.watch(launch, self._instance)
         self._report(launch.name, "started", f"process {process.pid}")

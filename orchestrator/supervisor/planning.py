@@ -63,8 +63,8 @@ def _read_limits(config: ClusterConfig) -> Limits:
 
 def command_proxy(links: Sequence[Link]) -> tuple[str, ...]:
     """Return the command line of the proxy; empty if there are no links."""
-    flags = [("--link", link.dialler, link.server, link.address, link.target) for link in links]
-    return (*command_module("orchestrator.proxy.proxy"), *chain.from_iterable(flags)) if links else ()
+    flags = [("--link", link.caller, link.server, link.address, link.target) for link in links]
+    return (*command_module("orchestrator.proxy.relay"), *chain.from_iterable(flags)) if links else ()
 
 
 def _launch(config: ClusterConfig, name: str, certificate_ends_at: str) -> Launch:

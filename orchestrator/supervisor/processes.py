@@ -122,13 +122,13 @@ class Process:
                 os.killpg(self.pid, number)
 
     def _reap(self, on_end: Callable[[int], None]) -> None:
-        failpoint("supervisor.reap.unreaped")
+        failpoint("supervisor.reap.before-wait")
         self.kill()
         asyncio.get_running_loop().remove_reader(self._pidfd)
         code = self._popen.wait()
         os.close(self._pidfd)
         self._pidfd = -1
-        failpoint("supervisor.reap.untold")
+        failpoint("supervisor.reap.after-wait")
         on_end(code)
 
 

@@ -37,9 +37,9 @@ def join_or_start(
         wait_for_end(socket, within_s=deadline_s - time.monotonic())
         if is_answering(socket):
             return False
-        failpoint("up.start.unprepared")
+        failpoint("up.start.before-prepare")
         plan = prepare()
-        failpoint("up.start.prepared")
+        failpoint("up.start.after-prepare")
         require_ports(plan.launches, plan.links)
         start_supervisor(plan, Path(plan.journal).with_name("supervisor.stderr"), lifeline_fd)
         return True
@@ -97,10 +97,10 @@ def start_supervisor(plan: Plan, output: Path, lifeline_fd: int | None) -> None:
         )
     assert daemon.stdin is not None
     try:
-        failpoint("up.supervisor.unplanned")
+        failpoint("up.supervisor.before-plan")
         with suppress(BrokenPipeError), daemon.stdin as stdin:  # one that has ended is reported below
             stdin.write(write_plan(plan))
-        failpoint("up.supervisor.planned")
+        failpoint("up.supervisor.after-plan")
         deadline_s = time.monotonic() + _ANSWERS_WITHIN_S
         while not is_answering(Path(plan.socket)):
             if daemon.poll() is not None:

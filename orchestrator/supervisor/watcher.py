@@ -72,5 +72,5 @@ class Watcher:
         self._hear(answer)
 
     def _greet(self) -> Iterable[Line]:
-        failpoint("supervisor.prober.unordered")
+        failpoint("supervisor.health-check.spawned")
         return self._watched.values()

@@ -23,8 +23,8 @@ from nodes.rpc.context import REQUEST_ID_KEY, Context
 from orchestrator.chaos.bench.generator_process import GeneratorProcess
 from orchestrator.chaos.bench.loads import NAMES_HERE, Load, Sizes, choose_loads
 from orchestrator.chaos.bench.orders import MEASURED, MEASURING, READY, Order
-from orchestrator.chaos.harness.cluster import Shape, scratch_folder
 from orchestrator.chaos.harness.driven import DrivenCluster
+from orchestrator.chaos.harness.scratch import Shape, scratch_folder
 from orchestrator.supervisor.preparing import prepare
 from tests.benchmarks.figures import Figures
 

@@ -99,7 +99,7 @@ def is_settled(cluster):
 
 def test_a_node_that_sleeps_at_a_crash_point_goes_on(cluster):
     pid, orders = cluster.nodes()["HDFC"]["pid"], cluster.folder / "state" / "crash"
-    words = "HDFC", "--at", "bank.turn.gathered", "--action", "sleep", "--sleep", "300ms", "--wait", "60s"
+    words = "HDFC", "--at", "bank.batch.collected", "--action", "sleep", "--sleep", "300ms", "--wait", "60s"
     with cluster.begin("chaos", "crash", *words, "-o", "json", stdout=subprocess.PIPE) as ordered:
         # Pay only once the order is there, or has already been carried out.
         wait_until(lambda: [*orders.glob("*.order"), *orders.glob("*.struck")], "the order is there")
@@ -110,9 +110,9 @@ def test_a_node_that_sleeps_at_a_crash_point_goes_on(cluster):
 
 
 def test_a_crash_point_that_is_not_reached_is_reported_and_its_order_removed(cluster):
-    done = cluster.run("chaos", "crash", "SBI", "--at", "bank.vote.sent", "--wait", "100ms", expect=1)
+    done = cluster.run("chaos", "crash", "SBI", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     first, last = done.stderr.splitlines()
     brought_by = "when payments run, and some are declined"
-    assert first == f"SBI will crash when it reaches bank.vote.sent, which happens {brought_by}"
-    assert last == f"SBI did not reach bank.vote.sent within 0.1 s; that happens {brought_by}"
+    assert first == f"SBI will crash when it reaches bank.vote.after-send, which happens {brought_by}"
+    assert last == f"SBI did not reach bank.vote.after-send within 0.1 s; that happens {brought_by}"
     assert list((cluster.folder / "state" / "crash").iterdir()) == []

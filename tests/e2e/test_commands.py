@@ -52,7 +52,7 @@ def test_changed_settings_that_are_not_in_effect_are_reported(cluster, edited):
 
 def test_a_later_change_to_the_test_profile_enables_no_crash_points(cluster, edited):
     edited("cluster.yaml", "# profile: standard", "profile: test")
-    refused = cluster.run("chaos", "crash", "HDFC", "--at", "bank.vote.sent", "--wait", "100ms", expect=1)
+    refused = cluster.run("chaos", "crash", "HDFC", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     assert "the cluster was started without `profile: test` and has no crash points" in refused.stderr
     for pid in pids(cluster).values():
         assert "--crash-points" not in psutil.Process(pid).cmdline()

@@ -8,13 +8,13 @@ from tests.support.running_cluster import call
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 POINTS = (
-    "gateway.decision.durable-none-told",
-    "gateway.login.unsaved",
-    "bank.vote.durable-unsent",
-    "bank.entry.uncommitted",
-    "client.outbox.changed",
-    "supervisor.spawn.unwatched",
-    "up.supervisor.unplanned",
+    "gateway.decision.before-dispatch",
+    "gateway.session.before-write",
+    "bank.vote.before-send",
+    "bank.entry.before-commit",
+    "client.outbox.after-update",
+    "supervisor.spawn.before-watch",
+    "up.supervisor.before-plan",
 )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import interbank
-from orchestrator.chaos.harness.cluster import ScratchCluster
+from orchestrator.chaos.harness.scratch import ScratchCluster
 from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
 

@@ -22,7 +22,7 @@ def find_family(maker, folder):
     ("words", "child", "clusters"),
     [
         ("bench --load one --for 10m --scratch {folder}", "orchestrator.chaos.bench.generator", 1),
-        ("bench --load history --history 100000000 --scratch {folder}", "nodes.preload", 0),
+        ("bench --load history --history 100000000 --scratch {folder}", "nodes.recovery.preload", 0),
         ("chaos run --for 10m --every 9m --scratch {folder}", "orchestrator.chaos.run.courier", 1),
         ("chaos matrix --points client.*", "shell", 1),
     ],

@@ -1,52 +1,49 @@
-"""A whole cluster, driven only by the `cluster` command, with its own ports and folder."""
+"""The demo cluster of `cluster init` on free ports, driven by the `cluster` command through the harness."""
 
 import json
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any, Self
 
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.ops.cluster_state import describe_nodes
-from tests.support.running_nodes import ROOT
+from orchestrator.supervisor.processes import Lifeline
 
+ROOT = Path(__file__).parents[2]
 DEADLINE_S = 60.0
+_VARIABLES = {"PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}", "TZ": "UTC"}
+_LIFELINE = Lifeline()
+"""Closes when the test process exits, however it exits, and so stops every cluster that a test has left."""
 
 
-def environment(password: str = "", **more: str) -> dict[str, str]:
-    """Return the environment for a command, without variables of any other cluster."""
-    own = {name: value for name, value in os.environ.items() if not name.startswith("CLUSTER_")}
-    own |= {"CLUSTER_PASSWORD": password} if password else {}
-    return {**own, "PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}", "TZ": "UTC", **more}
+def environment(password: str = "", **variables: str) -> dict[str, str]:
+    """Return the environment for a program other than `cluster`, without the variables of any cluster."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("CLUSTER_")}
+    return {**inherited, **({"CLUSTER_PASSWORD": password} if password else {}), **_VARIABLES, **variables}
 
 
-def begin(folder: Path, *words: str, password: str = "", **options: Any) -> "subprocess.Popen[str]":
-    """Start a `cluster` command in a folder."""
-    command = [sys.executable, "-m", "orchestrator", *words]
-    return subprocess.Popen(command, **{"cwd": folder, "env": environment(password), "text": True, **options})
+def begin(folder: Path, *args: str, password: str = "", **options: Any) -> "subprocess.Popen[str]":
+    """Start a `cluster` command in a folder, with the options of `subprocess.Popen`."""
+    return _handle(folder, password).spawn(*args, **{"env": _VARIABLES, **options})
 
 
 def call(
-    folder: Path, *words: str, password: str = "", stdin: str = "", within_s: float = DEADLINE_S, **more: str
+    folder: Path, *args: str, password: str = "", stdin: str = "", within_s: float = DEADLINE_S, **variables: str
 ) -> "subprocess.CompletedProcess[str]":
-    """Run a `cluster` command in a folder to completion. ``more`` is added to its environment."""
-    return subprocess.run(
-        [sys.executable, "-m", "orchestrator", *words],
-        cwd=folder,
-        env=environment(password, **more),
-        input=stdin,
-        capture_output=True,
-        text=True,
-        timeout=within_s,
-        check=False,
-    )
+    """Run a `cluster` command in a folder to completion, with additional environment ``variables``."""
+    env = {**_VARIABLES, **variables}
+    return _handle(folder, password).run(*args, check=False, stdin=stdin, timeout_s=within_s, env=env)
+
+
+def _handle(folder: Path, password: str = "") -> ClusterHandle:
+    return ClusterHandle(ClusterFolder(folder), password, _LIFELINE.read_fd)
 
 
 class RunningCluster:
-    """A folder made by `cluster init`, in which `run` runs commands. ``is_test`` gives it the profile test.
+    """A folder made by `cluster init`, in which `run` runs commands. ``is_test`` selects ``profile: test``.
 
     As a context manager, it stops the cluster at the end.
     """
@@ -54,9 +51,9 @@ class RunningCluster:
     def __init__(self, folder: Path, *, is_test: bool = False) -> None:
         self.folder = folder
         self.run("init", str(folder))
-        self.ports = {known: str(reserve_port()) for known in ("50052", "60051", "60052", "60053")}
+        self.ports = {default: str(reserve_port()) for default in ("50052", "60051", "60052", "60053")}
         config = folder / "cluster.yaml"
-        text = re.sub(r"(?<=localhost:)\d+", lambda found: self.ports[found[0]], config.read_text())
+        text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports[port[0]], config.read_text())
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         self.gateway_port = int(self.ports["50052"])
 
@@ -64,29 +61,28 @@ class RunningCluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.run("down", expect=None)
+        _handle(self.folder).down()
 
-    def run(self, *words: str, expect: int | None = 0, **options: Any) -> "subprocess.CompletedProcess[str]":
+    def run(self, *args: str, expect: int | None = 0, **options: Any) -> "subprocess.CompletedProcess[str]":
         """Run a command to completion, with the options of `call`. ``expect`` is the exit code, None for any."""
-        done = call(self.folder, *words, **options)
-        assert expect in (None, done.returncode), f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
+        done = call(self.folder, *args, **options)
+        assert expect in (None, done.returncode), f"{args}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done
 
-    def begin(self, *words: str, **options: Any) -> "subprocess.Popen[str]":
+    def begin(self, *args: str, **options: Any) -> "subprocess.Popen[str]":
         """Start a command, with the options of `subprocess.Popen`."""
-        return begin(self.folder, *words, **options)
+        return begin(self.folder, *args, **options)
 
     def shell(self, user: str, *lines: str, expect: int | None = 0) -> str:
         """Run lines in the shell as a user; return the output."""
-        options = [word for line in lines for word in ("-e", line)]
+        options = [arg for line in lines for arg in ("-e", line)]
         return self.run("shell", "-u", user, *options, password=f"{user}123", expect=expect).stdout
 
     def shell_json(self, user: str, line: str) -> dict[str, Any]:
         """Run one line in the shell as a user; return its JSON output."""
         done = self.run("shell", "-u", user, "-o", "json", "-e", line, password=f"{user}123")
-        answer: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-        return answer
+        return json.loads(done.stdout.splitlines()[-1])
 
-    def nodes(self) -> dict[str, dict[str, Any]]:
+    def nodes(self) -> dict[str, Any]:
         """Return the status of every node by name."""
-        return {node["name"]: node for node in describe_nodes(ClusterFolder(self.folder))}
+        return _handle(self.folder).nodes()

@@ -106,7 +106,7 @@ class Client(Connection):
         def pay(request: pb.PayRequest, **options: Any) -> pb.PayResponse:
             # Not the usual way: it takes a thread, and if Ctrl-C interrupts one call, all later ones may hang.
             asked = self._stub.Pay.future(request, **options)
-            failpoint("client.pay.sent-unanswered")
+            failpoint("client.pay.after-send")
             return asked.result()
 
         return pay

@@ -136,7 +136,7 @@ class Outbox:
                 if known.request != request:
                     raise IdempotencyConflict("this payment id is in the outbox for another payment; use a new id")
                 return known
-            failpoint("client.outbox.unsaved")
+            failpoint("client.outbox.before-save")
             connection.execute(
                 "INSERT INTO item VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, NULL)",
                 (
@@ -152,7 +152,7 @@ class Outbox:
                     item.saved_at,
                 ),
             )
-            failpoint("client.outbox.saved")
+            failpoint("client.outbox.after-save")
         return item
 
     def mark_sent(self, item: OutboxItem) -> Earlier:
@@ -198,7 +198,7 @@ class Outbox:
                 (int(OutboxState.CANCELLED), user, payment_id, int(OutboxState.NEVER_SENT)),
             )
             is_done = connection.changes() == 1
-            failpoint("client.outbox.cancelled")
+            failpoint("client.outbox.after-cancel")
         item = self.find(user, payment_id)
         if item is None:
             raise CannotCancel(f"there is no payment {payment_id} of {user} in the outbox")
@@ -248,7 +248,7 @@ class Outbox:
         """
         key = item.user, item.request.payment_id
         with self._open() as connection:
-            failpoint("client.outbox.unchanged")
+            failpoint("client.outbox.before-update")
             query = "SELECT state, sent_at FROM item WHERE user = ? AND payment_id = ?"
             found: Any = connection.execute(query, key).fetchone()
             if found is None:
@@ -261,7 +261,7 @@ class Outbox:
                 " WHERE user = ? AND payment_id = ? AND state <= 2",
                 (int(state), reason, sent_at, *key),
             )
-            failpoint("client.outbox.changed")
+            failpoint("client.outbox.after-update")
         return earlier
 
     def _select(self, tail: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:

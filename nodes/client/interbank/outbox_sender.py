@@ -139,7 +139,7 @@ class OutboxSender:
             # Before it is marked as sent: after a crash here the item is unchanged.
             return self._expire(item)
         if self._outbox.is_overdue(item):
-            failpoint("client.delivery.overdue")
+            failpoint("client.sender.overdue")
         retrying = Retrying(
             wait=wait_random_exponential(multiplier=_WAIT_FIRST_S, max=_WAIT_MAX_S),
             retry=retry_if_exception_type(_TryAgain),
@@ -153,19 +153,19 @@ class OutboxSender:
             return None
 
     def _try(self, item: OutboxItem) -> OutboxItem:
-        failpoint("client.delivery.unmarked")
+        failpoint("client.sender.before-mark-sent")
         earlier = self._outbox.mark_sent(item)
         if earlier.state is OutboxState.EXPIRED:
             return self._expire(item)  # while earlier attempts failed
         if earlier.state.is_final:
             return self._as(item, earlier.state, _ENDED_UNSENT)
-        failpoint("client.delivery.marked-unsent")
+        failpoint("client.sender.after-mark-sent")
         answer: PaymentResult | ClientError
         try:
             answer = self._client.pay(item.request, as_user=item.user)
         except ClientError as error:
             answer = error
-        failpoint("client.delivery.answered-unsettled")
+        failpoint("client.sender.before-record-outcome")
         stands = OutboxState.UNKNOWN
         if isinstance(answer, _NOTHING_BEGUN):
             self._outbox.unmark_sent(item, earlier)
@@ -204,14 +204,14 @@ class OutboxSender:
         return judge(PaymentResult(view.payment_id, view.outcome, view.reason, replayed=True))
 
     def _expire(self, item: OutboxItem) -> OutboxItem:
-        failpoint("client.delivery.expired")
+        failpoint("client.sender.expired")
         return self._settle(item, OutboxState.EXPIRED, "waited for more than a day and was never sent")
 
     def _settle(self, item: OutboxItem, state: OutboxState, reason: str) -> OutboxItem:
         earlier = self._outbox.settle(item, state, reason)
         if earlier is not None and earlier.state.is_final:
             return self._as(item, earlier.state, _ENDED_UNSENT)  # cancelled while another item was being sent
-        failpoint("client.delivery.settled-untold")
+        failpoint("client.sender.after-record-outcome")
         settled = self._as(item, state, reason)
         self._report(settled, reason)
         return settled
@@ -233,10 +233,10 @@ class OutboxSender:
         gives_up = time.monotonic() + patience_s
         try:
             while not (is_alone := _try_to_lock(descriptor)) and time.monotonic() < gives_up:
-                failpoint("client.delivery.behind-another")
+                failpoint("client.sender.waiting-for-lock")
                 if until.wait(_LOCK_POLL_S):
                     break
-            failpoint("client.delivery.alone")
+            failpoint("client.sender.locked")
             yield is_alone
         finally:
             # Closing releases the lock only after any process forked in the meantime has closed the file, too.

@@ -153,7 +153,7 @@ class _PaymentStream:
             is_reading = is_reading and len(results) == len(gathered)
             for start in range(0, len(results), _RESULTS_MAX):
                 sent = results[start : start + _RESULTS_MAX]
-                failpoint("gateway.pay-many.unanswered")
+                failpoint("gateway.pay-many.before-response")
                 yield _write_results(sent)
             # Only now, so that no more payments begin for a caller that does not read the results.
             self._room.give_back(len(results))

@@ -57,7 +57,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         logged_in = await self._logins.log_in(request.user, request.password, caller, request.new_password)
         did, host = "change-password" if request.new_password else "login", peer_host(context)
         self._audit.note(caller, did, user=logged_in.user, login=logged_in.token_id, host=host)
-        failpoint("gateway.login.unanswered")
+        failpoint("gateway.login.before-response")
         return pb.LoginResponse(
             token=logged_in.token,
             expires_at=write_time(int(logged_in.expires_at * 1_000_000)),
@@ -69,7 +69,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """End the login of this call, or all logins of its user."""
         self._logins.log_out(_login(), everywhere=request.everywhere)
         self._audit.note(current_caller(), "logout-everywhere" if request.everywhere else "logout")
-        failpoint("gateway.logout.durable-unanswered")
+        failpoint("gateway.logout.before-response")
         return pb.LogoutResponse()
 
     async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
@@ -97,7 +97,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self._audit.pay(current_caller(), [payment])
         failpoint("gateway.pay.admitted")
         answer = await self._loop.pay(payment, note_authority(current_caller(), payment, time.time_ns() // 1000))
-        failpoint("gateway.pay.unanswered")
+        failpoint("gateway.pay.before-response")
         if not isinstance(answer, Decided):
             raise explain(answer)
         decision = answer.decision

@@ -57,7 +57,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             self._require_seldom(own_name)
             self._store.save_bank(own_name, request.address)
             self._audit.note(current_caller(), "register", address=request.address)
-        failpoint("gateway.register.undialled")
+        failpoint("gateway.register.before-connect")
         self._dial(own_name, request.address)
         return pb.RegisterBankResponse(epoch=self._loop.coordinator.epoch)
 

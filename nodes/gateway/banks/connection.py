@@ -246,18 +246,18 @@ class BankConnection:
                 tasks.add(carrying)
                 carrying.add_done_callback(lambda ended: _forget(ended, tasks))
                 opened = await _unless_ended(carrying, self._open_next())
-                failpoint("gateway.line.renewed")
+                failpoint("gateway.bank-stream.renewed")
                 # No turn runs in between: every message from here on goes out on the new stream.
                 self._end_stream()
         finally:
             self._stream = None
             self._gateway.bank_left(self.name)
-            failpoint("gateway.line.lost")
+            failpoint("gateway.bank-stream.lost")
             await cancel_all(*tasks)
 
     def _take(self, stream: BankStream, opening: pb.TransactResponse) -> Coroutine[None, None, None]:
         """Send on ``stream`` from now on; return the coroutine that serves it."""
-        failpoint("gateway.line.opened")
+        failpoint("gateway.bank-stream.opened")
         self._told = ""
         self._has_opened = True
         self._log.info("bank_connected", address=self.address, in_doubt=len(opening.in_doubt))

@@ -203,7 +203,7 @@ class BankStore:
 
     def write(self, changes: Changes, now_us: int) -> None:
         """Make a turn durable, in one transaction. After an error here the process must end."""
-        failpoint("bank.turn.unwritten")
+        failpoint("bank.batch.before-write")
         self._execute("BEGIN IMMEDIATE")
         if changes.released:
             self._remove_holds(changes.released)
@@ -215,11 +215,11 @@ class BankStore:
         if changes.accounts:
             self._write_accounts(changes.accounts)
         if changes.holds:
-            failpoint("bank.hold.uncommitted")
+            failpoint("bank.hold.before-commit")
         if changes.entries:
-            failpoint("bank.entry.uncommitted")
+            failpoint("bank.entry.before-commit")
         self._execute("COMMIT")
-        failpoint("bank.turn.committed")
+        failpoint("bank.batch.after-commit")
 
     def _write_accounts(self, accounts: Iterable[Account]) -> None:
         rows = sorted([(each.name, each.currency, each.posted, each.held, each.incoming) for each in accounts])
@@ -266,9 +266,9 @@ class BankStore:
                 entries.append((None, user, 0, *committed, paid_in, user, amount_minor, currency, now_us))
         if entries:
             self._add_entries(entries, now_us)
-        failpoint("bank.accounts.uncommitted")
+        failpoint("bank.accounts.before-commit")
         self._execute("COMMIT")
-        failpoint("bank.accounts.committed")
+        failpoint("bank.accounts.after-commit")
 
     def _add_holds(self, holds: Sequence[Hold]) -> None:
         numbers = {hold[:2]: number for number, hold in enumerate(holds, self._last_hold_number + 1)}

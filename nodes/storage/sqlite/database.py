@@ -212,7 +212,7 @@ def _prepare_schema(
         for statements in filter(None, steps):
             connection.execute(statements)
         connection.pragma("user_version", version)
-        failpoint("node.schema.uncommitted")
+        failpoint("node.schema.before-commit")
     connection.execute("COMMIT")
     # Checkpoint now: if the file cannot be written, the node fails here and not while it serves.
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

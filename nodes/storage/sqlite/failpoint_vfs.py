@@ -47,9 +47,9 @@ class _Log(apsw.VFSFile):
     """A write-ahead log."""
 
     def xSync(self, flags: int) -> None:  # noqa: N802 - SQLite's name
-        failpoint("store.commit.unsynced")
+        failpoint("store.commit.before-fsync")
         super().xSync(flags)
-        failpoint("store.commit.synced")
+        failpoint("store.commit.after-fsync")
 
 
 class _Books(apsw.VFSFile):
@@ -60,6 +60,6 @@ class _Books(apsw.VFSFile):
         failpoint("store.checkpoint.half-written")
 
     def xSync(self, flags: int) -> None:  # noqa: N802 - SQLite's name
-        failpoint("store.checkpoint.unsynced")
+        failpoint("store.checkpoint.before-fsync")
         super().xSync(flags)
-        failpoint("store.checkpoint.synced")
+        failpoint("store.checkpoint.after-fsync")

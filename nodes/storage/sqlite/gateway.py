@@ -214,7 +214,7 @@ class GatewayStore:
         """Make a turn durable, in one transaction. After an error here the process must end."""
         committed = countOf(map(_OUTCOME, decisions), Outcome.COMMITTED)
         has_declined = committed < len(decisions)
-        failpoint("gateway.decline.unwritten" if has_declined else "gateway.decision.unwritten")
+        failpoint("gateway.decline.before-write" if has_declined else "gateway.decision.before-write")
         self._execute("BEGIN IMMEDIATE")
         for resolution in resolutions:
             self._add_resolution(resolution)
@@ -233,18 +233,18 @@ class GatewayStore:
                 "INSERT OR IGNORE INTO contradiction VALUES (NULL, ?, ?, ?, ?, ?, ?)",
                 [(*contradiction, now_us) for contradiction in contradictions],
             )
-            failpoint("gateway.contradiction.uncommitted")
-        failpoint("gateway.decision.uncommitted")
+            failpoint("gateway.conflict.before-commit")
+        failpoint("gateway.decision.before-commit")
         self._execute("COMMIT")
         if resolutions:
-            failpoint("gateway.resolution.committed")
-        failpoint("gateway.decline.committed" if has_declined else "gateway.decision.committed")
+            failpoint("gateway.heuristic.after-commit")
+        failpoint("gateway.decline.after-commit" if has_declined else "gateway.decision.after-commit")
 
     def _add_resolution(self, resolution: Resolution) -> None:
         row = self.chain.head.number + 1, *resolution
         self._execute("INSERT INTO resolution VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
         self.chain.append([], resolution.at_us, acts=[resolution.act])
-        failpoint("gateway.resolution.uncommitted")
+        failpoint("gateway.heuristic.before-commit")
 
     def recover(self, recovery: Recovery, rebuilt: Rebuilt) -> None:
         """Record what the banks' books show; for a file that no gateway serves from yet.
@@ -286,7 +286,7 @@ class GatewayStore:
 
     def save_bank(self, name: str, address: str) -> None:
         """Store a bank's address."""
-        failpoint("gateway.register.unsaved")
+        failpoint("gateway.register.before-write")
         self._execute(
             "INSERT INTO bank VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET address = excluded.address",
             (name, address),

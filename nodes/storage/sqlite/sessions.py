@@ -69,7 +69,7 @@ class SessionStore:
 
     def write(self, ended: Iterable[str], begun: Iterable[Session], passwords: Iterable[NewPassword]) -> None:
         """Record ended logins (by token id), new logins and new passwords, durably and in one transaction."""
-        failpoint("gateway.login.unsaved")
+        failpoint("gateway.session.before-write")
         with self._connection:
             self._connection.executemany("DELETE FROM login WHERE token_id = ?", [(each,) for each in ended])
             self._connection.executemany("INSERT INTO login VALUES (?, ?, ?, ?, ?, ?, ?)", begun)

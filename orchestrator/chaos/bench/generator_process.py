@@ -22,7 +22,7 @@ class GeneratorProcess:
         self._line, its_end = Pipe()
         with its_end:
             fds = {"lifeline_fd": self._lifeline.read_fd, "line_fd": its_end.fileno()}
-            self._popen = subprocess.Popen(  # noqa: S603 - a program of our own
+            self._popen = subprocess.Popen(
                 command_module("orchestrator.chaos.bench.generator", **fds),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

@@ -9,8 +9,8 @@ from pathlib import Path
 from nodes.audit.checks import AuditReport
 from orchestrator.chaos.bench.loads import Load
 from orchestrator.chaos.bench.orders import Order
-from orchestrator.chaos.harness.cluster import ScratchCluster, Shape, scratch_folder
 from orchestrator.chaos.harness.driven import DrivenCluster
+from orchestrator.chaos.harness.scratch import ScratchCluster, Shape, scratch_folder
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.ops.cluster_state import find_payers_banks
@@ -82,7 +82,7 @@ def _preload(cluster: ScratchCluster, load: Load) -> None:
     """Open the payees' accounts and write the payment history; raises `CommandError`."""
     folder = cluster.folder
     command = command_module(
-        "nodes.preload",
+        "nodes.recovery.preload",
         payees=load.payees,
         payments=load.history,
         gateway=folder.database("gateway"),
@@ -91,8 +91,6 @@ def _preload(cluster: ScratchCluster, load: Load) -> None:
     )
     for bank in cluster.config.banks:
         command += ("--bank", bank, str(folder.database(bank)), str(folder.accounts(bank)))
-    done = subprocess.run(  # noqa: S603 - a program of our own
-        command, stderr=subprocess.PIPE, pass_fds=(cluster.lifeline_fd,), text=True, check=False
-    )
+    done = subprocess.run(command, stderr=subprocess.PIPE, pass_fds=(cluster.lifeline_fd,), text=True, check=False)
     if done.returncode:
         raise CommandError(f"cannot write the earlier payments: {done.stderr.strip()}")

@@ -1,119 +1,258 @@
-"""Scratch clusters: created by a command for itself, on free ports, in their own folder, and removed with it.
+"""Clusters under a program's control: a handle to an existing cluster, and temporary clusters.
 
-The command holds the only write end of a pipe (`supervision.processes.Lifeline`); when the pipe ends,
-the supervisor stops all nodes. So the cluster ends with its command, even after a kill -9, which
-leaves only the folder behind.
+A temporary cluster has its own folder and free ports. Its creator holds the only write end of a pipe, the
+lifeline, and the supervisor stops all nodes when that pipe closes. The cluster therefore ends with its creator,
+even after ``kill -9``, which leaves only the folder behind.
 """
 
 import json
+import os
 import secrets
 import shutil
+import subprocess
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
+from types import TracebackType
+from typing import Any, Self, TypeVar
 
+from interbank import Client
+from interbank.names import PeerKind
+from interbank.tls import Tls, TlsFiles, load_tls
 from nodes.security.passwords import hash_password
-from orchestrator.chaos.harness.driven import DrivenCluster
+from orchestrator.config.accounts import read_users
+from orchestrator.config.config import ClusterConfig, load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.supervisor.processes import Lifeline
+from orchestrator.ops.cluster_state import describe_nodes
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from orchestrator.proxy.addresses import CLIENT, GATEWAY
+from orchestrator.supervisor.control import Node, ask
+from orchestrator.supervisor.plan import Plan
+from orchestrator.supervisor.preparing import prepare
+from orchestrator.supervisor.processes import Lifeline, command_module
+from orchestrator.supervisor.starting import all_serve, join_or_start, require_settled
+from orchestrator.supervisor.stopping import stop_cluster
+
+_UP_TIMEOUT_S = 120.0
+_COMMAND_TIMEOUT_S = 90.0
+_POLL_INTERVAL_S = 0.02
+
+T = TypeVar("T")
+
+
+def poll(probe: Callable[[], T], timeout_s: float, until: Callable[[T], object] = bool) -> T:
+    """Call ``probe`` until its result satisfies ``until`` or ``timeout_s`` has passed; return the last result."""
+    deadline_s = time.monotonic() + timeout_s
+    while not until(result := probe()) and time.monotonic() < deadline_s:
+        time.sleep(_POLL_INTERVAL_S)
+    return result
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
-    """What a cluster is made of. Each user has an account at every bank."""
+class ClusterSpec:
+    """The banks and customers of a temporary cluster. Each customer has an account at every bank."""
 
-    name: str
     banks: Sequence[str]
-    openings: Mapping[str, str]
-    """The opening balance of each user's accounts, as written in users.json: ``1,000.00``."""
+    opening_balances: Mapping[str, str]
+    """The opening balance of each customer's accounts in INR, as written in users.json: ``1,000.00``."""
     settings: str = ""
-    """Additional lines for cluster.yaml."""
+    """Additional lines of cluster.yaml. ``profile: test`` enables failpoints and network faults."""
+    name: str = "test.local"
 
 
-class ScratchCluster(DrivenCluster):
-    """A scratch cluster, with one password for all its users. Nothing runs before `up`."""
+class ClusterHandle:
+    """Starts, stops, controls and calls the cluster in ``folder``.
+
+    ``password`` is that of the users who pay. With ``lifeline_fd``, the read end of a pipe, a supervisor that
+    this handle starts exits when the pipe closes.
+    """
+
+    def __init__(self, folder: ClusterFolder, password: str = "", lifeline_fd: int | None = None) -> None:
+        self.folder = folder
+        self.password = password
+        self.lifeline_fd = lifeline_fd
+
+    @cached_property
+    def config(self) -> ClusterConfig:
+        """The contents of cluster.yaml, read on first use."""
+        return load(self.folder.config)
+
+    # -- lifecycle ------------------------------------------------------------------
+
+    def up(self, before_start: Callable[[], None] = lambda: None) -> None:
+        """Start or join the cluster and wait until all nodes serve. Raises `CommandError`.
+
+        ``before_start`` is called after the nodes' files have been prepared, before any node starts.
+        """
+
+        def make_plan() -> Plan:
+            plan = prepare(self.config)
+            before_start()
+            return plan
+
+        socket = self.folder.control_socket
+        join_or_start(socket, make_plan, within_s=_UP_TIMEOUT_S, lifeline_fd=self.lifeline_fd)
+        require_settled(socket, all_serve, within_s=_UP_TIMEOUT_S)
+
+    def down(self) -> None:
+        """Stop the cluster if it is running."""
+        stop_cluster(self.folder.control_socket)
+
+    def restore_service(self) -> None:
+        """Like `up`, but first restart the nodes that the supervisor has given up. Raises `CommandError`."""
+        for name, node in self.nodes().items():
+            if node["state"] == "FATAL":
+                self.control("restart", name)
+        self.up()
+
+    def nodes(self) -> dict[str, Node]:
+        """Return the status of every node by name, whether or not the cluster is running."""
+        return {node["name"]: node for node in describe_nodes(self.folder)}
+
+    def control(self, action: str, node: str, **options: object) -> None:
+        """Have the supervisor ``kill``, ``restart``, ``pause`` or ``resume`` a node."""
+        ask(self.folder.control_socket, {"do": action, "node": node, **options})
+
+    # -- the `cluster` command ------------------------------------------------------
+
+    def spawn(self, *args: str, env: Mapping[str, str] | None = None, **options: Any) -> "subprocess.Popen[str]":
+        """Start a `cluster` command in the cluster's folder, with the options of `subprocess.Popen`.
+
+        The command gets the password in CLUSTER_PASSWORD, and the variables of ``env``.
+        """
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("CLUSTER_")}
+        if self.password:
+            environment["CLUSTER_PASSWORD"] = self.password
+        fds = [self.lifeline_fd] if args[:1] == ("up",) and self.lifeline_fd is not None else []
+        command = [*command_module("orchestrator"), *args, *(f"--lifeline-fd={fd}" for fd in fds)]
+        options = {"cwd": self.folder.root, "text": True, **options}
+        return subprocess.Popen(command, env={**environment, **(env or {})}, pass_fds=fds, **options)
+
+    def run(
+        self,
+        *args: str,
+        check: bool = True,
+        stdin: str = "",
+        timeout_s: float = _COMMAND_TIMEOUT_S,
+        env: Mapping[str, str] | None = None,
+    ) -> "subprocess.CompletedProcess[str]":
+        """Run a `cluster` command to completion and capture its output.
+
+        Raises `CommandError` after ``timeout_s``, and with ``check`` if the exit code is not 0.
+        """
+        pipe = subprocess.PIPE
+        with self.spawn(*args, env=env, stdin=pipe, stdout=pipe, stderr=pipe) as process:
+            try:
+                stdout, stderr = process.communicate(stdin, timeout=timeout_s)
+            except subprocess.TimeoutExpired as error:
+                raise CommandError(f"`cluster {args[0]}` did not exit within {timeout_s:g} s") from error
+            finally:
+                process.kill()
+        if check and process.returncode:
+            last_lines = " / ".join((stdout + stderr).strip().splitlines()[-3:])
+            raise CommandError(f"`cluster {args[0]}` exited with code {process.returncode}: {last_lines}")
+        return subprocess.CompletedProcess(process.args, process.returncode, stdout, stderr)
+
+    # -- clients --------------------------------------------------------------------
+
+    @property
+    def address(self) -> str:
+        """The gateway's address for clients. With ``profile: test`` it leads through the fault proxy."""
+        return self.config.address_for(CLIENT, GATEWAY)
+
+    @property
+    def tls_files(self) -> TlsFiles:
+        """The CA certificate, and a client's certificate and key. `up` creates them."""
+        folder = self.folder
+        return TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"))
+
+    def load_tls(self) -> Tls:
+        """Load `tls_files`, for programs that create their own clients."""
+        return load_tls(self.tls_files, kind=PeerKind.CLIENT, name="shell")
+
+    def connect(self, user: str | None = None) -> Client:
+        """Return a client, logged in as ``user`` if one is given. Raises `interbank.ClientError`."""
+        with ExitStack() as on_error:
+            client = on_error.enter_context(Client(self.address, self.load_tls()))
+            if user is not None:
+                client.log_in(user, self.password)
+            on_error.pop_all()
+        return client
+
+    def require_payer(self, user: str) -> list[str]:
+        """Return the banks between which ``user`` can pay in the running cluster.
+
+        Raises `CommandError` unless all nodes serve and the user has two accounts.
+        """
+        if unavailable := [name for name, node in self.nodes().items() if not node["is_ready"]]:
+            raise CommandError(f"{', '.join(unavailable)} not serving: run `cluster up` first")
+        banks = [bank for each in read_users(self.config) if each.name == user for bank in each.accounts]
+        if len(banks) < 2:
+            raise CommandError(f"{user} needs accounts at two banks to pay between them; see {self.config.users}")
+        return banks
+
+
+class TempCluster(ClusterHandle):
+    """A cluster in a new folder below ``parent``, with one random password for all users. `up` starts it.
+
+    Use it as a context manager, which stops the cluster and removes the folder, and treats SIGTERM like Ctrl-C.
+    After an exception the folder is kept, and a note on the exception names it.
+    """
 
     lifeline_fd: int
-    """For other processes that must end together with the cluster's creator."""
 
-    def __init__(self, root: Path, shape: Shape, lifeline_fd: int) -> None:
-        root.mkdir(exist_ok=True)
-        folder, password = ClusterFolder(root), secrets.token_hex(16)
-        folder.config.write_text(_write_config(shape))
-        (root / "users.json").write_text(_write_users(shape, password))
-        super().__init__(folder, password, lifeline_fd)
-
-
-class ScratchFolder:
-    """A folder for scratch clusters and other files of their creator; created by `scratch_folder`."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
+    def __init__(self, spec: ClusterSpec, parent: Path | None = None) -> None:
+        password = secrets.token_hex(16)
+        root = Path(tempfile.mkdtemp(prefix=f"cluster-{spec.name}-", dir=parent)).absolute()
+        folder = ClusterFolder(root)
+        folder.config.write_text(_format_config(spec))
+        (root / "users.json").write_text(_format_users(spec, password))
+        lifeline = Lifeline()
+        super().__init__(folder, password, lifeline.read_fd)
         self._is_kept = False
-        self._lifeline = Lifeline()
-        self._clusters: list[ScratchCluster] = []
+        self._cleanup = ExitStack()
+        self._cleanup.callback(lifeline.close)
 
-    def make_cluster(self, shape: Shape, at: str = ".") -> ScratchCluster:
-        """Write the files of a new cluster into the folder, or into a subfolder."""
-        cluster = ScratchCluster(self.root / at, shape, self._lifeline.read_fd)
-        self._clusters.append(cluster)
-        return cluster
+    def __enter__(self) -> Self:
+        self._cleanup.enter_context(sigterm_as_ctrl_c())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, Exception):
+            self.keep()
+            error.add_note(f"the cluster's folder is kept: {self.folder.root}")
+        with self._cleanup:
+            self.down()
+        if not self._is_kept:
+            shutil.rmtree(self.folder.root)
 
     def keep(self) -> None:
-        """Keep the folder after the end."""
+        """Keep the folder, with its databases and logs, after the cluster has stopped."""
         self._is_kept = True
 
-    def close(self) -> None:
-        """Stop all clusters and remove the folder, unless it is to be kept."""
-        try:
-            for cluster in self._clusters:
-                cluster.down()
-        finally:
-            self._lifeline.close()
-        if not self._is_kept:
-            shutil.rmtree(self.root)
+
+def _format_config(spec: ClusterSpec) -> str:
+    lines = [
+        f"name: {spec.name}",
+        f"gateway: {{address: localhost:{reserve_port()}}}",
+        "banks:",
+        *(f"  {bank}: {{address: localhost:{reserve_port()}}}" for bank in spec.banks),
+        spec.settings,
+    ]
+    return "\n".join(lines) + "\n"
 
 
-@contextmanager
-def scratch_folder(parent: Path, purpose: str) -> Iterator[ScratchFolder]:
-    """Provide a folder for clusters; at the end they are stopped and the folder is removed.
-
-    SIGTERM interrupts the work inside it as Ctrl-C does. After an error the folder is kept and
-    named in a note on the error.
-    """
-    scratch = ScratchFolder(Path(tempfile.mkdtemp(prefix=f"cluster-{purpose}-", dir=parent)))
-    with sigterm_as_ctrl_c():
-        try:
-            yield scratch
-        except Exception as error:
-            scratch.keep()
-            error.add_note(f"the cluster's folder is kept: {scratch.root}")
-            raise
-        finally:
-            scratch.close()
-
-
-def _write_config(shape: Shape) -> str:
-    return "\n".join(
-        [
-            f"name: {shape.name}",
-            f"gateway: {{address: localhost:{reserve_port()}}}",
-            *([shape.settings] if shape.settings else []),
-            "banks:",
-            *(f"  {bank}: {{address: localhost:{reserve_port()}}}" for bank in shape.banks),
-            "",
-        ]
-    )
-
-
-def _write_users(shape: Shape, password: str) -> str:
-    known = {"role": "customer", "password_hash": hash_password(password)}
+def _format_users(spec: ClusterSpec, password: str) -> str:
+    customer = {"role": "customer", "password_hash": hash_password(password)}
     users = [
-        {"name": user, **known, "accounts": dict.fromkeys(shape.banks, opening)}
-        for user, opening in shape.openings.items()
+        {"name": user, **customer, "accounts": dict.fromkeys(spec.banks, balance)}
+        for user, balance in spec.opening_balances.items()
     ]
     return json.dumps({"users": users})

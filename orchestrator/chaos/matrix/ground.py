@@ -6,7 +6,7 @@ from typing import Any
 
 from interbank import Client
 from interbank.money import parse_amount
-from orchestrator.chaos.harness.cluster import ScratchCluster, Shape
+from orchestrator.chaos.harness.scratch import ScratchCluster, Shape
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import Node, Nodes, ask, ask_nodes
 from orchestrator.supervisor.processes import clean_environment, command_module
@@ -48,7 +48,7 @@ class Ground:
         ropes = (self._cluster.lifeline_fd,) if words[0] == "up" else ()
         flags = [f"--lifeline-fd={rope}" for rope in ropes]
         command = [*command_module("orchestrator"), *words, *flags]
-        return subprocess.Popen(  # noqa: S603 - our own program
+        return subprocess.Popen(
             command, cwd=self.folder.root, env=environment, text=True, pass_fds=ropes, **streams
         )
 

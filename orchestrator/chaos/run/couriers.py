@@ -92,7 +92,7 @@ class Couriers:
             key=folder.key("shell"),
         )
         with open_output(folder.logs / f"{user}.stderr") as output:
-            process = subprocess.Popen(  # noqa: S603 - our own program
+            process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
                 stderr=output,

@@ -8,8 +8,8 @@ sound, since the judge examines all of them.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from orchestrator.chaos.harness.cluster import ScratchFolder, Shape
 from orchestrator.chaos.harness.driven import DrivenCluster
+from orchestrator.chaos.harness.scratch import ScratchFolder, Shape
 from orchestrator.chaos.run import callers
 from orchestrator.chaos.run.couriers import courier_users
 from orchestrator.config.config import load, require_test_profile

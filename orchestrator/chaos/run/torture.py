@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from itertools import count, filterfalse
 from pathlib import Path
 
-from orchestrator.chaos.harness.cluster import scratch_folder
+from orchestrator.chaos.harness.scratch import scratch_folder
 from orchestrator.chaos.run import schedule
 from orchestrator.chaos.run.campaign import Campaign, Result
 from orchestrator.chaos.run.figures import percentile

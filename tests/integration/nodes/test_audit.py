@@ -70,7 +70,7 @@ def write_past(folder):
         opening = dict.fromkeys(("alice", "bob", "charlie"), OPENING_MINOR)
         accounts.write_text(json.dumps({"currency": "INR", "accounts": opening}))
         words += ["--bank", bank, str(folder / f"{bank}.db"), str(accounts)]
-    command = [sys.executable, "-m", "nodes.preload", *words, "--payees=3", f"--payments={PAST}"]
+    command = [sys.executable, "-m", "nodes.recovery.preload", *words, "--payees=3", f"--payments={PAST}"]
     subprocess.run(command, check=True, timeout=60)
 
 

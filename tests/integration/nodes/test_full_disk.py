@@ -26,8 +26,8 @@ def spawn_where_it_gets_full(nodes, name, point):
 @pytest.mark.parametrize(
     ("name", "at_its_start", "in_flight"),
     [
-        ("gateway", "gateway.start.epoch-unraised", "gateway.decision.uncommitted"),
-        ("HDFC", "bank.start.accounts-unopened", "bank.hold.uncommitted"),
+        ("gateway", "gateway.start.before-new-epoch", "gateway.decision.before-commit"),
+        ("HDFC", "bank.start.before-provisioning", "bank.hold.before-commit"),
     ],
 )
 def test_a_full_disk_ends_a_node_at_once_with_a_clear_message_at_startup_and_later(

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.audit.checks import audit
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.preload import main
+from nodes.recovery.preload import main
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_databases
@@ -31,7 +31,7 @@ def make_flags(folder, *more):
 
 
 def preload(folder, *more):
-    command = [sys.executable, "-m", "nodes.preload", *make_flags(folder, *more)]
+    command = [sys.executable, "-m", "nodes.recovery.preload", *make_flags(folder, *more)]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 

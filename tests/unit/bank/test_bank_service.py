@@ -124,7 +124,7 @@ async def test_only_a_decision_reaches_the_banks_crash_points_for_decisions(monk
         async for _ in service.Transact(say(request), None):
             pass
     running.cancel()
-    of_decisions = {"bank.decision.received", "bank.entry.durable-unconfirmed", "bank.entry.confirmed"}
+    of_decisions = {"bank.decision.received", "bank.entry.before-confirm", "bank.entry.after-confirm"}
     assert of_decisions.isdisjoint(reached[1]), "the marker of a cut"
     assert of_decisions <= {*reached[0]}
 

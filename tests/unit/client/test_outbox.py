@@ -216,14 +216,14 @@ def strike(tmp_path):
 
 
 def test_a_full_disk_saves_no_payment_and_says_so(outbox, strike):
-    strike("client.outbox.unsaved", "full")
+    strike("client.outbox.before-save", "full")
     with pytest.raises(DatabaseError, match=r"the outbox .* failed: database or disk is full"):
         outbox.save("alice", request())
     assert outbox.waiting("alice") == []
 
 
 def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, strike):
-    strike("client.outbox.saved", "commit-then-error")
+    strike("client.outbox.after-save", "commit-then-error")
     with pytest.raises(DatabaseError, match="check what is in it before you pay again"):
         outbox.save("alice", request())
     assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT]
@@ -232,7 +232,7 @@ def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, str
 def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, strike):
     item = outbox.save("alice", request())
     outbox.mark_sent(item)
-    strike("client.outbox.unchanged", "full")
+    strike("client.outbox.before-update", "full")
     with pytest.raises(DatabaseError, match="disk is full"):
         outbox.settle(item, OutboxState.COMMITTED, "")
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN

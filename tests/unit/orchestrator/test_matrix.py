@@ -14,7 +14,7 @@ from orchestrator.chaos.matrix.provocations import _PROVOCATIONS
 from orchestrator.chaos.matrix.view import make_document, summarise
 from orchestrator.config.config import load
 
-CRASH = Crash("gateway", find_point("gateway.decision.durable-none-told"))
+CRASH = Crash("gateway", find_point("gateway.decision.before-dispatch"))
 GOOD = Row(CRASH, is_hit=True, recovered_after_s=1.0)
 REQUEST = PaymentRequest("01a20ffe-2b1d-7024-842b-2f554aa0d745", "ann@HDFC", "ben@SBI", 7, "INR")
 
@@ -39,7 +39,7 @@ def test_every_bank_is_crashed_at_every_point_on_request(config):
     cells = make_cells(config, ["bank.vote.*", "gateway.vote.received"], 0, every_bank=True)
     where = [(cell.process, cell.point.name) for cell in cells]
     banks = ("HDFC", "ICICI", "SBI")
-    votes = [(bank, point) for point in ("bank.vote.durable-unsent", "bank.vote.sent") for bank in banks]
+    votes = [(bank, point) for point in ("bank.vote.before-send", "bank.vote.after-send") for bank in banks]
     assert where == [("gateway", "gateway.vote.received"), *votes]
 
 

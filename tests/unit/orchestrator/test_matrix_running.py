@@ -14,7 +14,7 @@ from orchestrator.chaos.matrix.load import Load
 from orchestrator.chaos.matrix.running import Matrix, _Strike
 from orchestrator.output.errors import CommandError
 
-CRASH = Crash("gateway", find_point("gateway.decision.durable-none-told"))
+CRASH = Crash("gateway", find_point("gateway.decision.before-dispatch"))
 
 
 class Ground(SimpleNamespace):

@@ -165,11 +165,11 @@ connection.close()
 @pytest.mark.parametrize(
     ("point", "kept"),
     [
-        ("store.commit.unsynced", (1, 2)),  # either, because only the process was killed and not the machine
-        ("store.commit.synced", (2,)),
+        ("store.commit.before-fsync", (1, 2)),  # either, because only the process was killed and not the machine
+        ("store.commit.after-fsync", (2,)),
         ("store.checkpoint.half-written", (1,)),
-        ("store.checkpoint.unsynced", (1,)),
-        ("store.checkpoint.synced", (1,)),
+        ("store.checkpoint.before-fsync", (1,)),
+        ("store.checkpoint.after-fsync", (1,)),
     ],
 )
 def test_books_are_whole_after_a_process_dies_inside_a_commit(tmp_path, point, kept):

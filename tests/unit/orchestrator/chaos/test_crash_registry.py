@@ -14,7 +14,7 @@ def reached():
     found = []
     for path in [*(ROOT / "nodes").rglob("*.py"), *(ROOT / "orchestrator").rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "reach":
+            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "failpoint":
                 found += _names(node.args[0], path)
     return found
 

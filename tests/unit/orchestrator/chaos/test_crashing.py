@@ -32,17 +32,22 @@ def test_only_a_test_cluster_can_be_crashed(cluster, monkeypatch, profile):
 @pytest.mark.parametrize(
     ("process", "point", "action", "refusal"),
     [
-        ("gateway", "bank.vote.sent", "kill", r"gateway never reaches bank\.vote\.sent; these do: HDFC, SBI"),
-        ("ICICI", "bank.vote.sent", "kill", r"ICICI never reaches bank\.vote\.sent"),
-        ("HDFC", "client.payment.unsaved", "kill", "these do: shell"),
-        ("HDFC", "node.schema.uncommitted", "commit-then-error", "possible: kill, raise, sleep, full, io-error"),
+        (
+            "gateway",
+            "bank.vote.after-send",
+            "kill",
+            r"gateway never reaches bank\.vote\.sent; these do: HDFC, SBI",
+        ),
+        ("ICICI", "bank.vote.after-send", "kill", r"ICICI never reaches bank\.vote\.sent"),
+        ("HDFC", "client.payment.before-save", "kill", "these do: shell"),
+        ("HDFC", "node.schema.before-commit", "commit-then-error", "possible: kill, raise, sleep, full, io-error"),
         (
             "HDFC",
-            "bank.vote.sent",
+            "bank.vote.after-send",
             "full",
             r"full is not possible at bank\.vote\.sent; possible: kill, raise, sleep",
         ),
-        ("HDFC", "bank.turn.committed", "full", "possible: kill, raise, sleep, commit-then-error"),
+        ("HDFC", "bank.batch.after-commit", "full", "possible: kill, raise, sleep, commit-then-error"),
     ],
 )
 def test_an_impossible_crash_is_refused_with_the_possible_ones(cluster, process, point, action, refusal):
@@ -58,7 +63,7 @@ def test_a_node_that_goes_on_after_its_disk_failed_is_not_well(cluster, monkeypa
     monkeypatch.setattr(crashing, "ask_nodes", lambda _: nodes)
     monkeypatch.setattr(crashing, "wait_for", lambda *_, **__: nodes)
     monkeypatch.setattr(crashing, "struck_at_s", lambda _: 1.0)
-    crash = Crash("gateway", find_point("gateway.decision.unwritten"), action)
+    crash = Crash("gateway", find_point("gateway.decision.before-write"), action)
     found = Crashing(cluster()[0]).run(crash, within_s=1.0)
     assert (found.is_hit, found.is_well) == (True, is_well)
 

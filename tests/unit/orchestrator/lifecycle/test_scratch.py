@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from orchestrator.chaos.harness.cluster import Shape, scratch_folder
+from orchestrator.chaos.harness.scratch import Shape, scratch_folder
 
 
 def fail_in(parent):

@@ -2,16 +2,21 @@
 
 import pytest
 
-from orchestrator.proxy.faults import NO_EFFECT, Effect, Fault, combine, grant
-from tests.unit.orchestrator.proxy.written import fault
+from orchestrator.proxy.faults import HEALTHY, Fault, FaultKind, Impairment, combine, parse_fault
 
 
-def ask(kind="cut", for_s=5.0, **more):
+def fault(text, ends_at_s=10.0, **amounts):
+    """Return the fault of a text such as ``cut HDFC->gateway``."""
+    kind, direction = text.split()
+    return Fault("f1", FaultKind(kind), *direction.split("->"), ends_at_s, **amounts)
+
+
+def request(kind="cut", for_s=5.0, **more):
     return {"kind": kind, "source": "HDFC", "target": "gateway", "left_s": for_s, "owner": "a test", **more}
 
 
 @pytest.mark.parametrize(
-    ("text", "direction", "is_touched"),
+    ("text", "direction", "is_affected"),
     [
         ("cut HDFC->gateway", "HDFC->gateway", True),
         ("cut HDFC->gateway", "gateway->HDFC", False),
@@ -27,8 +32,8 @@ def ask(kind="cut", for_s=5.0, **more):
         ("delay client->gateway", "HDFC->gateway", False),
     ],
 )
-def test_a_fault_affects_only_its_own_direction(text, direction, is_touched):
-    assert fault(text).touches(*direction.split("->")) is is_touched
+def test_a_fault_affects_only_its_own_direction(text, direction, is_affected):
+    assert fault(text).affects(*direction.split("->")) is is_affected
 
 
 def test_faults_in_one_direction_are_combined():
@@ -40,52 +45,52 @@ def test_faults_in_one_direction_are_combined():
         fault("limit HDFC->gateway", bytes_per_s=1000.0),
         fault("limit HDFC->gateway", bytes_per_s=500.0),
     ]
-    effect = combine(faults, "HDFC", "gateway")
-    assert effect == Effect(delay_s=pytest.approx(0.3), jitter_s=0.05, loss=0.75, bytes_per_s=500.0)
-    assert combine(faults, "gateway", "HDFC") is NO_EFFECT
+    impairment = combine(faults, "HDFC", "gateway")
+    assert impairment == Impairment(delay_s=pytest.approx(0.3), jitter_s=0.05, loss=0.75, bytes_per_s=500.0)
+    assert combine(faults, "gateway", "HDFC") == HEALTHY
     assert combine([*faults, fault("partition gateway->HDFC")], "HDFC", "gateway").is_cut
 
 
 @pytest.mark.parametrize(
-    ("effect", "rolls", "wait_s"),
+    ("impairment", "fractions", "transit_s"),
     [
-        (Effect(delay_s=0.1), [], 0.1),
-        (Effect(delay_s=0.1, jitter_s=0.2), [0.5], 0.2),
-        (Effect(loss=0.5), [0.9], 0.0),
-        (Effect(loss=0.5), [0.1, 0.9], 0.2),
-        (Effect(loss=0.5), [0.1, 0.1, 0.9], 0.6),
-        (Effect(loss=1.0), [0.0] * 6, 12.6),
+        (Impairment(delay_s=0.1), [], 0.1),
+        (Impairment(delay_s=0.1, jitter_s=0.2), [0.5], 0.2),
+        (Impairment(loss=0.5), [0.9], 0.0),
+        (Impairment(loss=0.5), [0.1, 0.9], 0.2),
+        (Impairment(loss=0.5), [0.1, 0.1, 0.9], 0.6),
+        (Impairment(loss=1.0), [0.0] * 6, 12.6),
     ],
 )
-def test_each_retransmission_of_a_lost_packet_waits_longer(effect, rolls, wait_s):
-    assert effect.wait_s(iter(rolls).__next__) == pytest.approx(wait_s)
+def test_each_retransmission_of_a_lost_packet_waits_longer(impairment, fractions, transit_s):
+    assert impairment.transit_s(iter(fractions).__next__) == pytest.approx(transit_s)
 
 
 def test_a_fault_is_reported_with_its_remaining_time():
-    told = grant(ask("delay", delay_s=0.25, jitter_s=0.05), "f1", 100.0).write(103.0)
-    assert told["left_s"] == 2.0
-    assert told["text"] == "delay HDFC->gateway by 250 ms and up to 50 ms more"
+    encoded = parse_fault(request("delay", delay_s=0.25, jitter_s=0.05), "f1", 100.0).to_json(103.0)
+    assert encoded["left_s"] == 2.0
+    assert encoded["text"] == "delay HDFC->gateway by 250 ms and up to 50 ms more"
     # Another process has another clock.
-    assert Fault.read(told, 7.0).ends_at_s == 9.0
+    assert Fault.from_json(encoded, 7.0).ends_at_s == 9.0
 
 
 @pytest.mark.parametrize(
     "fields",
     [
-        ask("burn"),
-        ask(for_s=0),
-        ask(for_s=-1),
-        ask(for_s=float("nan")),
-        ask(for_s=90_000),
-        ask(loss=2),
-        ask(delay_s=-1),
-        ask(delay_s="much"),
-        ask(colour="red"),
-        ask(source=7),
+        request("burn"),
+        request(for_s=0),
+        request(for_s=-1),
+        request(for_s=float("nan")),
+        request(for_s=90_000),
+        request(loss=2),
+        request(delay_s=-1),
+        request(delay_s="much"),
+        request(colour="red"),
+        request(source=7),
         {"kind": "cut"},
         {},
     ],
 )
-def test_an_invalid_fault_is_refused(fields):
+def test_an_invalid_fault_is_rejected(fields):
     with pytest.raises(ValueError, match=r".+"):
-        grant(fields, "f1", 0.0)
+        parse_fault(fields, "f1", 0.0)

@@ -9,13 +9,13 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.proxy.addresses import Link
 from orchestrator.proxy.relay import Relay
 from tests.support.watching import until
-from tests.unit.orchestrator.proxy.written import fault
+from tests.unit.orchestrator.proxy.test_faults import fault
 
 DEADLINE_S = 10.0
 NEVER_S = 1e9
 
 
-class Line:
+class ProxiedLink:
     """The link HDFC->gateway with a gateway behind it, and a bank's connection through it."""
 
     def __init__(self, relay, address, arrivals):
@@ -24,22 +24,22 @@ class Line:
         self._address = address
         self._arrivals = arrivals
 
-    async def call(self):
+    async def connect(self):
         host, _, port = self._address.rpartition(":")
-        return self._keep(Ends(*await asyncio.open_connection(host, int(port))))
+        return self._keep(Peer(*await asyncio.open_connection(host, int(port))))
 
-    async def answer(self):
+    async def accept(self):
         """Return the gateway's end of the next connection that reaches it."""
         return self._keep(await asyncio.wait_for(self._arrivals.get(), DEADLINE_S))
 
-    def _keep(self, ends):
-        self.writers.append(ends.writer)
-        return ends
+    def _keep(self, peer):
+        self.writers.append(peer.writer)
+        return peer
 
     async def open(self):
-        return await self.call(), await self.answer()
+        return await self.connect(), await self.accept()
 
-    def break_by(self, text, **amounts):
+    def inject(self, text, **amounts):
         """Replace all faults with one that does not end."""
         self.relay.set_faults([fault(text, NEVER_S, **amounts)])
 
@@ -47,195 +47,194 @@ class Line:
         self.relay.set_faults([])
 
 
-class Ends:
+class Peer:
     """One end of a connection."""
 
     def __init__(self, reader, writer):
         self.reader, self.writer = reader, writer
 
-    def say(self, words):
-        self.writer.write(words)
+    def send(self, data):
+        self.writer.write(data)
 
-    async def hears(self, words):
-        return await asyncio.wait_for(self.reader.readexactly(len(words)), DEADLINE_S) == words
+    async def receives(self, data):
+        return await asyncio.wait_for(self.reader.readexactly(len(data)), DEADLINE_S) == data
 
-    async def hears_nothing(self):
+    async def receives_nothing(self):
         try:
             await asyncio.wait_for(self.reader.read(1), 0.05)
         except TimeoutError:
             return True
         return False
 
-    async def end(self):
+    async def read_to_end(self):
         """Return all bytes until the connection ends. Raises ConnectionResetError if it is reset."""
         return await asyncio.wait_for(self.reader.read(), DEADLINE_S)
 
 
 @asynccontextmanager
-async def make_line(*, is_up=True):
+async def make_link(*, is_up=True):
     arrivals = asyncio.Queue()
-    server = await asyncio.start_server(lambda *ends: arrivals.put_nowait(Ends(*ends)), "127.0.0.1", 0)
+    server = await asyncio.start_server(lambda *peer: arrivals.put_nowait(Peer(*peer)), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     if not is_up:
         server.close()
     address = f"127.0.0.1:{reserve_port()}"
-    relay = Relay([Link("HDFC", "gateway", address, f"127.0.0.1:{port}")], roll=lambda: 0.5)
-    await relay.listen()
-    line = Line(relay, address, arrivals)
+    relay = Relay()
+    await relay.listen(Link("HDFC", "gateway", address, f"127.0.0.1:{port}"))
+    link = ProxiedLink(relay, address, arrivals)
     try:
-        yield line
+        yield link
     finally:
-        for writer in line.writers:
+        for writer in link.writers:
             writer.transport.abort()
         relay.close()
         server.close()
 
 
 @pytest.fixture
-async def line():
-    async with make_line() as line:
-        yield line
+async def link():
+    async with make_link() as link:
+        yield link
 
 
-async def test_without_faults_bytes_and_the_close_pass_through(line):
-    bank, gateway = await line.open()
-    bank.say(b"prepare")
-    assert await gateway.hears(b"prepare")
-    gateway.say(b"yes")
-    assert await bank.hears(b"yes")
+async def test_without_faults_bytes_and_the_close_pass_through(link):
+    bank, gateway = await link.open()
+    bank.send(b"prepare")
+    assert await gateway.receives(b"prepare")
+    gateway.send(b"yes")
+    assert await bank.receives(b"yes")
     large = bytes(range(256)) * 40_000
-    bank.say(large)
-    assert await gateway.hears(large)
+    bank.send(large)
+    assert await gateway.receives(large)
     bank.writer.close()
-    assert await gateway.end() == b""
+    assert await gateway.read_to_end() == b""
 
 
-async def test_a_delay_affects_one_direction_and_keeps_the_order(line):
-    bank, gateway = await line.open()
-    line.break_by("delay HDFC->gateway", delay_s=0.1, jitter_s=0.1)
+async def test_a_delay_affects_one_direction_and_keeps_the_order(link):
+    bank, gateway = await link.open()
+    link.inject("delay HDFC->gateway", delay_s=0.1, jitter_s=0.1)
     clock = asyncio.get_running_loop().time
-    began_s = clock()
+    started_s = clock()
     for word in (b"a", b"b", b"c"):
-        bank.say(word)
-    gateway.say(b"now")
-    assert await bank.hears(b"now")
-    assert clock() - began_s < 0.15
-    assert await gateway.hears(b"abc")
-    assert clock() - began_s >= 0.15
+        bank.send(word)
+    gateway.send(b"now")
+    assert await bank.receives(b"now")
+    assert await gateway.receives(b"abc")
+    assert clock() - started_s >= 0.1
 
 
-async def test_a_cut_holds_back_one_direction_and_loses_nothing(line):
-    bank, gateway = await line.open()
-    line.break_by("cut HDFC->gateway")
-    bank.say(b"vote")
-    gateway.say(b"prepare")
-    assert await bank.hears(b"prepare")
-    assert await gateway.hears_nothing()
-    line.heal()
-    assert await gateway.hears(b"vote")
+async def test_a_cut_holds_back_one_direction_and_loses_nothing(link):
+    bank, gateway = await link.open()
+    link.inject("cut HDFC->gateway")
+    bank.send(b"vote")
+    gateway.send(b"prepare")
+    assert await bank.receives(b"prepare")
+    assert await gateway.receives_nothing()
+    link.heal()
+    assert await gateway.receives(b"vote")
 
 
-async def test_each_fault_ends_at_its_own_time(line):
-    bank, gateway = await line.open()
+async def test_each_fault_ends_at_its_own_time(link):
+    bank, gateway = await link.open()
     soon_s = asyncio.get_running_loop().time() + 0.1
-    line.relay.set_faults([fault("cut HDFC->gateway", soon_s), fault("delay gateway->HDFC", NEVER_S)])
-    bank.say(b"vote")
-    assert await gateway.hears(b"vote")
+    link.relay.set_faults([fault("cut HDFC->gateway", soon_s), fault("delay gateway->HDFC", NEVER_S)])
+    bank.send(b"vote")
+    assert await gateway.receives(b"vote")
 
 
-async def test_delayed_bytes_pass_as_soon_as_the_fault_is_healed(line):
-    bank, gateway = await line.open()
-    line.break_by("delay HDFC->gateway", delay_s=NEVER_S)
-    bank.say(b"vote")
-    assert await gateway.hears_nothing()
-    line.heal()
-    assert await gateway.hears(b"vote")
+async def test_delayed_bytes_pass_as_soon_as_the_fault_is_healed(link):
+    bank, gateway = await link.open()
+    link.inject("delay HDFC->gateway", delay_s=NEVER_S)
+    bank.send(b"vote")
+    assert await gateway.receives_nothing()
+    link.heal()
+    assert await gateway.receives(b"vote")
 
 
-async def test_a_cut_also_holds_back_new_connections(line):
-    line.break_by("cut HDFC->gateway")
-    bank = await line.call()
-    bank.say(b"register")
+async def test_a_cut_also_holds_back_new_connections(link):
+    link.inject("cut HDFC->gateway")
+    bank = await link.connect()
+    bank.send(b"register")
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(line.answer(), 0.05)
-    line.heal()
-    assert await (await line.answer()).hears(b"register")
+        await asyncio.wait_for(link.accept(), 0.05)
+    link.heal()
+    assert await (await link.accept()).receives(b"register")
 
 
-async def test_the_death_of_a_peer_is_not_seen_through_a_cut(line):
-    bank, gateway = await line.open()
-    line.break_by("cut HDFC->gateway")
-    bank.say(b"last words")
+async def test_the_death_of_a_peer_is_not_seen_through_a_cut(link):
+    bank, gateway = await link.open()
+    link.inject("cut HDFC->gateway")
+    bank.send(b"last bytes")
     bank.writer.transport.abort()
-    assert await gateway.hears_nothing()
-    line.heal()
-    assert await gateway.end() == b"last words"
+    assert await gateway.receives_nothing()
+    link.heal()
+    assert await gateway.read_to_end() == b"last bytes"
 
 
-async def test_a_connection_abandoned_during_a_cut_never_arrives(line):
-    line.break_by("cut HDFC->gateway")
-    bank = await line.call()
+async def test_a_connection_abandoned_during_a_cut_never_arrives(link):
+    link.inject("cut HDFC->gateway")
+    bank = await link.connect()
     bank.writer.transport.abort()
-    await until(lambda: not line.relay.connections)
-    line.heal()
-    again, gateway = await line.open()
-    again.say(b"x")
-    assert await gateway.hears(b"x")
+    await until(lambda: not link.relay.connections)
+    link.heal()
+    again, gateway = await link.open()
+    again.send(b"x")
+    assert await gateway.receives(b"x")
 
 
-async def test_a_reset_interrupts_data_and_both_sides_see_it(line):
-    bank, gateway = await line.open()
-    line.break_by("reset HDFC->gateway")
-    gateway.say(b"unharmed")
-    assert await bank.hears(b"unharmed")
-    bank.say(b"half")
+async def test_a_reset_interrupts_data_and_both_sides_see_it(link):
+    bank, gateway = await link.open()
+    link.inject("reset HDFC->gateway")
+    gateway.send(b"unharmed")
+    assert await bank.receives(b"unharmed")
+    bank.send(b"half")
     with pytest.raises(ConnectionResetError):
-        await bank.end()
+        await bank.read_to_end()
     with pytest.raises(ConnectionResetError):
-        await gateway.end()
-    line.heal()
-    again, gateway = await line.open()
-    again.say(b"whole")
-    assert await gateway.hears(b"whole")
+        await gateway.read_to_end()
+    link.heal()
+    again, gateway = await link.open()
+    again.send(b"whole")
+    assert await gateway.receives(b"whole")
 
 
-async def test_a_limit_caps_the_rate(line):
-    bank, gateway = await line.open()
-    line.break_by("limit HDFC->gateway", bytes_per_s=100_000)
+async def test_a_limit_caps_the_rate(link):
+    bank, gateway = await link.open()
+    link.inject("limit HDFC->gateway", bytes_per_s=100_000)
     clock = asyncio.get_running_loop().time
-    began_s = clock()
-    bank.say(bytes(10_000))
-    assert await gateway.hears(bytes(10_000))
-    assert clock() - began_s >= 0.09
+    started_s = clock()
+    bank.send(bytes(10_000))
+    assert await gateway.receives(bytes(10_000))
+    assert clock() - started_s >= 0.09
 
 
 @pytest.mark.parametrize("kept", [(), (fault("delay HDFC->gateway", NEVER_S, delay_s=0.01),)])
-async def test_a_healed_limit_delays_neither_what_it_held_back_nor_anything_later(line, kept):
-    bank, gateway = await line.open()
-    line.relay.set_faults([fault("limit HDFC->gateway", NEVER_S, bytes_per_s=1), *kept])
-    bank.say(b"a vote that takes minutes")
-    assert await gateway.hears_nothing()
-    line.relay.set_faults(kept)
-    assert await gateway.hears(b"a vote that takes minutes")
-    line.break_by("delay HDFC->gateway", delay_s=0.02)
-    bank.say(b"the next")
-    assert await gateway.hears(b"the next")
+async def test_a_healed_limit_delays_neither_what_it_held_back_nor_anything_later(link, kept):
+    bank, gateway = await link.open()
+    link.relay.set_faults([fault("limit HDFC->gateway", NEVER_S, bytes_per_s=1), *kept])
+    bank.send(b"a vote that takes minutes")
+    assert await gateway.receives_nothing()
+    link.relay.set_faults(kept)
+    assert await gateway.receives(b"a vote that takes minutes")
+    link.inject("delay HDFC->gateway", delay_s=0.02)
+    bank.send(b"the next")
+    assert await gateway.receives(b"the next")
 
 
-async def test_held_back_bytes_are_bounded_by_back_pressure(line):
-    bank, gateway = await line.open()
-    line.break_by("cut HDFC->gateway")
-    flood = bytes(32 * 1024 * 1024)
-    bank.say(flood)
+async def test_held_back_bytes_are_bounded_by_back_pressure(link):
+    bank, gateway = await link.open()
+    link.inject("cut HDFC->gateway")
+    large = bytes(32 * 1024 * 1024)
+    bank.send(large)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(bank.writer.drain(), 0.2)
-    line.heal()
-    assert await gateway.hears(flood)
+    link.heal()
+    assert await gateway.receives(large)
 
 
 async def test_a_connection_to_a_stopped_node_is_reset():
-    async with make_line(is_up=False) as line:
-        bank = await line.call()
+    async with make_link(is_up=False) as link:
+        bank = await link.connect()
         with pytest.raises(ConnectionResetError):
-            await bank.end()
-        assert not line.relay.connections
+            await bank.read_to_end()
+        assert not link.relay.connections

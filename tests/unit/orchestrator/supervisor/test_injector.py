@@ -130,7 +130,7 @@ def passes(cluster, name):
 
 def find_proxy(cluster):
     children = psutil.Process(cluster.supervisors[0].pid).children()
-    return next(child for child in children if "orchestrator.proxy.proxy" in words_of(child))
+    return next(child for child in children if "orchestrator.proxy.relay" in words_of(child))
 
 
 @pytest.mark.cluster

@@ -1,4 +1,4 @@
-"""Write a payment history for a cluster that has not started yet: ``python -m nodes.preload --help``.
+"""Write a payment history for a cluster that has not started yet: ``python -m nodes.recovery.preload --help``.
 
 Used to measure what a long history costs. Everything goes through the rules and stores that the
 gateway and the banks use, so the files end up as they would have written them: decisions in
@@ -130,7 +130,7 @@ def _name_payees(count: int) -> list[str]:
 
 def _parse_flags() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m nodes.preload",
+        prog="python -m nodes.recovery.preload",
         description="Fill the databases of a cluster that has not started yet with past payments.",
         epilog="The payers are the users in the accounts files, which must all list the same users.",
     )
