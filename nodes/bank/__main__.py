@@ -1,13 +1,16 @@
 """Start a bank: ``python -m nodes.bank --help`` lists everything it needs."""
 
-import argparse
 import asyncio
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
+
+import click
 
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
@@ -18,8 +21,8 @@ from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.provisioning import AccountsDiffer, Opener, parse_part, split_accounts
 from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
-from nodes.common.parent_watch import end_with_parent
-from nodes.common.process import add_node_flags, parse_address, run_node, run_or_die, tls_files
+from nodes.common.parent_watch import exit_with_parent
+from nodes.common.process import FILE, NodeOptions, node_options, parse_address, run_node, run_or_die
 from nodes.common.tasks import cancel_all
 from nodes.rpc.failed_handshakes import FailedHandshakes
 from nodes.rpc.node_service import NodeService
@@ -34,41 +37,54 @@ from nodes.telemetry.logs import EventLog, log_contradiction, open_event_log
 _GRACE_S = 2.0
 
 
-def main() -> int:
-    """Run a bank until it is told to stop; return the exit code."""
-    flags = _parse_flags()
-    enable_storage_failpoints(flags.crash_points)
-    failpoint("bank.start.before-parent-watch")
-    end_with_parent(flags.lifeline_fd)
-    return run_node(lambda told: _serve(flags, told))
+@dataclass(frozen=True, kw_only=True)
+class BankOptions(NodeOptions):
+    """A bank's command line."""
+
+    name: str
+    advertise: str | None
+    gateway: str
+    accounts: Path
 
 
-def _parse_flags() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m nodes.bank",
-        description="A bank: keeps its customers' books and takes part in payments that a gateway coordinates.",
-        epilog="The bank registers with the gateway by itself and serves until SIGTERM stops it.",
-    )
-    parser.add_argument("--name", type=_parse_name, required=True, help=f"the bank's name: {BANK_NAME_RULE}")
-    parser.add_argument(
-        "--advertise", type=parse_address, help="host:port at which the gateway reaches this bank, if not --listen"
-    )
-    parser.add_argument("--gateway", type=parse_address, required=True, help="host:port of the gateway")
-    parser.add_argument(
-        "--accounts",
-        type=Path,
-        required=True,
-        help='JSON file of accounts to open: {"currency": "INR", "accounts": {"alice": 500000}} in minor units;'
-        " existing accounts keep their balance",
-    )
-    add_node_flags(parser)
-    flags = parser.parse_args()
+def _parse_name(text: str) -> str:
+    if not is_bank_name(text):
+        raise ValueError(f"{text!r} cannot be a bank's name: {BANK_NAME_RULE}")
+    return text
+
+
+@click.command()
+@click.option("--name", type=_parse_name, metavar="NAME", required=True, help=f"Name: {BANK_NAME_RULE}.")
+@click.option(
+    "--advertise",
+    type=parse_address,
+    metavar="HOST:PORT",
+    help="Address at which the gateway reaches this bank, if it differs from --listen.",
+)
+@click.option("--gateway", type=parse_address, metavar="HOST:PORT", required=True, help="Address of the gateway.")
+@click.option(
+    "--accounts",
+    type=FILE,
+    required=True,
+    help='Accounts to open, in minor units: {"currency": "INR", "accounts": {"alice": 500000}}.'
+    " Existing accounts keep their balance.",
+)
+@node_options
+def main(**options: Any) -> None:
+    """Run a bank, which keeps a ledger and takes part in the payments that a gateway coordinates.
+
+    The bank registers with the gateway by itself, and serves until SIGTERM.
+    """
+    flags = BankOptions(**options)
     if flags.advertise is None and _is_every_address(flags.listen):
-        parser.error(
+        raise click.UsageError(
             f"--advertise is needed: at {flags.listen} the gateway would reach itself;"
             " give the host:port at which it reaches this bank"
         )
-    return flags
+    enable_storage_failpoints(flags.failpoints)
+    failpoint("bank.start.before-parent-watch")
+    exit_with_parent(flags.lifeline_fd)
+    sys.exit(run_node(lambda told: _serve(flags, told)))
 
 
 def _is_every_address(address: str) -> bool:
@@ -79,14 +95,8 @@ def _is_every_address(address: str) -> bool:
         return False
 
 
-def _parse_name(text: str) -> str:
-    if not is_bank_name(text):
-        raise argparse.ArgumentTypeError(f"{text!r} cannot be a bank's name: {BANK_NAME_RULE}")
-    return text
-
-
-async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
-    tls = load_server_tls(tls_files(flags), kind=PeerKind.BANK, name=flags.name)
+async def _serve(flags: BankOptions, told: asyncio.Event) -> None:
+    tls = load_server_tls(flags.tls_files, kind=PeerKind.BANK, name=flags.name)
     parts = split_accounts(flags.accounts)
     currency = parse_part(flags.accounts, parts[0]).currency
     log = open_event_log(flags.log, flags.name)
@@ -114,7 +124,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
         yield from opener.compare(parts)
 
     server.watch.add(reread_accounts, flags.accounts)
-    server.watch.written = (audit,)
+    server.watch.outputs = (audit,)
     guard_database(server.watch, flags.database, store.copy_to)
     server.add(bank_pb2_grpc.add_BankServiceServicer_to_server, service)
     auditing = AuditService(store.chain, loop.standings.find, service.read_records, store.resume_checkpoints)
@@ -185,4 +195,4 @@ class BankStatus:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

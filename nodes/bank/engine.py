@@ -11,7 +11,7 @@ from nodes.audit.service import SnapshotCache, SnapshotState
 from nodes.bank.authorization import Grants
 from nodes.bank.batch import Event, Opened, Received, Said, process_batch
 from nodes.bank.codec import decisions_from_proto, prepares_from_proto, snapshot_to_proto
-from nodes.common.batch_queue import Inbox
+from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Ledger
 from nodes.core.models import Contradiction
@@ -35,7 +35,7 @@ class BankEngine:
         self._store = store
         self._grants = grants
         self._report = report
-        self._inbox: Inbox[Event] = Inbox()
+        self._inbox: BatchQueue[Event] = BatchQueue()
         self.standings = SnapshotCache()
 
     async def run(self) -> None:

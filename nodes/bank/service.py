@@ -10,7 +10,7 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank.batch import knows_committed
 from nodes.bank.codec import write_entry, write_hold
 from nodes.bank.engine import BankEngine
-from nodes.common.batch_queue import Inbox
+from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Account
 from nodes.core.soundness import EPOCH_MAX, Unsound
@@ -33,7 +33,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     def __init__(
         self, bank: str, loop: BankEngine, store: BankStore, ask_gateway: Callable[[], Awaitable[tuple[int, int]]]
     ) -> None:
-        self._answers: list[Inbox[pb.TransactResponse | None]] = []
+        self._answers: list[BatchQueue[pb.TransactResponse | None]] = []
         self._is_leaving = False
         self.has_met = asyncio.Event()
         """Set once the gateway has connected for the first time."""
@@ -51,7 +51,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self, request_iterator: AsyncIterator[pb.TransactRequest], context: Context
     ) -> AsyncIterator[pb.TransactResponse]:
         """Pass the stream's messages to the loop; send back each turn's answers."""
-        answers: Inbox[pb.TransactResponse | None] = Inbox()
+        answers: BatchQueue[pb.TransactResponse | None] = BatchQueue()
         failpoint("bank.gateway-stream.opened")
         self._loop.open_stream(answers.put)
         reading = asyncio.create_task(self._read(request_iterator, answers))
@@ -84,7 +84,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             answers.put(None)
 
     async def _read(
-        self, requests: AsyncIterator[pb.TransactRequest], answers: Inbox[pb.TransactResponse | None]
+        self, requests: AsyncIterator[pb.TransactRequest], answers: BatchQueue[pb.TransactResponse | None]
     ) -> int:
         """Read all messages; return how many there were, each of which gets one answer."""
         taken = 0

@@ -1,1 +1,1 @@
-"""What every node shares: process start-up, errors, failpoints and file reloading."""
+"""What every node shares: process life cycle, errors, failpoints, file reloading, queues and limits."""

@@ -1,7 +1,7 @@
-"""Natural batching: each turn takes everything that arrived during the previous one.
+"""The queue behind group commit: each batch takes everything that arrived while the previous one was processed.
 
-There is no timer and no threshold. An idle node answers the first message at once, and a busy one finds its next
-batch waiting when it returns from the disk.
+There is no timer and no threshold. An idle node handles the first item at once, and a busy node finds its next
+batch waiting when its commit returns.
 """
 
 import asyncio
@@ -11,43 +11,45 @@ from typing import Generic, TypeVar
 Item = TypeVar("Item")
 
 
-class Inbox(Generic[Item]):
-    """Items that have arrived and wait for the next turn. For one event loop and one consumer."""
+class BatchQueue(Generic[Item]):
+    """A first-in, first-out queue that is drained whole. For one event loop and one consumer."""
 
     def __init__(self) -> None:
         self._items: list[Item] = []
-        self._gathered = asyncio.Event()
+        self._not_empty = asyncio.Event()
 
     def __len__(self) -> int:
         return len(self._items)
 
     def put(self, item: Item) -> None:
-        """Add one item. Items are taken in arrival order."""
+        """Append one item."""
         if not self._items:
-            self._gathered.set()
+            self._not_empty.set()
         self._items.append(item)
 
     def extend(self, items: Iterable[Item]) -> None:
-        """Add several items, which stay together."""
+        """Append several items, which end up in the same batch."""
         self._items.extend(items)
         if self._items:
-            self._gathered.set()
+            self._not_empty.set()
 
     async def take(self) -> list[Item]:
-        """Wait until there is an item, and return all of them."""
-        await self._gathered.wait()
+        """Wait until the queue has an item, then remove and return all items."""
+        await self._not_empty.wait()
         items, self._items = self._items, []
-        self._gathered.clear()
+        self._not_empty.clear()
         return items
 
-    async def batches(self, let_gather: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[list[Item]]:
-        """Yield the items of each turn, forever, and let the loop run in between.
+    async def batches(
+        self, commit_delay: Callable[[], Awaitable[None]] | None = None
+    ) -> AsyncIterator[list[Item]]:
+        """Yield batches forever, and let other tasks run between them.
 
-        ``let_gather`` is awaited once there is an item, and may wait for more to arrive.
+        ``commit_delay`` is awaited once a batch has its first item, and may wait for more to arrive.
         """
         while True:
-            if let_gather is not None:
-                await self._gathered.wait()
-                await let_gather()
+            if commit_delay is not None:
+                await self._not_empty.wait()
+                await commit_delay()
             yield await self.take()
             await asyncio.sleep(0)

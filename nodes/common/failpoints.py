@@ -1,13 +1,11 @@
-"""Named places where a test makes this process die, fail or stall, between any two steps that matter.
+"""Failpoints: named places in the code where a test can make the process die, fail or stall.
 
-`failpoint` does nothing unless `obey` told this process at its start which file its orders come in. Nodes get that
-file by the flag --crash-points, which only a cluster with the profile test passes. Neither the environment nor the
-network can enable it.
+`failpoint` does nothing unless `enable_failpoints` was given a trigger file at start-up. Nodes get that file from
+the option --failpoints, which only a cluster with the test profile passes. Neither the environment nor the network
+can enable failpoints.
 
-An order is a small file. It strikes once, or twice if it says so: this process and the next of its name. A process
-removes the file before it carries out the order, so the order never strikes again, however the process ends. It
-also expires at the time written in it, so a forgotten order does no harm later. All points are described in
-`orchestrator.chaos.crash_registry`.
+A process renames the trigger file before it acts, so a trigger fires once, however the process ends. A trigger
+also expires, so that a forgotten one does no harm. The orchestrator's chaos package lists all failpoints.
 """
 
 import json
@@ -18,134 +16,114 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-_STRUCK = ".struck"
+_FIRED_SUFFIX = ".fired"
 
 
-class CrashPointReached(Exception):
+class FailpointError(Exception):
     """Raised by the action ``raise``."""
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
-    """Do ``action`` when a process reaches ``point`` for the ``hit``-th time, until ``until_s`` (since 1970)."""
+class Trigger:
+    """Perform ``action`` on reaching ``point`` for the ``hit``-th time, until Unix time ``until_s``."""
 
     number: str
-    """Identifies this order. Each order counts its own hits, in each process."""
+    """Identifies the trigger. Each process counts the hits of each trigger from zero."""
     point: str
     action: str
+    """One of kill, kill-twice, raise, sleep, full, io-error and commit-then-error."""
     hit: int
     until_s: float
     sleep_s: float = 0.0
 
 
-def give_order(path: Path, order: Order) -> None:
-    """Give the processes that obey ``path`` this order, in place of any other."""
+def arm_failpoint(path: Path, trigger: Trigger) -> None:
+    """Write ``trigger`` to the trigger file at ``path``, replacing any other."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    path.with_suffix(_STRUCK).unlink(missing_ok=True)
-    beside = path.with_suffix(".new")
-    beside.write_text(json.dumps(asdict(order)))
-    beside.replace(path)
+    path.with_suffix(_FIRED_SUFFIX).unlink(missing_ok=True)
+    temporary = path.with_suffix(".new")
+    temporary.write_text(json.dumps(asdict(trigger)))
+    temporary.replace(path)
 
 
-def take_back(path: Path) -> None:
-    """Remove the order, and the trace of one that was carried out."""
+def disarm_failpoint(path: Path) -> None:
+    """Remove the trigger at ``path``, whether or not it has fired."""
     path.unlink(missing_ok=True)
-    path.with_suffix(_STRUCK).unlink(missing_ok=True)
+    path.with_suffix(_FIRED_SUFFIX).unlink(missing_ok=True)
 
 
-def struck_at_s(path: Path) -> float | None:
-    """Return when the last order was carried out, in seconds since 1970; None if it was not."""
+def fired_at_s(path: Path) -> float | None:
+    """Return the Unix time at which the trigger at ``path`` fired, or None if it has not."""
     try:
-        # Renaming the file set this time, and nothing has changed it since.
-        return path.with_suffix(_STRUCK).stat().st_ctime
+        # Renaming the file set its ctime.
+        return path.with_suffix(_FIRED_SUFFIX).stat().st_ctime
     except FileNotFoundError:
         return None
 
 
-def obey(path: Path | None) -> None:
-    """Take orders from ``path`` from now on; from nowhere if it is None."""
-    global _look  # noqa: PLW0603 - one process, one source of orders
-    _look = None if path is None else _Obeyed(path).look
+def enable_failpoints(path: Path | None) -> None:
+    """Make this process follow the trigger file at ``path``. None disables failpoints."""
+    global _on_failpoint  # noqa: PLW0603 - a process has one trigger file
+    _on_failpoint = None if path is None else _TriggerFile(path).check
 
 
-def takes_orders() -> bool:
-    """Return whether this process may be told to crash. Some points need another way of doing things."""
-    return _look is not None
+def failpoints_enabled() -> bool:
+    """Return whether this process follows a trigger file."""
+    return _on_failpoint is not None
 
 
 def failpoint(point: str) -> None:
-    """Mark that the process has reached ``point``."""
-    if _look is not None:
-        _look(point)
+    """Mark that the process has reached ``point``, and fire the trigger for it if one is armed."""
+    if _on_failpoint is not None:
+        _on_failpoint(point)
 
 
-_look: Callable[[str], None] | None = None
+_on_failpoint: Callable[[str], None] | None = None
 
 
-class _Obeyed:
+class _TriggerFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._number = ""
         self._hits = 0
 
-    def look(self, point: str) -> None:
+    def check(self, point: str) -> None:
         try:
-            order = Order(**json.loads(self._path.read_bytes()))
+            trigger = Trigger(**json.loads(self._path.read_bytes()))
         except FileNotFoundError:
             return
-        if order.point != point or time.time() > order.until_s:
+        if trigger.point != point or time.time() > trigger.until_s:
             return
-        if order.number != self._number:
-            self._number, self._hits = order.number, 0
+        if trigger.number != self._number:
+            self._number, self._hits = trigger.number, 0
         self._hits += 1
-        if self._hits < order.hit:
+        if self._hits < trigger.hit:
             return
-        if order.action == "kill-twice":
-            # The next process of this name dies here as well.
-            give_order(self._path, replace(order, action="kill", hit=1))
-            _kill(order)
-        if self._claim():
-            _ACTIONS[order.action](order)
-
-    def _claim(self) -> bool:
+        if trigger.action == "kill-twice":
+            # The restarted process dies at the same point.
+            arm_failpoint(self._path, replace(trigger, action="kill", hit=1))
+            os.kill(os.getpid(), signal.SIGKILL)
         try:
-            self._path.rename(self._path.with_suffix(_STRUCK))
+            self._path.rename(self._path.with_suffix(_FIRED_SUFFIX))
         except FileNotFoundError:
-            return False  # another process of the same name was first
-        return True
+            return  # another process that follows this file fired the trigger first
+        _fire(trigger)
 
 
-def _kill(_: Order) -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
+def _fire(trigger: Trigger) -> None:
+    import apsw  # noqa: PLC0415 - the supervisor has failpoints too, and should not load SQLite at start-up
 
-
-def _raise(order: Order) -> None:
-    raise CrashPointReached(order.point)
-
-
-def _sleep(order: Order) -> None:
-    time.sleep(order.sleep_s)
-
-
-def _full(order: Order) -> None:
-    import apsw  # noqa: PLC0415 - the supervisor has no database
-
-    raise apsw.FullError(f"database or disk is full, at {order.point}")
-
-
-def _io_error(order: Order) -> None:
-    import apsw  # noqa: PLC0415 - the supervisor has no database
-
-    raise apsw.IOError(f"disk I/O error, at {order.point}")
-
-
-_ACTIONS: dict[str, Callable[[Order], None]] = {
-    "kill": _kill,
-    "raise": _raise,
-    "sleep": _sleep,
-    "full": _full,
-    "io-error": _io_error,
-    # The same error, but after the commit was made: the caller cannot know that.
-    "commit-then-error": _io_error,
-}
-"""The possible actions. The last three only make sense where a store writes."""
+    match trigger.action:
+        case "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "sleep":
+            time.sleep(trigger.sleep_s)
+        case "raise":
+            raise FailpointError(trigger.point)
+        case "full":
+            raise apsw.FullError(f"database or disk is full, at {trigger.point}")
+        # The two differ only in where they are armed: the second follows a commit, which the caller cannot know.
+        case "io-error" | "commit-then-error":
+            raise apsw.IOError(f"disk I/O error, at {trigger.point}")
+        case _:
+            raise ValueError(f"unknown failpoint action {trigger.action!r}")

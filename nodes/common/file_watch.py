@@ -1,8 +1,7 @@
-"""Rereads files that change while a node runs, and keeps the previous contents when the new ones are unusable.
+"""Hot reload of files that change while a node runs, by polling their metadata several times a second.
 
-No notification is needed: a node looks at its files several times a second (one system call each) and loads what
-is new. An unusable file changes nothing. It is logged, and remains a warning in the node's status until it is
-fixed.
+An invalid file changes nothing: its previous contents stay in use, and the node's status shows a warning until the
+file is fixed.
 """
 
 import asyncio
@@ -10,96 +9,104 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Protocol
 
 from nodes.common.errors import ConfigError, TransientError
 
-LOOK_EVERY_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 _DONE = object()
 
-Stamps = tuple[tuple[int, int, int] | None, ...]
-"""Identifies the versions of files: inode, time of last change (also of the mode) and size; None if missing."""
+FileVersions = tuple[tuple[int, int, int] | None, ...]
+"""For each file its inode, ctime (which a change of mode also updates) and size, or None if it is missing."""
+
+Reload = Callable[[], Iterator[None] | None]
+"""Loads changed files, and raises `ConfigError` if they are invalid.
+
+A reload that would block the event loop for too long is a generator. Each poll advances it by one step.
+"""
 
 
-def stamp_files(*paths: Path) -> Stamps:
-    """Return a value that changes when one of the files does."""
-    return tuple(map(_stamp, paths))
+def file_versions(*paths: Path) -> FileVersions:
+    """Return a value that changes whenever one of the files does."""
+    return tuple(map(_version, paths))
 
 
-def _stamp(path: Path) -> tuple[int, int, int] | None:
+def _version(path: Path) -> tuple[int, int, int] | None:
     try:
-        found = path.stat()
+        stat = path.stat()
     except OSError:
         return None
-    return found.st_ino, found.st_ctime_ns, found.st_size
+    return stat.st_ino, stat.st_ctime_ns, stat.st_size
+
+
+class OutputFile(Protocol):
+    """A file that a node writes, and whose failure does not stop the node."""
+
+    @property
+    def error(self) -> str:
+        """Why the file cannot be written; empty if it can."""
 
 
 @dataclass(slots=True)
 class _Watched:
     paths: tuple[Path, ...]
-    reread: Callable[[], Iterator[None] | None]
-    stamps: Stamps | None = None
-    left: Iterator[None] | None = None
-    """The remaining work for the latest change."""
-    fault: str = ""
+    reload: Reload
+    versions: FileVersions | None = None
+    remaining_steps: Iterator[None] | None = None
+    error: str = ""
 
 
 class FileWatch:
-    """The files of one process. ``report`` is called with each fault when it is found."""
+    """The watched files of one process. ``on_error`` is called once with each new error message."""
 
-    def __init__(self, report: Callable[[str], None]) -> None:
-        self.written: Sequence[Any] = ()
-        """Files that are written, not read. Their ``fault`` is reported too when one cannot be written."""
-        self._report = report
+    def __init__(self, on_error: Callable[[str], None]) -> None:
+        self.outputs: Sequence[OutputFile] = ()
+        """Files whose write errors are included in `errors`."""
+        self._on_error = on_error
         self._watched: list[_Watched] = []
 
     @property
-    def faults(self) -> list[str]:
-        """Files that are unusable, whose previous contents stay in use, and files that cannot be written."""
-        return [file.fault for file in (*self._watched, *self.written) if file.fault]
+    def errors(self) -> list[str]:
+        """A message for each watched file that is invalid, and for each output that cannot be written."""
+        errors = [watched.error for watched in self._watched] + [output.error for output in self.outputs]
+        return [error for error in errors if error]
 
-    def add(
-        self,
-        reread: Callable[[], Iterator[None] | None],
-        *paths: Path,
-        read: Stamps | None = None,
-    ) -> None:
-        """Call ``reread`` when one of ``paths`` has changed. It raises `ConfigError` if they are not usable.
+    def add(self, reload: Reload, *paths: Path, loaded: FileVersions | None = None) -> None:
+        """Call ``reload`` whenever one of ``paths`` changes.
 
-        The first look calls it too, since the files may have changed since they were first read, unless ``read``
-        has their stamps from before that. Work that would block a node for too long is a generator: each look
-        advances it to its next ``yield``.
+        The first poll calls it too, because the files may have changed since start-up, unless ``loaded`` gives
+        their versions from before they were first loaded.
         """
-        self._watched.append(_Watched(paths, reread, read))
+        self._watched.append(_Watched(paths, reload, loaded))
 
-    def look(self) -> bool:
-        """Reread what has changed since the last look; return whether that is finished."""
+    def poll(self) -> bool:
+        """Reload the files that have changed. Return False if a reload has steps left."""
         for watched in self._watched:
-            stamps = stamp_files(*watched.paths)
-            has_changed = stamps != watched.stamps
-            if not has_changed and watched.left is None:
+            versions = file_versions(*watched.paths)
+            has_changed = versions != watched.versions
+            if not has_changed and watched.remaining_steps is None:
                 continue
-            # Before reading: changes during the read are seen by the next look.
-            watched.stamps = stamps
+            # Recorded before the reload, so that the next poll sees a change made during it.
+            watched.versions = versions
             try:
                 if has_changed:
-                    watched.left = watched.reread()
-                if watched.left is None or next(watched.left, _DONE) is _DONE:
-                    watched.left, watched.fault = None, ""
+                    watched.remaining_steps = watched.reload()
+                if watched.remaining_steps is None or next(watched.remaining_steps, _DONE) is _DONE:
+                    watched.remaining_steps, watched.error = None, ""
             except ConfigError as error:
-                is_known = watched.fault == str(error)
-                watched.left, watched.fault = None, str(error)
+                is_new = watched.error != str(error)
+                watched.remaining_steps, watched.error = None, str(error)
                 if isinstance(error, TransientError):
-                    watched.stamps = None  # the next look tries again
-                if not is_known:
-                    self._report(watched.fault)
-        return all(watched.left is None for watched in self._watched)
+                    watched.versions = None  # the next poll retries
+                if is_new:
+                    self._on_error(watched.error)
+        return all(watched.remaining_steps is None for watched in self._watched)
 
     async def run(self) -> None:
-        """Look several times a second, until cancelled; while work remains, use half of the time for it."""
-        rest_s = LOOK_EVERY_S
+        """Poll until cancelled. An unfinished reload gets half of the event loop's time."""
+        delay_s = POLL_INTERVAL_S
         while True:
-            await asyncio.sleep(rest_s)
-            began_s = time.monotonic()
-            rest_s = LOOK_EVERY_S if self.look() else time.monotonic() - began_s
+            await asyncio.sleep(delay_s)
+            started_s = time.monotonic()
+            delay_s = POLL_INTERVAL_S if self.poll() else time.monotonic() - started_s

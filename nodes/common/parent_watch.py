@@ -1,11 +1,10 @@
-"""Ends a node when its starter is gone, for whatever reason.
+"""Makes a process exit when its parent dies, so that a killed supervisor leaves no orphans.
 
-There are two mechanisms, since each has a gap: the kernel's parent-death signal (Linux only, and tied to the
-thread that started the node), and a pipe whose other end only the starter holds, so it closes when the starter
-dies.
+Two mechanisms are combined, because each has a gap. The kernel's parent-death signal exists only on Linux, and is
+tied to the thread that started the process. The lifeline, a pipe whose write end only the parent holds, closes
+when the parent dies, but a stopped process does not notice that.
 """
 
-import argparse
 import ctypes
 import os
 import signal
@@ -16,8 +15,8 @@ from contextlib import suppress
 _PR_SET_PDEATHSIG = 1
 
 
-def end_with_parent(lifeline_fd: int | None) -> None:
-    """Tie this process to its parent. Call this first, in the main thread."""
+def exit_with_parent(lifeline_fd: int | None) -> None:
+    """Exit when the parent dies. Call this first, in the main thread. Does nothing without a lifeline."""
     if lifeline_fd is None:
         return
     os.set_inheritable(lifeline_fd, False)
@@ -27,20 +26,20 @@ def end_with_parent(lifeline_fd: int | None) -> None:
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
             os._exit(0)
-    threading.Thread(target=_end_at_eof, args=(lifeline_fd,), daemon=True, name="lifeline").start()
+    threading.Thread(target=_exit_at_eof, args=(lifeline_fd,), daemon=True, name="lifeline").start()
 
 
-def _end_at_eof(lifeline_fd: int) -> None:
-    with suppress(OSError):  # a pipe that cannot be read means that the starter is gone, too
+def _exit_at_eof(lifeline_fd: int) -> None:
+    with suppress(OSError):  # an unreadable pipe also means that the parent is gone
         while os.read(lifeline_fd, 1):
             pass
     os._exit(0)
 
 
 def parse_descriptor(text: str) -> int:
-    """Return the number of a descriptor that the starter left open for this process."""
+    """Return the number of an inherited file descriptor. Raises ValueError unless it is open."""
     try:
         os.fstat(int(text))
     except (ValueError, OverflowError, OSError):
-        raise argparse.ArgumentTypeError(f"{text!r} is not an open descriptor") from None
+        raise ValueError(f"{text!r} is not an open descriptor") from None
     return int(text)

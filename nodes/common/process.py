@@ -1,127 +1,172 @@
-"""The command line and life cycle of a node's process, the same for every program.
+"""The command line and life cycle that the processes of all nodes share.
 
-Exit codes: 0 stopped on request; 2 wrong flags; `EXIT_UNUSABLE` when a restart would not help; `EXIT_LATER` when
-it will help once the cause is gone (port or database in use, disk full or failing, certificate expired, clock
-wrong); anything else is a crash.
+Exit codes tell the supervisor whether a restart can help:
+
+    ==================  ==========================================================================
+    0                   stopped by SIGTERM or SIGINT
+    2                   invalid options
+    `EXIT_CONFIG`       an operator must fix something first
+    `EXIT_TEMPFAIL`     retry later: port or database in use, disk full, certificate not yet valid
+    any other           crashed
+    ==================  ==========================================================================
+
+Source: sysexits.h.
 """
 
-import argparse
 import asyncio
+import errno
+import gc
 import os
 import re
 import resource
 import signal
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, TypeVar
+
+import apsw
+import click
 
 from interbank.names import is_address
 from interbank.tls import TlsFiles
-from nodes.common.errors import ConfigError, TransientError, complain
-from nodes.common.gc_tuning import spare_the_collector
+from nodes.common.errors import ConfigError, TransientError, print_error
 from nodes.common.parent_watch import parse_descriptor
-from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse, is_disk_failure
 
-EXIT_UNUSABLE = 78
-EXIT_LATER = 75
 EXIT_CRASHED = 70
+EXIT_TEMPFAIL = 75
+EXIT_CONFIG = 78
 
-_RECOVER = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
 _DURATION = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)(?P<unit>ms|s|m)")
 _DURATION_MIN_S = 0.001
 _DURATION_MAX_S = 24 * 60 * 60.0
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+_GC_THRESHOLDS = 100_000, 20, 50
+"""Payments create no reference cycles, but so many objects that the defaults cost a sixth of the CPU time."""
+
+Command = TypeVar("Command", bound=Callable[..., object])
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds of ``500ms``, ``2s`` or ``1m``; at least 1 ms and at most a day."""
+    """Return the seconds of ``500ms``, ``2s`` or ``1m``. Raises ValueError unless it is 1 ms to one day."""
     match = _DURATION.fullmatch(text)
     if match is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a duration; write it like 500ms, 2s or 1m")
+        raise ValueError(f"{text!r} is not a duration; write it like 500ms, 2s or 1m")
     duration_s = float(match["number"]) * _SECONDS[match["unit"]]
     if not _DURATION_MIN_S <= duration_s <= _DURATION_MAX_S:
-        raise argparse.ArgumentTypeError(f"{text!r} is out of bounds; write a duration of 1ms to 1440m")
+        raise ValueError(f"{text!r} is out of range; write a duration of 1ms to 1440m")
     return duration_s
 
 
 def parse_address(text: str) -> str:
-    """Return an address of the form host:port."""
+    """Return ``text``. Raises ValueError unless it has the form host:port."""
     if not is_address(text):
-        raise argparse.ArgumentTypeError(f"{text!r} is not host:port with a port of 1 to 65535")
+        raise ValueError(f"{text!r} is not host:port with a port of 1 to 65535")
     return text
 
 
-def add_node_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the flags that every node is started with."""
-    parser.add_argument("--listen", type=parse_address, required=True, help="host:port to listen on")
-    parser.add_argument("--database", type=Path, required=True, help="SQLite file, created if missing")
-    parser.add_argument("--ca", type=Path, required=True, help="certificate of the cluster's authority (PEM)")
-    parser.add_argument("--certificate", type=Path, required=True, help="this node's certificate (PEM)")
-    parser.add_argument(
-        "--key", type=Path, required=True, help="its private key (PEM), readable only by its owner"
-    )
-    parser.add_argument("--revoked", type=Path, help="JSON file that lists whose certificates are revoked")
-    parser.add_argument("--log", type=Path, required=True, help="file for JSON lines")
-    parser.add_argument("--audit", type=Path, required=True, help="file for JSON lines on who did what")
-    parser.add_argument("--instance", default="", help="the starter's name for this process; shown in its status")
-    parser.add_argument(
-        "--lifeline-fd", type=parse_descriptor, help="descriptor of a pipe; the node exits when it closes"
-    )
-    parser.add_argument(
-        "--crash-points", type=Path, help="file that says where to crash; for tests of clusters without real money"
-    )
+FILE = click.Path(path_type=Path, readable=False)
+"""The type of an option that names a file. The code that opens the file reports what is wrong with it."""
 
 
-def tls_files(flags: argparse.Namespace) -> TlsFiles:
-    """Return the paths of the certificate files given by the flags."""
-    return TlsFiles(flags.ca, flags.certificate, flags.key, flags.revoked)
+@dataclass(frozen=True, kw_only=True)
+class NodeOptions:
+    """The values of `node_options`. Each node subclasses this with the values of its own options."""
+
+    listen: str
+    database: Path
+    ca: Path
+    certificate: Path
+    key: Path
+    revoked: Path | None
+    log: Path
+    audit: Path
+    instance: str
+    lifeline_fd: int | None
+    failpoints: Path | None
+
+    @property
+    def tls_files(self) -> TlsFiles:
+        """The node's certificate files."""
+        return TlsFiles(self.ca, self.certificate, self.key, self.revoked)
+
+
+_NODE_OPTIONS = (
+    click.option("--listen", type=parse_address, metavar="HOST:PORT", required=True, help="Address to listen on."),
+    click.option("--database", type=FILE, required=True, help="SQLite database; created if missing."),
+    click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
+    click.option("--certificate", type=FILE, required=True, help="This node's certificate (PEM)."),
+    click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
+    click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
+    click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines)."),
+    click.option("--audit", type=FILE, required=True, help="Audit log (JSON lines)."),
+    click.option("--instance", default="", help="An id for this process, which its status reports."),
+    click.option("--lifeline-fd", type=parse_descriptor, metavar="FD", help="Exit when this pipe is closed."),
+    click.option("--failpoints", type=FILE, help="Trigger file for failpoints. For test clusters only."),
+)
+
+
+def node_options(command: Command) -> Command:
+    """Add the options that every node has to a click command."""
+    for option in reversed(_NODE_OPTIONS):
+        command = option(command)
+    return command
 
 
 def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
-    """Run a node until SIGTERM or SIGINT sets the event that ``serve`` is given; return the exit code.
+    """Run ``serve``, and return the exit code. SIGTERM and SIGINT set the event that it receives.
 
-    Errors that a person can fix are one line on stderr.
+    An error that an operator can fix is reported as one line on stderr. Any other exception propagates.
     """
-    # A core dump would contain the keys of this process, and the passwords of its users.
+    # A core dump would contain private keys and passwords.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    spare_the_collector()
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_GC_THRESHOLDS)
     try:
-        asyncio.run(_serve_until_told(serve))
-    except (TransientError, DatabaseInUse) as error:
-        return _complain(error, EXIT_LATER)
+        asyncio.run(_serve_until_signal(serve))
     except Exception as error:
-        if is_disk_failure(error):
-            return _complain(error, EXIT_LATER)
-        if not isinstance(error, (ConfigError, DatabaseError)):
-            raise
-        return _complain(f"{error}{_RECOVER}" if isinstance(error, CorruptDatabase) else error, EXIT_UNUSABLE)
+        if isinstance(error, TransientError) or is_disk_failure(error):
+            print_error(f"error: {error}")
+            return EXIT_TEMPFAIL
+        if isinstance(error, ConfigError):
+            print_error(f"error: {error}{error.hint}")
+            return EXIT_CONFIG
+        raise
     return 0
 
 
-async def run_or_die(turns: Awaitable[None]) -> None:
-    """Run a node's loop; if it fails, end the process at once, without a word to any peer.
-
-    It no longer knows what is durable. The next start continues from the disk.
-    """
-    try:
-        await turns
-    except Exception as error:
-        die_of(error)
-
-
-def die_of(error: Exception) -> NoReturn:
-    """End the process at once. Nothing more is sent or written."""
-    complain(f"fatal: {type(error).__name__}: {error}")
-    os._exit(EXIT_LATER if is_disk_failure(error) else EXIT_CRASHED)
-
-
-async def _serve_until_told(serve: Callable[[asyncio.Event], Awaitable[None]]) -> None:
-    told = asyncio.Event()
+async def _serve_until_signal(serve: Callable[[asyncio.Event], Awaitable[None]]) -> None:
+    stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, told.set)
-    await serve(told)
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    await serve(stop)
 
 
-def _complain(error: object, code: int) -> int:
-    complain(f"error: {error}")
-    return code
+async def run_or_die(task: Awaitable[None]) -> None:
+    """Await a task that the node cannot run without, and `die` if it fails."""
+    try:
+        await task
+    except Exception as error:
+        die(error)
+
+
+def die(error: Exception) -> NoReturn:
+    """Exit at once, without sending or writing anything more.
+
+    The process no longer knows what is durable. The next start recovers from the disk.
+    """
+    print_error(f"fatal: {type(error).__name__}: {error}")
+    os._exit(EXIT_TEMPFAIL if is_disk_failure(error) else EXIT_CRASHED)
+
+
+def is_disk_failure(error: BaseException | None) -> bool:
+    """Return whether an error, or one of its causes, means that the disk is full, failing or read-only."""
+    while error is not None:
+        if isinstance(error, (apsw.FullError, apsw.IOError)):
+            return True
+        if isinstance(error, OSError) and error.errno in _DISK_ERRNOS:
+            return True
+        error = error.__cause__
+    return False

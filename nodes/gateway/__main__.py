@@ -1,6 +1,5 @@
 """Start the gateway: ``python -m nodes.gateway --help`` lists everything it needs."""
 
-import argparse
 import asyncio
 import sys
 import time
@@ -8,8 +7,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+import click
 import grpc
 
 from interbank.names import Identity, PeerKind
@@ -17,9 +19,9 @@ from interbank.tls import Tls, dial, expected_server_name
 from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
 from nodes.audit.service import AuditService
 from nodes.common.failpoints import failpoint
-from nodes.common.file_watch import FileWatch, Stamps, stamp_files
-from nodes.common.parent_watch import end_with_parent
-from nodes.common.process import add_node_flags, parse_duration, run_node, run_or_die, tls_files
+from nodes.common.file_watch import FileVersions, FileWatch, file_versions
+from nodes.common.parent_watch import exit_with_parent
+from nodes.common.process import FILE, NodeOptions, node_options, parse_duration, run_node, run_or_die
 from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Coordinator
 from nodes.gateway.api.operator import OperatorService
@@ -52,40 +54,51 @@ _REVOKED_WITHIN_S = 0.4
 """How long a bank whose certificate was revoked has to show the next one before its link is cut."""
 
 
-def main() -> int:
-    """Run the gateway until it is told to stop; return the exit code."""
-    flags = _parse_flags()
-    enable_storage_failpoints(flags.crash_points)
+@dataclass(frozen=True, kw_only=True)
+class GatewayOptions(NodeOptions):
+    """The gateway's command line."""
+
+    users: Path
+    token_key: Path
+    transactions: Path
+    payment_timeout: float
+    banks: Path | None
+
+
+@click.command()
+@click.option("--users", type=FILE, required=True, help="The users who may log in (JSON).")
+@click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
+@click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
+@click.option(
+    "--payment-timeout",
+    type=parse_duration,
+    metavar="DURATION",
+    default="2s",
+    show_default=True,
+    help="How long banks may take to vote.",
+)
+@click.option(
+    "--banks",
+    type=FILE,
+    help="All banks and their addresses (JSON). Other banks are rejected, and forgotten unless they have taken"
+    " part in a payment.",
+)
+@node_options
+def main(**options: Any) -> None:
+    """Run the gateway, which accepts payments from clients and coordinates them between banks.
+
+    Banks register by themselves. On SIGTERM the gateway finishes the payments in flight and exits.
+    """
+    flags = GatewayOptions(**options)
+    enable_storage_failpoints(flags.failpoints)
     failpoint("gateway.start.before-parent-watch")
-    end_with_parent(flags.lifeline_fd)
-    return run_node(lambda told: _serve(flags, told))
+    exit_with_parent(flags.lifeline_fd)
+    sys.exit(run_node(lambda told: _serve(flags, told)))
 
 
-def _parse_flags() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m nodes.gateway",
-        description="The gateway: takes payments from clients and coordinates them between banks.",
-        epilog="Banks register by themselves; on SIGTERM the gateway finishes payments in flight and stops.",
-    )
-    parser.add_argument("--users", type=Path, required=True, help="JSON file of the users who may log in")
-    parser.add_argument("--token-key", type=Path, required=True, help="private key (PEM, P-256) that signs tokens")
-    parser.add_argument("--transactions", type=Path, required=True, help="file for one JSON line per payment")
-    parser.add_argument(
-        "--payment-timeout", type=parse_duration, default=2.0, help="how long banks may take to vote (2s)"
-    )
-    parser.add_argument(
-        "--banks",
-        type=Path,
-        help="JSON file of all banks and their addresses; others are refused, and forgotten unless they"
-        " have taken part in a payment",
-    )
-    add_node_flags(parser)
-    return parser.parse_args()
-
-
-async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
-    tls = load_server_tls(tls_files(flags), kind=PeerKind.GATEWAY)
-    users_read, users = stamp_files(flags.users), load_users(flags.users)
+async def _serve(flags: GatewayOptions, told: asyncio.Event) -> None:
+    tls = load_server_tls(flags.tls_files, kind=PeerKind.GATEWAY)
+    users_read, users = file_versions(flags.users), load_users(flags.users)
     issuer = TokenIssuer(load_token_keys(flags.token_key), tls.identity.cluster)
     log = open_event_log(flags.log, "gateway")
     store = GatewayStore.open(flags.database)
@@ -117,7 +130,7 @@ async def _serve(flags: argparse.Namespace, told: asyncio.Event) -> None:
     status = Status(loop, store, money, issuer, AccountHolders(flags.users))
     status.holders.use_users(users)
     _watch_files(flags, server.watch, (logins.use_users, status.holders.use_users), users_read, issuer, log)
-    server.watch.written = audit, transactions
+    server.watch.outputs = audit, transactions
     guard_database(server.watch, flags.database, store.copy_to)
     node = NodeService(
         name="gateway", role="gateway", instance=flags.instance, describe=status.describe, server=server
@@ -172,10 +185,10 @@ def _expect_banks(
 
 
 def _watch_files(
-    flags: argparse.Namespace,
+    flags: GatewayOptions,
     watch: FileWatch,
     use_users: Sequence[Callable[[Users], None]],
-    users_read: Stamps,
+    users_read: FileVersions,
     issuer: TokenIssuer,
     log: EventLog,
 ) -> None:
@@ -192,7 +205,7 @@ def _watch_files(
         issuer.use_keys(load_token_keys(flags.token_key))
         log.info("token_key_taken", key_id=issuer.key_id)
 
-    watch.add(reread_users, flags.users, read=users_read)
+    watch.add(reread_users, flags.users, loaded=users_read)
     watch.add(reread_token_keys, flags.token_key, retired_keys_path(flags.token_key))
 
 
@@ -321,4 +334,4 @@ def _describe_contradicted(coordinator: Coordinator) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.common.batch_queue import Inbox
+from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.core.authorization import Authority
 from nodes.core.coordinator import Answer, Coordinator, Effects
@@ -76,7 +76,7 @@ class PaymentEngine:
         self._record = record
         self.durations = Durations()
         self._report = report
-        self._inbox: Inbox[Event] = Inbox()
+        self._inbox: BatchQueue[Event] = BatchQueue()
         self._single_callers = 0
         """Calls in flight that brought one payment each."""
         self._most_callers = _Peak()

@@ -16,7 +16,7 @@ from io import FileIO
 from itertools import islice
 from pathlib import Path
 
-from nodes.common.errors import ConfigError, complain
+from nodes.common.errors import ConfigError, print_error
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.core.validation import Malformed, format_payment_id, parse_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -40,7 +40,7 @@ class TransactionLog:
         self._path = path
         self._store = store
         self._file: FileIO | None = None
-        self.fault = ""
+        self.error = ""
         """Why no lines can be written at present."""
         self._look_at_s = 0.0
         """When to go on with missing lines, or else to look whether the file is still in its place."""
@@ -70,9 +70,9 @@ class TransactionLog:
                 if self._lacks_lines:
                     self._look_at_s = 2 * time.monotonic() - now_s  # as much time for payments as this took
         except OSError as error:
-            if not self.fault:
-                self.fault = f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
-                complain(f"warning: {self.fault}")
+            if not self.error:
+                self.error = f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
+                print_error(f"warning: {self.error}")
             self._lacks_lines = True
             self._look_at_s = time.monotonic() + _LOOK_EVERY_S
 
@@ -102,7 +102,7 @@ class TransactionLog:
         )
         missing = list(islice(self._store.decisions_since(written), _CHUNK_LINES))
         self._write(missing)
-        self._lacks_lines, self.fault = len(missing) == _CHUNK_LINES, ""
+        self._lacks_lines, self.error = len(missing) == _CHUNK_LINES, ""
 
     def _find_written(self) -> int:
         """Return the sequence of the newest decision in the file; set aside a file of another database."""

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.common.errors import ConfigError
-from nodes.common.parent_watch import end_with_parent, parse_descriptor
+from nodes.common.parent_watch import exit_with_parent, parse_descriptor
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.participant import Participant
@@ -87,7 +87,7 @@ def write_past(gateway: GatewayStore, transactions: Path, banks: Mapping[str, Ba
 def main() -> int:
     """Write a history; return the exit code."""
     flags = _parse_flags()
-    end_with_parent(flags.lifeline_fd)
+    exit_with_parent(flags.lifeline_fd)
     now_us = time.time_ns() // 1000
     # Before all payments, since an audit reads all nodes' books side by side, in time order.
     opened_us = now_us - (flags.payments + 1) * _APART_US

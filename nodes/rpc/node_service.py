@@ -50,7 +50,7 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         status.certificate.not_after.FromDatetime(tls.not_after)
         status.certificate.authorities.extend(tls.authorities)
         status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
-        status.warnings.extend(self._server.watch.faults)
+        status.warnings.extend(self._server.watch.errors)
         fault = _find_fault(tls)
         if fault:
             status.warnings.append(f"its certificate {fault}: `cluster certs rotate {self._known.name}`")

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 import grpc
 from google.protobuf.message import Message
 
-from nodes.common.process import die_of
+from nodes.common.process import die
 from nodes.rpc.access import Denial, Gatekeeper
 from nodes.rpc.context import REQUEST_ID_KEY, Caller, Context, Metadata, current_user, peer_host, set_caller
 from nodes.rpc.decoding import STREAM, UNARY, Request, guard, require_message
@@ -183,7 +183,7 @@ class ServerCalls:
         else:
             refusal = RpcError(grpc.StatusCode.INTERNAL, f"internal error {lines.bug(error)}")
             if isinstance(error, DISK_FAILURES):
-                die_of(error)
+                die(error)
         if refusal.code in _DENIED:
             peer = incoming.peer
             said = refusal.code.name, shorten(refusal.message)

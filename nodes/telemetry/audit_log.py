@@ -83,9 +83,9 @@ class AuditLog:
         return format_time(round(self._clock() * 1_000_000))
 
     @property
-    def fault(self) -> str:
+    def error(self) -> str:
         """Return why lines cannot be written now; empty if they can."""
-        return self._file.fault
+        return self._file.error
 
     @property
     def has_lines(self) -> bool:

@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from nodes.common.errors import ConfigError, complain
+from nodes.common.errors import ConfigError, print_error
 
 _FILE_BYTES_MAX = 20 * 1024 * 1024
 _FILES_KEPT = 5
@@ -29,7 +29,7 @@ class RotatingFile:
         self._path = path
         self._bytes_max = bytes_max
         self._keeps_all = keeps_all
-        self.fault = ""
+        self.error = ""
         """Why lines cannot be written now; empty if they can."""
         self._lost = 0
         self._look_at_s = 0.0
@@ -111,15 +111,15 @@ class RotatingFile:
         return self._path.with_name(f"{self._path.name}.{number}") if number else self._path
 
     def _note_lost(self, error: OSError, count: int) -> None:
-        self.fault = f"cannot write the log {self._path} ({error.strerror}): lines are lost until this is fixed"
+        self.error = f"cannot write the log {self._path} ({error.strerror}): lines are lost until this is fixed"
         if not self._lost:
-            _complain(self.fault)
+            _complain(self.error)
         self._lost += count
 
     def _note_written(self) -> None:
         if self._lost:
             _complain(f"the log {self._path} can be written again; {self._lost} lines were lost")
-            self._lost, self.fault = 0, ""
+            self._lost, self.error = 0, ""
 
 
 def is_in_place(path: Path, descriptor: int) -> bool:
@@ -128,4 +128,4 @@ def is_in_place(path: Path, descriptor: int) -> bool:
 
 
 def _complain(text: str) -> None:
-    complain(f"warning: {text}")
+    print_error(f"warning: {text}")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
 
-from nodes.common.failpoints import Order, give_order, struck_at_s, take_back
+from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
 from orchestrator.chaos.crash_registry import POINTS, Point
 from orchestrator.config.config import ClusterConfig, require_test_profile
 from orchestrator.output.errors import CommandError
@@ -33,9 +33,9 @@ class Crash:
     hit: int = 1
     sleep_s: float = 2.0
 
-    def order(self, within_s: float) -> Order:
+    def order(self, within_s: float) -> Trigger:
         """Write it as an order that lapses after ``within_s``."""
-        return Order(
+        return Trigger(
             number=str(uuid4()),
             point=self.point.name,
             action=self.action,
@@ -105,7 +105,7 @@ class Crashing:
         starts = self._find_node(crash.process)["starts"] if self._is_node(crash.process) else 0
         with self.ordered(crash, within_s) as path:
             ends_s = time.monotonic() + within_s
-            while (at_s := struck_at_s(path)) is None:
+            while (at_s := fired_at_s(path)) is None:
                 if time.monotonic() > ends_s:
                     said = f"{crash.process} did not reach {crash.point.name} within {within_s:g} s"
                     return Aftermath(False, f"{said}; that happens when {crash.point.provoked_by}")
@@ -116,11 +116,11 @@ class Crashing:
     def ordered(self, crash: Crash, within_s: float) -> Iterator[Path]:
         """Keep the order in place while the context lasts."""
         path = self._config.folder.crash_order(crash.process)
-        give_order(path, crash.order(within_s))
+        arm_failpoint(path, crash.order(within_s))
         try:
             yield path
         finally:
-            take_back(path)
+            disarm_failpoint(path)
 
     def _see_back(self, crash: Crash, starts: int, at_s: float, within_s: float) -> Aftermath:
         came = f"{crash.process} reached {crash.point.name} ({crash.point.description})"

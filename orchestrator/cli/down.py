@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from nodes.common.failpoints import failpoint, obey
+from nodes.common.failpoints import enable_failpoints, failpoint
 from orchestrator.cli.options import folder_option, output_option, require_here
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.output.console import Progress, print_result
@@ -40,7 +40,7 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     elif wipe and not _is_meant(folder):
         raise click.ClickException("nothing was stopped or deleted")
     config = _find_config(folder)
-    obey(folder.crash_order("down") if config is not None and config.is_test else None)
+    enable_failpoints(folder.crash_order("down") if config is not None and config.is_test else None)
     # Held until the files are gone, so that no cluster started in between is wiped while it runs.
     with alone(folder.state) if wipe else nullcontext():
         was_up = _stop(folder)

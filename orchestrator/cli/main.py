@@ -161,7 +161,7 @@ def _explain(error: Exception) -> str | None:
     if isinstance(error, UnicodeEncodeError):
         # Python keeps such bytes of arguments and the environment as characters that no other text has.
         return "an argument or CLUSTER_PASSWORD is not valid UTF-8"
-    from nodes.storage.sqlite.database import is_disk_failure
+    from nodes.common.process import is_disk_failure
 
     return f"the disk is full or failing: {error}" if is_disk_failure(error) else None
 

@@ -1,6 +1,5 @@
 """`cluster up`: make what is missing, start the supervisor, wait until all nodes serve."""
 
-import argparse
 import json
 import os
 import shlex
@@ -10,7 +9,7 @@ from contextlib import suppress
 
 import click
 
-from nodes.common.failpoints import obey
+from nodes.common.failpoints import enable_failpoints
 from nodes.common.parent_watch import parse_descriptor
 from orchestrator.cli.options import DURATION, folder_option, output_option
 from orchestrator.config.accounts import read_users
@@ -44,7 +43,7 @@ _TAKEN_WITHIN_S = 0.5
 def _require_open(_: click.Context, __: click.Parameter, descriptor: int | None) -> int | None:
     try:
         return None if descriptor is None else parse_descriptor(str(descriptor))
-    except argparse.ArgumentTypeError as error:
+    except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
@@ -89,7 +88,7 @@ def up(
       cluster up --foreground
     """
     config = load(folder.config)
-    obey(folder.crash_order("up") if config.is_test else None)
+    enable_failpoints(folder.crash_order("up") if config.is_test else None)
     require_books(folder)
     if dry_run:
         _require_startable(config)

@@ -20,7 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from nodes.common.failpoints import failpoint, obey
+from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.parent_watch import parse_descriptor
 from nodes.common.tasks import cancel_all
 from orchestrator.proxy.faults import ANY
@@ -239,7 +239,7 @@ def supervise(plan: Plan, tell: Callable[[Entry], None] = lambda _: None, lifeli
     """Own the folder and keep its nodes running until told to stop. Raises `Taken` if another process owns it."""
     # Books, logs and the nodes' output are private to this user.
     os.umask(0o077)
-    obey(Path(plan.crash_order) if plan.crash_order else None)
+    enable_failpoints(Path(plan.crash_order) if plan.crash_order else None)
     if sys.version_info < (3, 12):
         # By default a thread waits for each helper. If none can start, the helper runs on beside its successor.
         asyncio.set_child_watcher(asyncio.PidfdChildWatcher())

@@ -125,4 +125,4 @@ def command_bank(config: ClusterConfig, folder: ClusterFolder, name: str) -> tup
 
 
 def _test_flags(config: ClusterConfig, node: str) -> dict[str, object]:
-    return {"crash_points": config.folder.crash_order(node)} if config.is_test else {}
+    return {"failpoints": config.folder.crash_order(node)} if config.is_test else {}

@@ -17,7 +17,7 @@ from interbank.names import PeerKind
 from interbank.sanitize import escape_unprintable
 from interbank.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_tls, reload_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc
-from nodes.common.errors import complain
+from nodes.common.errors import print_error
 from nodes.common.file_watch import FileWatch
 from orchestrator.supervisor.probing import Unreachable, run_prober
 
@@ -35,12 +35,12 @@ class OperatorCertificate:
 
     def __init__(self, files: TlsFiles) -> None:
         self._tls = load_tls(files, kind=PeerKind.OPERATOR)
-        self._watch = FileWatch(complain)
+        self._watch = FileWatch(print_error)
         self._watch.add(self._reread, *files.paths)
 
     def find(self) -> Tls:
         """Return the TLS settings; the same object while the files are unchanged."""
-        self._watch.look()
+        self._watch.poll()
         return self._tls
 
     def _reread(self) -> None:

@@ -47,7 +47,7 @@ from typing import TypeAlias
 
 EXIT_MISCONFIGURED = 78
 """The exit code of a node that cannot use its configuration (EX_CONFIG of sysexits.h)."""
-EXIT_LATER = 75
+EXIT_TEMPFAIL = 75
 """The exit code of a node that is blocked by something outside it (EX_TEMPFAIL)."""
 
 
@@ -259,7 +259,7 @@ def _ended(life: Life, event: Ended, moment: Moment, limits: Limits) -> tuple[Li
     was_quiet = life.state is State.RUNNING and moment.now_s - life.running_since_s >= limits.give_up_window_s
     # An exit caused by chaos or by the node's surroundings does not count as a failed start.
     is_killed = event.code == -signal.SIGKILL and not life.verdict
-    is_others_doing = event.is_chaos or event.is_for_want or is_killed or event.code == EXIT_LATER
+    is_others_doing = event.is_chaos or event.is_for_want or is_killed or event.code == EXIT_TEMPFAIL
     starts_s = life.starts_s[:-1] if is_others_doing else life.starts_s
     gone = replace(
         life,

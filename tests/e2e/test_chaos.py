@@ -102,7 +102,7 @@ def test_a_node_that_sleeps_at_a_crash_point_goes_on(cluster):
     words = "HDFC", "--at", "bank.batch.collected", "--action", "sleep", "--sleep", "300ms", "--wait", "60s"
     with cluster.begin("chaos", "crash", *words, "-o", "json", stdout=subprocess.PIPE) as ordered:
         # Pay only once the order is there, or has already been carried out.
-        wait_until(lambda: [*orders.glob("*.order"), *orders.glob("*.struck")], "the order is there")
+        wait_until(lambda: [*orders.glob("*.order"), *orders.glob("*.fired")], "the order is there")
         cluster.shell("alice", "pay bob@HDFC 1 from ICICI", expect=None)
         said = json.loads(ordered.communicate(timeout=DEADLINE_S)[0])
     assert (said["is_hit"], said["recovered_after_s"] >= 0.3) == (True, True)

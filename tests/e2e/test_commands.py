@@ -55,7 +55,7 @@ def test_a_later_change_to_the_test_profile_enables_no_crash_points(cluster, edi
     refused = cluster.run("chaos", "crash", "HDFC", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     assert "the cluster was started without `profile: test` and has no crash points" in refused.stderr
     for pid in pids(cluster).values():
-        assert "--crash-points" not in psutil.Process(pid).cmdline()
+        assert "--failpoints" not in psutil.Process(pid).cmdline()
 
 
 def test_up_reports_a_changed_opening_balance_until_it_is_put_back(cluster, edited):

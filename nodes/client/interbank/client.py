@@ -24,7 +24,7 @@ from interbank.models import (
 from interbank.tls import Tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.common.failpoints import failpoint, takes_orders
+from nodes.common.failpoints import failpoint, failpoints_enabled
 
 PAY_TIMEOUT_S = 10.0
 _TIMEOUT_MAX_S = 1e9
@@ -100,7 +100,7 @@ class Client(Connection):
         return read_result(answer)
 
     def _find_pay(self) -> Callable[..., pb.PayResponse]:
-        if not takes_orders():
+        if not failpoints_enabled():
             return self._stub.Pay
 
         def pay(request: pb.PayRequest, **options: Any) -> pb.PayResponse:

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 import grpc
 
 from interbank.v1 import payment_pb2 as pb
-from nodes.common.batch_queue import Inbox
+from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.core.coordinator import Answer, Decided
 from nodes.core.models import Payment, make
@@ -129,7 +129,7 @@ class _PaymentStream:
         self._users_room = users_room
         self._is_ending = is_ending
         self._room = _Room()
-        self._results: Inbox[_Result | None] = Inbox()
+        self._results: BatchQueue[_Result | None] = BatchQueue()
 
     async def read(self, requests: AsyncIterator[pb.PayManyRequest], require_login: Callable[[], object]) -> None:
         """Begin all payments that come, no faster than earlier ones end."""

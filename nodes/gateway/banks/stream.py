@@ -11,7 +11,7 @@ import grpc
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc
-from nodes.common.batch_queue import Inbox
+from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import Head
@@ -78,7 +78,7 @@ class BankStream:
     ) -> None:
         self._token_keys = token_keys
         self._stub = bank_pb2_grpc.BankServiceStub(channel)
-        self._outgoing: Inbox[Batch | None] = Inbox()
+        self._outgoing: BatchQueue[Batch | None] = BatchQueue()
         self._waiting_items = 0
         self._channel = channel
         self._call: _Call = self._stub.Transact()

@@ -30,6 +30,7 @@ from typing import Any
 
 import apsw
 
+from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 
 _LIBRARY_MIN = (3, 51, 3)
@@ -48,30 +49,19 @@ _CACHE_KIB = 32 * 1024
 DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 """After one of these a process cannot know what is durable. It must end, no matter whose request failed."""
 
-_OF_THE_DISK = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 
-
-def is_disk_failure(error: BaseException | None) -> bool:
-    """Return whether an error, or its cause, comes from the disk: it is full, fails, or is read-only."""
-    while error is not None:
-        if isinstance(error, (apsw.FullError, apsw.IOError)):
-            return True
-        if isinstance(error, OSError) and error.errno in _OF_THE_DISK:
-            return True
-        error = error.__cause__
-    return False
-
-
-class DatabaseError(Exception):
+class DatabaseError(ConfigError):
     """The file cannot be used. The message says which, why and what to do."""
 
 
-class DatabaseInUse(DatabaseError):
+class DatabaseInUse(DatabaseError, TransientError):
     """Another process has the file open, possibly only for a moment."""
 
 
 class CorruptDatabase(DatabaseError):
     """The file exists, but its contents cannot be trusted."""
+
+    hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
 
 
 class SchemaVersionError(DatabaseError):

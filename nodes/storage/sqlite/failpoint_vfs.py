@@ -13,13 +13,13 @@ from typing import Any
 
 import apsw
 
-from nodes.common.failpoints import failpoint, obey
+from nodes.common.failpoints import enable_failpoints, failpoint
 
 
 def enable_storage_failpoints(path: Path | None) -> None:
-    """Take orders from ``path``, as `obey` does, and also enable the crash points in SQLite's files."""
+    """Enable failpoints, including those inside SQLite's file operations."""
     global _files  # noqa: PLW0603 - SQLite has one default VFS, which must live as long as it is used
-    obey(path)
+    enable_failpoints(path)
     if path is not None and _files is None:
         _files = _CrashingFiles()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import apsw
 
 from nodes.common.errors import ConfigError
-from nodes.common.file_watch import FileWatch, stamp_files
+from nodes.common.file_watch import FileWatch, file_versions
 from nodes.recovery.rebuilding import Unrecoverable
 from nodes.storage.sqlite.database import CorruptDatabase, fsync_directory
 
@@ -67,7 +67,7 @@ def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], N
     """
 
     def find_inodes() -> list[int | None]:
-        return [stamp and stamp[0] for stamp in stamp_files(database, _log(database))]
+        return [stamp and stamp[0] for stamp in file_versions(database, _log(database))]
 
     in_use = find_inodes()
 

@@ -24,7 +24,7 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.common.parent_watch import end_with_parent
+from nodes.common.parent_watch import exit_with_parent
 from orchestrator.chaos.bench.callers import (
     Metadata,
     Recorder,
@@ -114,7 +114,7 @@ def main() -> int:
     parser.add_argument("--lifeline-fd", type=int)
     parser.add_argument("--line-fd", type=int, required=True, help="where the `Order` comes from")
     flags = parser.parse_args()
-    end_with_parent(flags.lifeline_fd)
+    exit_with_parent(flags.lifeline_fd)
     line = Connection(flags.line_fd)
     try:
         line.send(asyncio.run(generate(line.recv(), line)))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from interbank import ClientError, PaymentRequest, new_payment_id
 from interbank.tls import CertificateError
-from nodes.common.failpoints import struck_at_s
+from nodes.common.failpoints import fired_at_s
 from nodes.storage.sqlite.database import DatabaseError
 from orchestrator.chaos.crash_registry import Provocation
 from orchestrator.chaos.crashing import Crash, Crashing
@@ -103,7 +103,7 @@ class Matrix:
     def _strike(self, ground: Ground, crash: Crash) -> "_Strike":
         crashing = Crashing(ground.config)
         path = ground.folder.crash_order(crash.process)
-        scene = Scene(ground, crash.process, lambda: struck_at_s(path) is not None, f"matrix {self._number}")
+        scene = Scene(ground, crash.process, lambda: fired_at_s(path) is not None, f"matrix {self._number}")
         steps = provoke(provocation_of(crash), scene)
         next(steps)
         starts = _count_starts(ground, crash.process)
@@ -111,7 +111,7 @@ class Matrix:
             with suppress(*_FAILURES):
                 next(steps, None)
             ends_s = time.monotonic() + _HIT_WITHIN_S
-            while (at_s := struck_at_s(path)) is None and time.monotonic() < ends_s:
+            while (at_s := fired_at_s(path)) is None and time.monotonic() < ends_s:
                 time.sleep(_POLL_S)
         next(steps, None)
         time.sleep(_SETTLED_S)  # enough time for a dying process to take its children with it

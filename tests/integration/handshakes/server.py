@@ -21,7 +21,7 @@ async def serve(files: TlsFiles) -> None:
     while True:
         # Far more often than a node does, so that no replacement is missed.
         await asyncio.sleep(_LOOK_EVERY_S)
-        server.watch.look()
+        server.watch.poll()
 
 
 if __name__ == "__main__":

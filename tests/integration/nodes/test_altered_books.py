@@ -3,7 +3,7 @@
 import pytest
 
 from interbank.v1 import payment_pb2
-from nodes.common.process import EXIT_CRASHED, EXIT_UNUSABLE
+from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.support.altered_books import alter
@@ -33,7 +33,7 @@ def test_a_node_refuses_to_serve_altered_books(tmp_path, name, statement, said):
             store.open_accounts({"alice": 1000, "bob": 50}, "INR", now_us=1)
             store.close()
         alter(database, statement)
-        assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_UNUSABLE
+        assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_CONFIG
         assert said in nodes.stderr(name)
         assert "refuses to serve it" in nodes.stderr(name)
         assert len(nodes.stderr(name).splitlines()) == 1

@@ -120,7 +120,7 @@ async def test_only_a_decision_reaches_the_banks_crash_points_for_decisions(monk
         pb.TransactRequest(number=1, decisions=abort),
     ):
         points = reached[request.snapshot_number] = []
-        monkeypatch.setattr(crash_points, "_look", points.append)
+        monkeypatch.setattr(crash_points, "_on_failpoint", points.append)
         async for _ in service.Transact(say(request), None):
             pass
     running.cancel()

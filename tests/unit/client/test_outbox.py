@@ -13,7 +13,7 @@ import pytest
 from interbank import CannotCancel, Outbox, OutboxState, PaymentRequest, new_payment_id
 from interbank import outbox as outbox_module
 from interbank.errors import IdempotencyConflict, InvalidRequest
-from nodes.common.failpoints import Order, give_order, obey
+from nodes.common.failpoints import Trigger, arm_failpoint, enable_failpoints
 from nodes.storage.sqlite.database import DatabaseError
 
 
@@ -206,13 +206,13 @@ def test_a_damaged_outbox_is_reported_by_its_own_name_also_when_it_is_copied(out
 def strike(tmp_path):
     """Make the outbox's disk fail once, at a crash point."""
     path = tmp_path / "shell.order"
-    obey(path)
+    enable_failpoints(path)
 
     def strike(point, action):
-        give_order(path, Order(number=point, point=point, action=action, hit=1, until_s=2**40))
+        arm_failpoint(path, Trigger(number=point, point=point, action=action, hit=1, until_s=2**40))
 
     yield strike
-    obey(None)
+    enable_failpoints(None)
 
 
 def test_a_full_disk_saves_no_payment_and_says_so(outbox, strike):

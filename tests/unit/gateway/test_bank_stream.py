@@ -119,7 +119,7 @@ async def answered(stream):
 )
 async def test_only_a_decision_reaches_the_gateways_crash_points_for_decisions(stream, monkeypatch, said, points):
     reached = []
-    monkeypatch.setattr(crash_points, "_look", reached.append)
+    monkeypatch.setattr(crash_points, "_on_failpoint", reached.append)
     async with answered(stream):
         stream.send(said)
         await stream.settle()

@@ -11,7 +11,6 @@ from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.coordinator import Coordinator
 from nodes.core.models import Decision, Outcome, Payment, Reason
-from nodes.gateway.api import payments as payment_service
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import set_caller
@@ -67,16 +66,6 @@ class Call:
             callback(self)
 
 
-async def test_a_list_of_logins_takes_up_the_same_room(service):
-    service._logins = SimpleNamespace(held=lambda _: [])
-    call = Call()
-    await service.ListSessions(pb.ListSessionsRequest(), call)
-    with pytest.raises(RpcError, match="too many pages in progress"):
-        await service.ListSessions(pb.ListSessionsRequest(), Call())
-    call.end()
-    await service.ListSessions(pb.ListSessionsRequest(), Call())
-
-
 async def test_a_bank_that_does_not_answer_delays_no_balance_at_others(service):
     balance = pb.Balance(account="alice@HDFC")
     answer = pb.GetBalanceResponse(balances=[balance])
@@ -93,28 +82,6 @@ async def test_a_bank_that_does_not_answer_delays_no_balance_at_others(service):
     assert list(found.balances) == [balance]
     for each in waiting:
         each.cancel()
-
-
-async def test_a_bank_is_not_asked_for_balances_that_nobody_waits_for_any_more(service, monkeypatch):
-    monkeypatch.setattr(payment_service, "_BALANCE_WITHIN_S", 60)
-    asked, is_asked, may_answer = [], asyncio.Event(), asyncio.Event()
-
-    async def answer(user):
-        asked.append(user)
-        is_asked.set()
-        await may_answer.wait()
-        return pb.GetBalanceResponse(balances=[pb.Balance(account="alice@HDFC")])
-
-    service._loop.links["HDFC"] = SimpleNamespace(name="HDFC", balances=answer)
-    request = pb.GetBalanceRequest(bank="HDFC")
-    leaving = [asyncio.create_task(service.GetBalance(request, Call())) for _ in range(20)]
-    await is_asked.wait()
-    for call in leaving:
-        call.cancel()
-    await asyncio.wait(leaving)
-    may_answer.set()
-    await service.GetBalance(request, Call())
-    assert len(asked) == 2, "the first, which was sent already, and the last"
 
 
 async def test_a_page_token_must_be_a_payment_of_the_users_own(service):

@@ -161,7 +161,7 @@ def test_a_file_that_is_removed_or_moved_while_it_is_used_is_written_again(path,
     store.write(decisions(4), [], 0)
     file.append(decisions(4))
     file.close()
-    assert (file.fault, path.exists()) == ("", False)
+    assert (file.error, path.exists()) == ("", False)
 
 
 def test_a_file_that_cannot_be_written_at_startup_is_named(path, store):

@@ -292,9 +292,9 @@ def test_a_running_gateway_reads_a_file_with_a_mistake_once_until_it_changes(tmp
 
     watch = FileWatch(lambda _: None)
     watch.add(reread, path)
-    while not watch.faults:
-        watch.look()
-    watch.look()
+    while not watch.errors:
+        watch.poll()
+    watch.poll()
     assert len(reads) == 1
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import apsw
 import pytest
 
+from nodes.common.process import is_disk_failure
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.database import (
     CommitCounter,
@@ -17,7 +18,6 @@ from nodes.storage.sqlite.database import (
     DatabaseInUse,
     copy_database,
     insert_rows,
-    is_disk_failure,
     open_database,
     pause_checkpoints,
     resume_checkpoints,

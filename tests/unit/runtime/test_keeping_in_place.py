@@ -23,7 +23,7 @@ def watch(database):
         watch = FileWatch(lambda _: None)
         guard_database(watch, database, lambda path: copy_database(connection, path))
         connection.execute("INSERT INTO kept VALUES (7)")
-        watch.look()
+        watch.poll()
         yield watch
 
 
@@ -39,14 +39,14 @@ def test_a_database_is_written_back_when_its_whole_folder_was_removed(database, 
     with pytest.raises(
         DatabaseReplaced, match=r"HDFC\.db was removed or replaced while in use, and was written back"
     ):
-        watch.look()
+        watch.poll()
     assert read(database) == [(7,)]
 
 
 def test_a_database_is_written_back_when_only_its_log_was_removed(database, watch):
     database.with_name("HDFC.db-wal").unlink()
     with pytest.raises(DatabaseReplaced):
-        watch.look()
+        watch.poll()
     assert read(database) == [(7,)]
 
 
@@ -54,7 +54,7 @@ def test_another_file_that_was_put_in_its_place_is_kept_beside_it(database, watc
     open_database(database.with_name("old.db"), SCHEMA, 1).close()
     database.with_name("old.db").replace(database)
     with pytest.raises(DatabaseReplaced, match=r"the file found in its place is now .*HDFC\.db\.before-recovery-"):
-        watch.look()
+        watch.poll()
     assert read(database) == [(7,)]
     (beside,) = (path for path in database.parent.glob("*.before-recovery-*") if not path.name.endswith("-wal"))
     assert read(beside) == []
@@ -66,7 +66,7 @@ def test_the_log_of_a_file_that_was_put_in_its_place_is_kept_beside_it_too(datab
     database.with_name("old.db-wal").write_text("what it had not written yet")
     database.with_name("old.db-wal").replace(f"{database}-wal")
     with pytest.raises(DatabaseReplaced):
-        watch.look()
+        watch.poll()
     (log,) = database.parent.glob("*.before-recovery-*-wal")
     assert log.read_text() == "what it had not written yet"
 
@@ -74,12 +74,12 @@ def test_the_log_of_a_file_that_was_put_in_its_place_is_kept_beside_it_too(datab
 def test_a_cluster_whose_folder_was_moved_is_not_recreated_at_its_old_place(database, watch):
     cluster = database.parent.parent
     cluster.rename(cluster.with_name("moved"))
-    watch.look()
-    assert "is gone with its folder: move the folder back, or run `cluster down`" in watch.faults[0]
+    watch.poll()
+    assert "is gone with its folder: move the folder back, or run `cluster down`" in watch.errors[0]
     assert not cluster.exists()
     cluster.with_name("moved").rename(cluster)
-    watch.look()
-    assert not watch.faults
+    watch.poll()
+    assert not watch.errors
 
 
 def test_a_failure_to_write_back_is_reported_and_the_attempt_repeated(database, watch, monkeypatch):
@@ -89,9 +89,9 @@ def test_a_failure_to_write_back_is_reported_and_the_attempt_repeated(database, 
     database.unlink()
     with monkeypatch.context() as full:
         full.setattr("nodes.storage.sqlite.swap.swap_in", fail)
-        watch.look()
-    assert "cannot be written back ([Errno 28] No space left on device)" in watch.faults[0]
+        watch.poll()
+    assert "cannot be written back ([Errno 28] No space left on device)" in watch.errors[0]
     database.touch()  # as the message says
     with pytest.raises(DatabaseReplaced):
-        watch.look()
+        watch.poll()
     assert read(database) == [(7,)]

@@ -90,13 +90,13 @@ def test_a_full_disk_loses_lines_and_reports_how_many_once_there_is_room(path, d
         f"warning: cannot write the log {path} (No space left on device): lines are lost until this is fixed\n"
     )
     watch = FileWatch(print)
-    watch.written = [file]
-    assert watch.faults == [
+    watch.outputs = [file]
+    assert watch.errors == [
         f"cannot write the log {path} (No space left on device): lines are lost until this is fixed"
     ]
     disk.room = None
     file.write(b"kept\n")
-    assert watch.faults == []
+    assert watch.errors == []
     file.close()
     assert path.read_bytes() == b"kept\n"
     assert capfd.readouterr().err == f"warning: the log {path} can be written again; 3 lines were lost\n"

@@ -23,13 +23,13 @@ def test_no_process_of_a_standard_cluster_takes_crash_orders(plan, monkeypatch):
         monkeypatch.setenv(name, "test")
     made = plan("")
     assert made.crash_order == ""
-    assert not [launch.name for launch in made.launches if "--crash-points" in launch.command]
+    assert not [launch.name for launch in made.launches if "--failpoints" in launch.command]
     assert made == plan("profile: standard")
 
 
 def test_each_process_of_a_test_cluster_has_its_own_order_file(plan, tmp_path):
     made = read_plan(write_plan(plan("profile: test")))
-    files = {launch.name: launch.command[launch.command.index("--crash-points") + 1] for launch in made.launches}
+    files = {launch.name: launch.command[launch.command.index("--failpoints") + 1] for launch in made.launches}
     folder = tmp_path / "state" / "crash"
     assert files == {name: str(folder / f"{name}.order") for name in ("gateway", "HDFC", "SBI")}
     assert made.crash_order == str(folder / "supervisor.order")

@@ -1,11 +1,11 @@
-"""Files are read again once after each change; an unusable file is reported and changes nothing."""
+"""A file is reloaded once after each change; an invalid file is reported and changes nothing."""
 
 from dataclasses import dataclass, field
 
 import pytest
 
 from nodes.common.errors import ConfigError, TransientError
-from nodes.common.file_watch import FileWatch, stamp_files
+from nodes.common.file_watch import FileWatch, file_versions
 
 
 @dataclass
@@ -13,7 +13,7 @@ class Reader:
     path: object
     read: list[str] = field(default_factory=list)
 
-    def reread(self):
+    def reload(self):
         text = self.path.read_text()
         if text == "bad":
             raise ConfigError(f"{self.path.name} is bad")
@@ -27,95 +27,93 @@ def reader(tmp_path):
 
 
 @pytest.fixture
-def told():
+def reported():
     return []
 
 
 @pytest.fixture
-def watch(reader, told):
-    watch = FileWatch(told.append)
-    watch.add(reader.reread, reader.path)
+def watch(reader, reported):
+    watch = FileWatch(reported.append)
+    watch.add(reader.reload, reader.path)
     return watch
 
 
-def test_the_first_look_reads_a_file_because_it_may_have_changed_before(watch, reader):
-    watch.look()
-    watch.look()
+def test_the_first_poll_loads_a_file_because_it_may_have_changed_since_start_up(watch, reader):
+    watch.poll()
+    watch.poll()
     assert reader.read == ["one"]
 
 
 @pytest.mark.parametrize(("has_changed", "read"), [(False, []), (True, ["two, longer"])])
-def test_a_file_stamped_before_it_was_first_read_is_read_again_only_if_it_has_changed(
-    reader, told, has_changed, read
-):
-    watch = FileWatch(told.append)
-    watch.add(reader.reread, reader.path, read=stamp_files(reader.path))
+def test_a_file_with_a_known_version_is_reloaded_only_if_it_has_changed(reader, reported, has_changed, read):
+    watch = FileWatch(reported.append)
+    watch.add(reader.reload, reader.path, loaded=file_versions(reader.path))
     if has_changed:
         reader.path.write_text("two, longer")
-    watch.look()
+    watch.poll()
     assert reader.read == read
 
 
-def test_each_change_is_read_once(watch, reader):
-    watch.look()
+def test_each_change_is_loaded_once(watch, reader):
+    watch.poll()
     reader.path.write_text("two, longer")
-    watch.look()
-    watch.look()
+    watch.poll()
+    watch.poll()
     assert reader.read == ["one", "two, longer"]
 
 
 def test_a_replaced_file_is_noticed_even_if_its_size_and_time_are_the_same(watch, reader, tmp_path):
-    watch.look()
+    watch.poll()
     other = tmp_path / "other"
     other.write_text("two")
     other.replace(reader.path)
-    watch.look()
+    watch.poll()
     assert reader.read == ["one", "two"]
 
 
-def test_an_unusable_file_is_reported_once_and_is_a_fault_until_it_is_fixed(watch, reader, told):
-    watch.look()
+def test_an_invalid_file_is_reported_once_and_stays_an_error_until_it_is_fixed(watch, reader, reported):
+    watch.poll()
     reader.path.write_text("bad")
-    watch.look()
-    watch.look()
-    assert told == watch.faults == ["file is bad"]
+    watch.poll()
+    watch.poll()
+    assert reported == watch.errors == ["file is bad"]
     reader.path.write_text("good again")
-    watch.look()
-    assert watch.faults == []
+    watch.poll()
+    assert watch.errors == []
     assert reader.read == ["one", "good again"]
 
 
-def test_a_fault_that_depends_on_the_clock_ends_without_a_change_of_the_file(reader, told):
+def test_a_transient_error_is_retried_without_a_change_of_the_file(reader, reported):
     """Otherwise a node with a slow clock would keep its old certificate until that expires, beside a good one."""
     late = [TransientError("not valid yet")] * 2
 
-    def reread():
+    def reload():
         if late:
             raise late.pop()
-        reader.reread()
+        reader.reload()
 
-    watch = FileWatch(told.append)
-    watch.add(reread, reader.path)
-    watch.look()
-    watch.look()
-    assert told == watch.faults == ["not valid yet"]
-    watch.look()
-    watch.look()
-    assert (watch.faults, reader.read) == ([], ["one"])
+    watch = FileWatch(reported.append)
+    watch.add(reload, reader.path)
+    watch.poll()
+    watch.poll()
+    assert reported == watch.errors == ["not valid yet"]
+    watch.poll()
+    watch.poll()
+    assert (watch.errors, reader.read) == ([], ["one"])
 
 
-def test_a_change_during_a_read_is_noticed_by_the_next_look(watch, reader):
-    original = reader.reread
+def test_a_change_during_a_reload_is_noticed_by_the_next_poll(watch, reader):
+    original = reader.reload
 
-    def reread():
+    def reload():
         original()
         if len(reader.read) == 1:
             reader.path.write_text("changed meanwhile")
 
     watch = FileWatch(lambda _: None)
-    watch.add(reread, reader.path)
-    watch.look()
-    watch.look()
+    watch.add(reload, reader.path)
+    watch.poll()
+    watch.poll()
     assert reader.read == ["one", "changed meanwhile"]
 
 
@@ -123,14 +121,14 @@ def test_an_unexpected_error_is_not_swallowed(tmp_path):
     watch = FileWatch(lambda _: None)
     watch.add(lambda: 1 / 0, tmp_path / "missing")
     with pytest.raises(ZeroDivisionError):
-        watch.look()
+        watch.poll()
 
 
-def test_a_long_read_takes_one_step_per_look_and_restarts_when_the_file_changes(tmp_path, told):
+def test_a_long_reload_takes_one_step_per_poll_and_restarts_when_the_file_changes(tmp_path, reported):
     path, steps = tmp_path / "file", []
     path.write_text("one")
 
-    def reread():
+    def reload():
         text = path.read_text()
         for step in range(2):
             steps.append((text, step))
@@ -138,10 +136,10 @@ def test_a_long_read_takes_one_step_per_look_and_restarts_when_the_file_changes(
         if text == "bad":
             raise ConfigError("the file is bad")
 
-    watch = FileWatch(told.append)
-    watch.add(reread, path)
-    assert not watch.look()
+    watch = FileWatch(reported.append)
+    watch.add(reload, path)
+    assert not watch.poll()
     path.write_text("bad")
-    assert [watch.look() for _ in range(4)] == [False, False, True, True]
+    assert [watch.poll() for _ in range(4)] == [False, False, True, True]
     assert steps == [("one", 0), ("bad", 0), ("bad", 1)]
-    assert watch.faults == told == ["the file is bad"]
+    assert watch.errors == reported == ["the file is bad"]

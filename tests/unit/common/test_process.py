@@ -1,6 +1,5 @@
-"""The flags and the end of a node: each mistake is one line, and each kind of end has its exit code."""
+"""A node's options and exit codes."""
 
-import argparse
 import asyncio
 import errno
 import os
@@ -11,11 +10,13 @@ from contextlib import closing
 from pathlib import Path
 
 import apsw
+import click
 import pytest
+from click.testing import CliRunner
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.parent_watch import parse_descriptor
-from nodes.common.process import EXIT_CRASHED, EXIT_LATER, EXIT_UNUSABLE, add_node_flags, parse_duration, run_node
+from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED, EXIT_TEMPFAIL, node_options, parse_duration, run_node
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse
 
 
@@ -27,8 +28,8 @@ def test_a_duration_needs_a_unit(text, seconds):
 @pytest.mark.parametrize(
     "text", ["", "2", "s", "-1s", "1h", "1e9s", "0s", "0.1ms", "1441m", "9" * 400 + "s", "\u0662s"]
 )
-def test_an_invalid_duration_is_refused_with_an_example(text):
-    with pytest.raises(argparse.ArgumentTypeError, match="write"):
+def test_an_invalid_duration_is_rejected_with_an_example(text):
+    with pytest.raises(ValueError, match="write"):
         parse_duration(text)
 
 
@@ -38,41 +39,39 @@ def test_a_lifeline_must_be_an_open_descriptor():
         assert parse_descriptor(str(read_end)) == read_end
         os.close(read_end)
         for text in (str(read_end), "-1", "x", "9" * 30):
-            with pytest.raises(argparse.ArgumentTypeError, match="is not an open descriptor"):
+            with pytest.raises(ValueError, match="is not an open descriptor"):
                 parse_descriptor(text)
 
 
-def test_a_wrong_flag_is_named_on_one_line(capsys):
-    parser = argparse.ArgumentParser(prog="bank")
-    add_node_flags(parser)
-    with pytest.raises(SystemExit, match="2"):
-        parser.parse_args(["--listen", "localhost:99999"])
-    said = capsys.readouterr().err.splitlines()[-1]
-    assert said == "bank: error: argument --listen: 'localhost:99999' is not host:port with a port of 1 to 65535"
+def test_an_invalid_option_is_named():
+    command = click.command()(node_options(lambda **_: None))
+    result = CliRunner().invoke(command, ["--listen", "localhost:99999"])
+    assert result.exit_code == 2
+    assert "'--listen': 'localhost:99999' is not host:port with a port of 1 to 65535" in result.stderr
 
 
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (DatabaseError, EXIT_UNUSABLE),
-        (ConfigError, EXIT_UNUSABLE),
-        (TransientError, EXIT_LATER),
-        (DatabaseInUse, EXIT_LATER),
+        (DatabaseError, EXIT_CONFIG),
+        (ConfigError, EXIT_CONFIG),
+        (TransientError, EXIT_TEMPFAIL),
+        (DatabaseInUse, EXIT_TEMPFAIL),
     ],
 )
-def test_an_error_that_people_can_fix_is_one_line_and_an_exit_code(error, code, capfd):
-    async def serve(told):
+def test_an_error_that_an_operator_can_fix_is_one_line_and_an_exit_code(error, code, capfd):
+    async def serve(stop):
         raise error("what, where, what to do")
 
     assert run_node(serve) == code
     assert capfd.readouterr().err == "error: what, where, what to do\n"
 
 
-def test_a_damaged_file_is_reported_with_the_command_that_rebuilds_it(capfd):
-    async def serve(told):
+def test_a_corrupt_database_is_reported_with_the_command_that_rebuilds_it(capfd):
+    async def serve(stop):
         raise CorruptDatabase("SBI.db is damaged; restore the newest intact copy")
 
-    assert run_node(serve) == EXIT_UNUSABLE
+    assert run_node(serve) == EXIT_CONFIG
     assert "intact copy, or move it away and let `cluster recover` rebuild it" in capfd.readouterr().err
 
 
@@ -95,16 +94,16 @@ def from_cause(error, cause):
     ],
     ids=str,
 )
-def test_a_node_whose_disk_is_full_or_fails_asks_to_be_started_again_later(error, capfd):
-    async def serve(told):
+def test_a_disk_failure_exits_with_the_code_for_a_temporary_failure(error, capfd):
+    async def serve(stop):
         raise error
 
-    assert run_node(serve) == EXIT_LATER
+    assert run_node(serve) == EXIT_TEMPFAIL
     assert capfd.readouterr().err == f"error: {error}\n"
 
 
-def test_other_errors_are_not_mistaken_for_those_of_the_disk():
-    async def serve(told):
+def test_other_os_errors_are_not_treated_as_disk_failures():
+    async def serve(stop):
         raise OSError(errno.EACCES, "Permission denied")
 
     with pytest.raises(PermissionError):
@@ -112,10 +111,10 @@ def test_other_errors_are_not_mistaken_for_those_of_the_disk():
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_that_is_told_to_stop_exits_with_0(number):
-    async def serve(told):
+def test_a_signal_stops_a_node_with_exit_code_0(number):
+    async def serve(stop):
         os.kill(os.getpid(), number)
-        await asyncio.wait_for(told.wait(), 10)
+        await asyncio.wait_for(stop.wait(), 10)
 
     assert run_node(serve) == 0
 
@@ -123,30 +122,30 @@ def test_a_node_that_is_told_to_stop_exits_with_0(number):
 DYING = """
 import apsw, asyncio
 from nodes.common.process import run_node, run_or_die
-async def turns():
+async def engine():
     raise {error}
-async def serve(told):
-    dying = asyncio.create_task(run_or_die(turns()))
-    await told.wait()
+async def serve(stop):
+    dying = asyncio.create_task(run_or_die(engine()))
+    await stop.wait()
 run_node(serve)
 """
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "said"),
+    ("error", "code", "message"),
     [
         ("OSError('the disk is gone')", EXIT_CRASHED, "OSError: the disk is gone"),
-        ("apsw.FullError('it is full')", EXIT_LATER, "FullError: it is full"),
+        ("apsw.FullError('it is full')", EXIT_TEMPFAIL, "FullError: it is full"),
     ],
 )
-def test_a_node_whose_loop_fails_ends_at_once_whatever_else_is_running(error, code, said):
+def test_a_node_exits_at_once_when_its_engine_fails(error, code, message):
     command = [sys.executable, "-c", DYING.format(error=error)]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-    assert ended.returncode == code
-    assert ended.stderr == f"fatal: {said}\n"
+    process = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert process.returncode == code
+    assert process.stderr == f"fatal: {message}\n"
 
 
-def test_a_node_whose_loop_fails_ends_even_if_stderr_is_full():
+def test_a_node_exits_when_its_engine_fails_even_if_stderr_is_full():
     command = [sys.executable, "-c", DYING.format(error="apsw.FullError('it is full')")]
     with Path("/dev/full").open("w") as full:
-        assert subprocess.run(command, stderr=full, timeout=30, check=False).returncode == EXIT_LATER
+        assert subprocess.run(command, stderr=full, timeout=30, check=False).returncode == EXIT_TEMPFAIL

@@ -9,9 +9,9 @@ import pytest
 
 _CHILD = """
 import sys, threading
-from nodes.common.parent_watch import end_with_parent
-end_with_parent(int(sys.argv[1]))
-print("tied", flush=True)
+from nodes.common.parent_watch import exit_with_parent
+exit_with_parent(int(sys.argv[1]))
+print("ready", flush=True)
 threading.Event().wait()
 """
 _PARENT = f"""
@@ -31,25 +31,25 @@ def pipe():
     os.close(read_end)
 
 
-def test_a_node_ends_when_its_pipe_closes(pipe):
+def test_a_process_exits_when_its_lifeline_closes(pipe):
     read_end, write_end = pipe
     command = [sys.executable, "-c", _CHILD, str(read_end)]
     with subprocess.Popen(command, pass_fds=[read_end], stdout=subprocess.PIPE) as child:
-        assert child.stdout.readline() == b"tied\n"
+        assert child.stdout.readline() == b"ready\n"
         assert child.poll() is None
         os.close(write_end)
         assert child.wait(10) == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the parent-death signal is Linux's")
-def test_a_node_ends_when_its_parent_is_killed_even_if_the_pipe_stays_open(pipe):
+def test_a_process_exits_when_its_parent_is_killed_even_if_the_lifeline_stays_open(pipe):
     read_end, write_end = pipe
     command = [sys.executable, "-c", _PARENT, str(read_end)]
     with subprocess.Popen(command, pass_fds=[read_end], stdout=subprocess.PIPE) as parent:
         descriptor = os.pidfd_open(int(parent.stdout.readline()))
         parent.kill()
         parent.wait(10)
-    ended, _, _ = select.select([descriptor], [], [], 10)
+    exited, _, _ = select.select([descriptor], [], [], 10)
     os.close(descriptor)
     os.close(write_end)
-    assert ended
+    assert exited
