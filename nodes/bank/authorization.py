@@ -54,5 +54,5 @@ class Grants:
             return None
         if claims.role != Role.CUSTOMER:
             return None
-        begins, ends = claims.begins_at - LEEWAY_S, claims.expires_at + LEEWAY_S
+        begins, ends = claims.not_before - LEEWAY_S, claims.expires_at + LEEWAY_S
         return Grant(claims.user, begins * _MICROSECONDS, ends * _MICROSECONDS)

@@ -1,9 +1,24 @@
 """Errors that an operator can fix, and how a process reports them."""
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
+from typing import NamedTuple, Self
 
 _STDERR = 2
+
+
+class ConfigIssue(NamedTuple):
+    """One error in a configuration file, at a ``key`` such as ``users[2].role`` and a ``line``, where known."""
+
+    key: str
+    message: str
+    line: int = 0
+
+    def format(self, file: object) -> str:
+        """Return ``file:line: key: message``, without the parts that are unknown."""
+        place = f"{file}:{self.line}" if self.line else str(file)
+        return ": ".join(filter(None, (place, self.key, self.message)))
 
 
 class ConfigError(Exception):
@@ -14,6 +29,16 @@ class ConfigError(Exception):
 
     hint = ""
     """Advice that a node appends to the message when it exits because of this error."""
+    issues: Sequence[ConfigIssue] = ()
+
+    @classmethod
+    def from_issues(cls, file: object, issues: Sequence[ConfigIssue], *, shown_max: int = 100) -> Self:
+        """Return an error whose message has a line for each of the first ``shown_max`` issues in ``file``."""
+        message = "\n".join(issue.format(file) for issue in issues[:shown_max])
+        hidden = len(issues) - shown_max
+        error = cls(f"{message} (and {hidden:,} more)" if hidden > 0 else message)
+        error.issues = issues
+        return error
 
 
 class TransientError(ConfigError):

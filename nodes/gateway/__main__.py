@@ -29,8 +29,7 @@ from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.audit_log import PaymentAudit
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.auth.tokens import TokenIssuer
-from nodes.gateway.auth.users import AccountHolders, Users, load_in_steps, load_users
+from nodes.gateway.auth.users import AccountHolders, Users, load_users, load_users_incrementally
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.registry import load_bank_list
@@ -42,6 +41,7 @@ from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
 from nodes.security.tls import load_server_tls
+from nodes.security.tokens import TokenIssuer
 from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.swap import guard_database
@@ -117,7 +117,7 @@ async def _serve(flags: GatewayOptions, told: asyncio.Event) -> None:
         record=transactions.append,
         report=lambda found: log_contradiction(log, found),
     )
-    logins = SessionManager(users, issuer, store.logins)
+    logins = SessionManager(users, issuer, store.sessions)
     server = NodeServer(flags.listen, tls, log, authenticate=logins.authenticate, denied=audit.deny)
     banks = Banks(loop, server, log, issuer)
     server.on_renewal = banks.renew
@@ -195,7 +195,7 @@ def _watch_files(
     """Reload users and token keys when their files change; an unusable file changes nothing."""
 
     def reread_users() -> Iterator[None]:
-        users = yield from load_in_steps(flags.users)
+        users = yield from load_users_incrementally(flags.users)
         for use in use_users:
             yield
             use(users)
@@ -317,7 +317,7 @@ class Status:
             for link in links
             if link.renewal_fault
         )
-        status.warnings.extend(self.holders.find_strays(self._loop.coordinator.connected))
+        status.warnings.extend(self.holders.check_banks(self._loop.coordinator.connected))
         status.warnings.extend(_describe_contradicted(self._loop.coordinator))
 
 

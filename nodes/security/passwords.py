@@ -1,84 +1,100 @@
-"""Passwords: argon2id at the lowest cost that OWASP recommends, 19 MiB and 2 passes, about 20 ms on a core.
+"""Password hashing with argon2id, and the policy for new passwords.
 
-Hashing and verifying release the interpreter's lock for that time. So a server does both on threads, but on few of
-them, since each also takes that memory.
+The default cost is OWASP's minimum: 19 MiB and 2 passes, about 20 ms of one core. Hashing releases the GIL, so a
+server runs it on a thread.
 
-Source: RFC 9106; OWASP Password Storage Cheat Sheet; OWASP ASVS 5.0, 6.2.
+Sources: RFC 9106; OWASP Password Storage Cheat Sheet; OWASP ASVS 5.0, section 6.2.
 """
 
 import os
+import re
 import string
 import unicodedata
 from base64 import b64encode
 from collections.abc import Collection
 from functools import cache
+from typing import NamedTuple
 
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from nodes.security.users import MEMORY_KIB_MIN, PASSES_MIN
 
-PASSWORD_RULE = "1 to 128 characters, none of them NUL"  # noqa: S105 - a rule for people
-_PASSWORD_MAX = 128
-_NEW_PASSWORD_MIN = 8
-_NO_LETTERS = string.digits + string.punctuation + string.whitespace
-_DIFFERENT_MIN = 4
-_OUR_WORDS = frozenset({"bank", "cluster", "gateway", "money", "payment", "payments"})
+class _Cost(NamedTuple):
+    memory_kib: int
+    passes: int
+    lanes: int
+
+    def __str__(self) -> str:
+        return f"m={self.memory_kib},t={self.passes},p={self.lanes}"
+
+
+PASSWORD_RULE = "1 to 128 characters, none of them NUL"  # noqa: S105 - not a password
+_LENGTH_MAX = 128
+_NEW_LENGTH_MIN = 8
+_DISTINCT_CHARACTERS_MIN = 4
+_NON_LETTERS = string.digits + string.punctuation + string.whitespace
+_CONTEXT_WORDS = frozenset({"bank", "cluster", "gateway", "money", "payment", "payments"})
+
+_COST_MIN = _Cost(19 * 1024, 2, 1)
+_COST_MAX = _Cost(256 * 1024, 16, 4)
+"""The gateway verifies passwords for unauthenticated callers, so the cost is bounded."""
+_SALT_BYTES = 16
+_HASH_BYTES = 32
+
+_DIGIT = "[A-Za-z0-9+/]"
+_BASE64 = rf"(?:{_DIGIT}{{4}}){{0,22}}(?:{_DIGIT}[AQgw]|{_DIGIT}{{2}}[AEIMQUYcgkosw048])?"
+"""Unpadded and canonical: no unused bit is set."""
+_PHC_STRING = re.compile(
+    r"\$argon2id\$v=19\$m=[1-9][0-9]{0,7},t=[1-9][0-9]{0,3},p=[1-9][0-9]?"
+    rf"\$(?P<salt>{_BASE64})\$(?P<hash>{_BASE64})"
+)
+_HOW_TO_HASH = "create one with `cluster user hash-password`"
 
 
 def is_password(text: str) -> bool:
-    """Return whether ``text`` can be a password (`PASSWORD_RULE`)."""
-    return 1 <= len(text) <= _PASSWORD_MAX and "\0" not in text
+    """Return whether ``text`` satisfies `PASSWORD_RULE`."""
+    return 1 <= len(text) <= _LENGTH_MAX and "\0" not in text
 
 
-def find_weakness(password: str, words: Collection[str] = ()) -> str:
-    """Return what is wrong with a new password, empty if nothing is; ``words`` are names of its user.
+def validate_new_password(password: str, context_words: Collection[str] = ()) -> None:
+    """Raise ValueError if a password is too short or easy to guess. The message continues "the password ...".
 
-    Any characters will do if the password is long enough and not among the first guesses of an attacker. Those are
-    the 30,000 most common ones from breaches, repetitions of a few characters, and ``words`` or our own words,
-    with or without digits and punctuation around them.
+    There are no composition rules. Rejected are the 30,000 most common passwords from breaches, repetitions of a
+    few characters, and the lower-case ``context_words`` or product terms with only digits and punctuation added.
     """
     if not is_password(password):
-        return f"must be {PASSWORD_RULE}"
-    if len(password) < _NEW_PASSWORD_MIN:
-        return f"must have at least {_NEW_PASSWORD_MIN} characters, preferably 15"
-    whole = password.lower()
-    left = whole
-    for word in sorted(_OUR_WORDS.union(words), key=len, reverse=True):
-        left = left.replace(word, "")
-    is_known = left != whole and not left.strip(_NO_LETTERS)
-    is_common = not _common_passwords().isdisjoint((whole, whole.strip(_NO_LETTERS)))
-    if is_known or is_common or len(set(whole)) < _DIFFERENT_MIN:
-        return "is easy to guess; use several unrelated words"
-    return ""
-
-
-@cache
-def _common_passwords() -> frozenset[str]:
-    from zxcvbn.frequency_lists import FREQUENCY_LISTS  # noqa: PLC0415 - few need it, and it takes 40 ms
-
-    return frozenset(FREQUENCY_LISTS["passwords"])
+        raise ValueError(f"must be {PASSWORD_RULE}")
+    if len(password) < _NEW_LENGTH_MIN:
+        raise ValueError(f"must have at least {_NEW_LENGTH_MIN} characters, preferably 15")
+    lowered = remainder = password.lower()
+    for word in sorted(_CONTEXT_WORDS.union(context_words), key=len, reverse=True):
+        remainder = remainder.replace(word, "")
+    is_context_word = remainder != lowered and not remainder.strip(_NON_LETTERS)
+    is_common = not _common_passwords().isdisjoint((lowered, lowered.strip(_NON_LETTERS)))
+    if is_context_word or is_common or len(set(lowered)) < _DISTINCT_CHARACTERS_MIN:
+        raise ValueError("is easy to guess; use several unrelated words")
 
 
 def hash_password(password: str, like: str = "") -> str:
-    """Return a newly salted hash for the users file, in PHC form; ValueError if this cannot be a password.
+    """Return a salted hash as a PHC string; raises ValueError unless `is_password`.
 
-    If the hash ``like`` is given, the new one costs as much to verify: timing must not tell them apart.
+    The hash has the same cost as the hash ``like``, if given, so that timing does not distinguish them.
     """
     if not is_password(password):
         raise ValueError(f"a password must be {PASSWORD_RULE}")
-    memory_kib, passes, lanes = _read_costs(like) if like else (MEMORY_KIB_MIN, PASSES_MIN, 1)
-    argon2id = Argon2id(salt=os.urandom(16), length=32, iterations=passes, lanes=lanes, memory_cost=memory_kib)
+    cost = _parse_cost(like) if like else _COST_MIN
+    argon2id = Argon2id(
+        salt=os.urandom(_SALT_BYTES),
+        length=_HASH_BYTES,
+        iterations=cost.passes,
+        lanes=cost.lanes,
+        memory_cost=cost.memory_kib,
+    )
     return argon2id.derive_phc_encoded(_encode(password))
 
 
-def _read_costs(password_hash: str) -> tuple[int, int, int]:
-    memory_kib, passes, lanes = (int(cost[2:]) for cost in password_hash.split("$")[3].split(","))
-    return memory_kib, passes, lanes
-
-
 def verify_password(password: str, password_hash: str) -> bool:
-    """Return whether this is the password that was hashed."""
+    """Return whether ``password`` matches the hash."""
     try:
         Argon2id.verify_phc_encoded(_encode(password), password_hash)
     except InvalidKey:
@@ -86,17 +102,42 @@ def verify_password(password: str, password_hash: str) -> bool:
     return True
 
 
-def make_decoy(password_hash: str) -> str:
-    """Return a hash that no password matches but that takes as long to verify: cost and lengths are the same."""
-    *costs, salt, derived = password_hash.split("$")
-    return "$".join((*costs, _random_like(salt), _random_like(derived)))
+def validate_password_hash(password_hash: str) -> str:
+    """Return a valid argon2id PHC string of acceptable cost; otherwise raise a ValueError that omits the hash."""
+    match = _PHC_STRING.fullmatch(password_hash)
+    if match is None:
+        raise ValueError(f"must be an argon2id hash like $argon2id$v=19$m=...; {_HOW_TO_HASH}")
+    cost = _parse_cost(password_hash)
+    shortest_bytes = min(_decoded_length(match["salt"]), _decoded_length(match["hash"]))
+    if cost.memory_kib < _COST_MIN.memory_kib or cost.passes < _COST_MIN.passes or shortest_bytes < _SALT_BYTES:
+        raise ValueError(f"is weaker than {_COST_MIN} with {_SALT_BYTES} bytes of salt and hash; {_HOW_TO_HASH}")
+    if any(value > limit for value, limit in zip(cost, _COST_MAX, strict=True)):
+        raise ValueError(f"costs more than {_COST_MAX}; {_HOW_TO_HASH}")
+    return password_hash
 
 
-def _random_like(text: str) -> str:
-    """Return as many random bytes as ``text`` encodes, in base64 without padding."""
-    return b64encode(os.urandom(len(text) * 3 // 4)).rstrip(b"=").decode()
+def dummy_hash(like: str) -> str:
+    """Return a hash that matches no password, and takes as long to verify as the hash ``like``."""
+    *parameters, salt, derived = like.split("$")
+    random_parts = (b64encode(os.urandom(_decoded_length(part))).rstrip(b"=").decode() for part in (salt, derived))
+    return "$".join((*parameters, *random_parts))
+
+
+@cache
+def _common_passwords() -> frozenset[str]:
+    from zxcvbn.frequency_lists import FREQUENCY_LISTS  # noqa: PLC0415 - takes 40 ms, and is rarely needed
+
+    return frozenset(FREQUENCY_LISTS["passwords"])
+
+
+def _parse_cost(password_hash: str) -> _Cost:
+    return _Cost(*(int(parameter.partition("=")[2]) for parameter in password_hash.split("$")[3].split(",")))
+
+
+def _decoded_length(base64: str) -> int:
+    return len(base64) * 3 // 4
 
 
 def _encode(password: str) -> bytes:
-    # Keyboards differ in how they compose an accent. The password is the same.
+    # Keyboards differ in how they compose accented letters.
     return unicodedata.normalize("NFC", password).encode("utf-8", "surrogatepass")

@@ -1,23 +1,20 @@
-"""The keys for signing logins: the current one, and those retired recently.
+"""The keys that sign tokens: the current one, and the public halves of recently retired ones.
 
-``token.key`` holds the private key that signs. When a new key replaces it, the public half of the old one is kept
-in ``token.retired.json`` beside it until the last token that it may have signed has expired. Its private half is
-deleted:
+``token.key`` holds the signing key. After a rotation, ``token.retired.json`` beside it keeps the previous public
+key until the Unix time at which its last token has expired::
 
     {"retired": [{"public_key": "-----BEGIN PUBLIC KEY-----...", "until": 1764033660}]}
 
-``until`` is in whole seconds since 1970. A rotation writes the retired keys first, and a reader reads the signing
-key first. So a reader always knows the key of every valid token.
+A rotation writes the retired keys first, and a reader reads the signing key first, so a reader always has the key
+of every valid token.
 """
 
 import hashlib
 import json
-import os
-import stat
 from base64 import urlsafe_b64encode
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -29,14 +26,13 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from nodes.common.errors import ConfigError
-from nodes.security.json_text import read_json, require_seconds, require_text
 
-_KEY_BYTES_MAX = 64 * 1024
-_HOW_TO_RENEW = "delete it and let `cluster up` create another (all users must log in again)"
+_HOW_TO_REPLACE = "delete it and let `cluster up` create another (all users must log in again)"
+_UNIX_TIME_MAX = 2**40
 
 
 class RetiredKey(NamedTuple):
-    """A key that no longer signs, and until when its tokens are valid, in seconds since 1970."""
+    """A key that no longer signs, and the Unix time until which its tokens are accepted."""
 
     public_key: ec.EllipticCurvePublicKey
     until: int
@@ -45,57 +41,55 @@ class RetiredKey(NamedTuple):
 class TokenKeys(NamedTuple):
     """All keys whose signatures may be valid."""
 
-    signs: ec.EllipticCurvePrivateKey
+    signing_key: ec.EllipticCurvePrivateKey
     retired: tuple[RetiredKey, ...] = ()
 
 
 def retired_keys_path(path: Path) -> Path:
-    """Return the path of the retired keys that belong to the key at ``path``."""
+    """Return the path of the retired keys that belong to the signing key at ``path``."""
     return path.with_suffix(".retired.json")
 
 
 def load_token_keys(path: Path) -> TokenKeys:
-    """Read the key at ``path``, then the retired ones beside it; raises `ConfigError`."""
-    return TokenKeys(load_token_key(path), load_retired(retired_keys_path(path)))
+    """Read the signing key at ``path``, then the retired keys beside it; raises `ConfigError`."""
+    return TokenKeys(load_token_key(path), load_retired_keys(retired_keys_path(path)))
 
 
 def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """Read the private key that signs tokens (PEM, P-256); raises `ConfigError`."""
+    """Read the signing key (PEM, P-256); raises `ConfigError`, also if other users can read it."""
     try:
-        with path.open("rb") as file:
-            is_private = not stat.S_IMODE(os.fstat(file.fileno()).st_mode) & 0o077
-            text = file.read(_KEY_BYTES_MAX)
+        pem, mode = path.read_bytes(), path.stat().st_mode
     except FileNotFoundError as error:
-        raise ConfigError(f"the token key {path} is missing: `cluster up` makes it") from error
+        raise ConfigError(f"the token key {path} is missing: `cluster up` creates it") from error
     except OSError as error:
         raise ConfigError(f"cannot read the token key {path}: {error.strerror}") from error
-    if not is_private:
-        raise ConfigError(f"the token key {path} can be read by others: chmod 600 it, or {_HOW_TO_RENEW}")
+    if mode & 0o077:
+        raise ConfigError(f"the token key {path} can be read by others: chmod 600 it, or {_HOW_TO_REPLACE}")
     try:
-        key = load_pem_private_key(text, password=None)
+        key = load_pem_private_key(pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise ConfigError(f"{path} is not an unencrypted PEM private key: {_HOW_TO_RENEW}") from error
+        raise ConfigError(f"{path} is not an unencrypted PEM private key: {_HOW_TO_REPLACE}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise ConfigError(f"the key in {path} is not on the curve P-256: {_HOW_TO_RENEW}")
+        raise ConfigError(f"the key in {path} is not on the curve P-256: {_HOW_TO_REPLACE}")
     return key
 
 
-def load_retired(path: Path) -> tuple[RetiredKey, ...]:
-    """Read the retired keys; none if the file does not exist. Raises `ConfigError`."""
+def load_retired_keys(path: Path) -> tuple[RetiredKey, ...]:
+    """Read the retired keys; there are none if the file does not exist. Raises `ConfigError`."""
     try:
-        return tuple(map(_read_row, read_json(path.read_text(encoding="utf-8"))["retired"]))
+        return tuple(map(_parse_retired_key, json.loads(path.read_bytes())["retired"]))
     except FileNotFoundError:
         return ()
     except OSError as error:
         raise ConfigError(f"cannot read the retired token keys {path}: {error.strerror}") from error
-    except (ValueError, KeyError, TypeError, UnsupportedAlgorithm) as error:
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ConfigError(
             f"{path} is not a list of retired token keys: {error!r}; delete it (some users must log in again)"
         ) from error
 
 
-def write_retired(retired: Sequence[RetiredKey]) -> bytes:
-    """Return the contents of the file of retired keys."""
+def encode_retired_keys(retired: Sequence[RetiredKey]) -> bytes:
+    """Return the content of the file that `load_retired_keys` reads."""
     rows = [{"public_key": public_key_to_pem(key), "until": until} for key, until in retired]
     return (json.dumps({"retired": rows}, indent=2) + "\n").encode()
 
@@ -106,7 +100,7 @@ def public_key_to_pem(key: ec.EllipticCurvePublicKey) -> str:
 
 
 def public_key_from_pem(pem: str) -> ec.EllipticCurvePublicKey:
-    """Return the P-256 key of a PEM; raises ValueError."""
+    """Return the P-256 public key in ``pem``; raises ValueError."""
     try:
         key = load_pem_public_key(pem.encode())
     except UnsupportedAlgorithm as error:
@@ -117,16 +111,19 @@ def public_key_from_pem(pem: str) -> ec.EllipticCurvePublicKey:
 
 
 def key_id(key: ec.EllipticCurvePublicKey) -> str:
-    """Return a key's name, which is derived from the key alone (RFC 7638)."""
+    """Return the ``kid`` of a key: its JWK thumbprint (RFC 7638)."""
     numbers = key.public_numbers()
-    x, y = (_encode(number.to_bytes(32)) for number in (numbers.x, numbers.y))
+    x, y = (_base64url(number.to_bytes(32)) for number in (numbers.x, numbers.y))
     canonical = json.dumps({"crv": "P-256", "kty": "EC", "x": x, "y": y}, separators=(",", ":"))
-    return _encode(hashlib.sha256(canonical.encode()).digest())
+    return _base64url(hashlib.sha256(canonical.encode()).digest())
 
 
-def _read_row(row: Any) -> RetiredKey:
-    return RetiredKey(public_key_from_pem(require_text(row["public_key"])), require_seconds(row["until"]))
+def _parse_retired_key(row: object) -> RetiredKey:
+    match row:
+        case {"public_key": str(pem), "until": int(until)} if 0 < until < _UNIX_TIME_MAX:
+            return RetiredKey(public_key_from_pem(pem), until)
+    raise ValueError("each entry must have a 'public_key', and a Unix time in 'until'")
 
 
-def _encode(content: bytes) -> str:
+def _base64url(content: bytes) -> str:
     return urlsafe_b64encode(content).rstrip(b"=").decode()

@@ -1,82 +1,174 @@
-"""Reads a login's token, for those that know the keys that may have signed it: the gateway and every bank.
+"""Access tokens: JWTs that the gateway issues at login, and that the gateway and every bank verify.
 
-A token is an access token (RFC 9068), validated as RFC 8725 advises. `nodes.gateway.auth.tokens` lists its
-contents.
+A token follows RFC 9068, with the restrictions of RFC 8725. The only algorithm is ES256. The header has ``alg``,
+``typ`` and ``kid`` and nothing else, so a token cannot supply its own key or require an extension. Every claim is
+required, and the lifetime is capped. ``cnf`` binds the token to the client certificate that logged in (RFC 8705),
+so a stolen token is useless without that certificate's key.
+
+    iss   spiffe://<cluster>/gateway     iat, nbf, exp  Unix time, in whole seconds
+    aud   <cluster>                      jti            the id of the session
+    sub   the user                       cnf            {"x5t#S256": <certificate thumbprint>}
+    role  as in interbank.v1.Role
 """
 
-from collections.abc import Container, Mapping
-from typing import Any, NamedTuple
+import math
+import time
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import jwt
+from cachetools import LRUCache
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.types import Options
 
 from interbank.names import Identity, PeerKind, is_user_name
+from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
 from nodes.security.users import Role
 
-ALGORITHM = "ES256"
-TYPE = "at+jwt"
 LIFETIME_S_MAX = 3600
 LEEWAY_S = 5
-"""How far two clocks may differ, or how far one may have been set back since a token was issued."""
-_TOKEN_LENGTH_MAX = 2048
-_READING: Options = {
+"""The tolerated clock skew."""
+
+_ALGORITHM = "ES256"
+_TYPE = "at+jwt"
+_LENGTH_MAX = 2048
+_CACHED_MAX = 4096
+_IN_FLIGHT_S = 60
+"""How long banks still receive an expired key, for payments that the gateway accepted before it expired."""
+_DECODE_OPTIONS: Options = {
     "require": ["iss", "aud", "sub", "role", "iat", "nbf", "exp", "jti", "cnf"],
     "strict_aud": True,
-    # The caller compares the times, by its own clock.
+    # Decoded tokens are cached, so the caller checks the times on each use.
     "verify_exp": False,
     "verify_iat": False,
     "verify_nbf": False,
 }
+_INVALID = "the token is not valid: log in again"
+"""Does not say which check failed, since that would help only a forger."""
 
 
-class Claims(NamedTuple):
-    """The contents of a genuine token. Times are in whole seconds since 1970."""
+class AccessToken(NamedTuple):
+    """The claims of a token with a valid signature. Times are Unix times."""
 
     user: str
     role: int
     token_id: str
-    bound_to: str
-    begins_at: int
+    thumbprint: str
+    not_before: int
     expires_at: int
-    signed_by: str
-    """The name of the key."""
+    key_id: str
 
 
-def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePublicKey]) -> Claims:
-    """Return the claims of a token of ``cluster`` signed by one of the named ``keys``; raises `jwt.PyJWTError`.
+class TokenError(Exception):
+    """A token is rejected. The message is safe to return; ``user`` is set if the signature is valid."""
 
-    The caller must check whether the token is valid now, and for whom.
+    def __init__(self, message: str, user: str = "") -> None:
+        super().__init__(message)
+        self.user = user
+
+
+def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePublicKey]) -> AccessToken:
+    """Verify the signature and form of a token of ``cluster``, given ``keys`` by id; raises `jwt.PyJWTError`.
+
+    The caller must check the validity period and the certificate binding.
     """
-    if len(token) > _TOKEN_LENGTH_MAX or not token.isascii():
+    if len(token) > _LENGTH_MAX or not token.isascii():
         raise jwt.InvalidTokenError
-    issuer = Identity(cluster, PeerKind.GATEWAY).uri
-    signed_by = _find_key(jwt.get_unverified_header(token), keys)
-    claims = jwt.decode(token, keys[signed_by], [ALGORITHM], _READING, audience=cluster, issuer=issuer)
-    return _read_claims(claims, signed_by)
-
-
-def _find_key(header: Mapping[str, Any], keys: Container[str]) -> str:
-    name = header.get("kid", "")
-    if name not in keys or header != {"alg": ALGORITHM, "typ": TYPE, "kid": name}:
+    header = jwt.get_unverified_header(token)
+    kid = header.get("kid", "")
+    if kid not in keys or header != {"alg": _ALGORITHM, "typ": _TYPE, "kid": kid}:
         raise jwt.InvalidTokenError
-    return str(name)
-
-
-def _read_claims(claims: Mapping[str, Any], signed_by: str) -> Claims:
-    user, role, token_id = claims["sub"], claims["role"], claims["jti"]
-    times = claims["iat"], claims["nbf"], claims["exp"]
-    is_sound = (
-        is_user_name(user)
-        and type(role) is int
-        and role in list(Role)
-        and isinstance(token_id, str)
-        and token_id != ""
-        and all(type(time) is int for time in times)
+    claims = jwt.decode(token, keys[kid], [_ALGORITHM], _DECODE_OPTIONS, audience=cluster, issuer=_issuer(cluster))
+    binding = claims["cnf"]
+    thumbprint = binding.get("x5t#S256") if isinstance(binding, dict) and len(binding) == 1 else None
+    is_valid = (
+        all(type(claims[name]) is str for name in ("sub", "jti"))
+        and all(type(claims[name]) is int for name in ("role", "iat", "nbf", "exp"))
+        and is_user_name(claims["sub"])
+        and claims["role"] in list(Role)
+        and claims["jti"] != ""
         and 0 < claims["exp"] - claims["iat"] <= LIFETIME_S_MAX
     )
-    binding = claims["cnf"]
-    bound_to = binding.get("x5t#S256") if isinstance(binding, dict) and len(binding) == 1 else None
-    if not is_sound or not isinstance(bound_to, str):
+    if not is_valid or not isinstance(thumbprint, str):
         raise jwt.InvalidTokenError
-    return Claims(user, role, token_id, bound_to, max(times[:2]), claims["exp"], signed_by)
+    not_before = max(claims["iat"], claims["nbf"])
+    return AccessToken(claims["sub"], claims["role"], claims["jti"], thumbprint, not_before, claims["exp"], kid)
+
+
+class TokenIssuer:
+    """Issues and verifies the gateway's tokens. ``clock`` returns Unix time, and decides which keys banks receive.
+
+    Verifying a signature takes about 70 us, so accepted tokens are cached.
+    """
+
+    def __init__(self, keys: TokenKeys, cluster: str, *, clock: Callable[[], float] = time.time) -> None:
+        self._cluster = cluster
+        self._clock = clock
+        self._cache: LRUCache[str, AccessToken] = LRUCache(_CACHED_MAX)
+        self._published: dict[str, float] = {}
+        """The PEM of each key that banks may need, and when the key expires."""
+        self.use_keys(keys)
+
+    def use_keys(self, keys: TokenKeys) -> None:
+        """Replace the keys. Tokens of a retired key stay valid until it expires."""
+        self._signing_key = keys.signing_key
+        self.key_id = key_id(keys.signing_key.public_key())
+        self._keys = {key_id(key): (key, float(until)) for key, until in keys.retired}
+        self._keys[self.key_id] = keys.signing_key.public_key(), math.inf
+        # A key that was dropped without being retired expires now, but payments in flight still need it.
+        self._published = {pem: min(self._published[pem], self._clock()) for pem in self.public_keys()}
+        self._published |= {public_key_to_pem(key): until for key, until in self._keys.values()}
+        self._cache.clear()
+
+    def public_keys(self) -> list[str]:
+        """Return the PEM of every key that banks need to verify the tokens of payments in flight."""
+        now = self._clock()
+        return [pem for pem, until in self._published.items() if until + _IN_FLIGHT_S > now]
+
+    def issue(self, user: str, role: int, *, token_id: str, thumbprint: str, now: float) -> tuple[str, float]:
+        """Return a token that is bound to the certificate with ``thumbprint``, and the Unix time of its expiry."""
+        issued_at = int(now)
+        expires_at = issued_at + LIFETIME_S_MAX
+        claims = {
+            "iss": _issuer(self._cluster),
+            "aud": self._cluster,
+            "sub": user,
+            "role": int(role),
+            "iat": issued_at,
+            "nbf": issued_at,
+            "exp": expires_at,
+            "jti": token_id,
+            "cnf": {"x5t#S256": thumbprint},
+        }
+        return jwt.encode(claims, self._signing_key, _ALGORITHM, {"typ": _TYPE, "kid": self.key_id}), expires_at
+
+    def verify(self, token: str, thumbprint: str, now: float) -> AccessToken:
+        """Return the claims of a token that is valid ``now`` for the certificate with ``thumbprint``.
+
+        Raises `TokenError`. The caller must check that the session has not ended.
+        """
+        cached = self._cache.get(token)
+        claims = cached or self._decode(token, now)
+        if claims.not_before > now + LEEWAY_S:
+            raise TokenError(_INVALID)  # banks would reject it too, and its payments would be declined
+        if claims.expires_at <= now:
+            raise TokenError("the token has expired: log in again", claims.user)
+        if claims.thumbprint != thumbprint:
+            raise TokenError("the token was issued to another certificate: log in with this one", claims.user)
+        if cached is None:
+            self._cache[token] = claims
+        return claims
+
+    def _decode(self, token: str, now: float) -> AccessToken:
+        keys = {kid: key for kid, (key, until) in self._keys.items() if until > now}
+        try:
+            claims = decode_token(token, self._cluster, keys)
+        except jwt.PyJWTError:
+            raise TokenError(_INVALID) from None
+        # The result is cached, so it must expire with its key.
+        _, key_expires_at = self._keys[claims.key_id]
+        return claims._replace(expires_at=int(min(claims.expires_at, key_expires_at)))
+
+
+def _issuer(cluster: str) -> str:
+    return Identity(cluster, PeerKind.GATEWAY).uri

@@ -1,218 +1,220 @@
-"""The users file: all users, with their roles, password hashes and opening balances.
+"""The schema and validation of users.json: every user's role, password hash and opening balances.
 
-Users are predefined; this file is the only way to add one. The gateway reads it for logins,
-and the orchestrator to give each bank its opening balances. Both use this module, so they
-always agree on what is valid::
+The gateway reads the file to authenticate users, and the orchestrator to give each bank its accounts::
 
     {"users": [{"name": "alice", "role": "customer",
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
                 "accounts": {"HDFC": "5,000.00"}, "disabled": false}]}
 
-A hash is argon2id in PHC form, at least as strong as OWASP's minimum (19 MiB, 2 passes), and cheap
-enough for a gateway that checks passwords for strangers. Error messages never contain it.
+An error names its place by a path such as ``users[2].role``, and never contains a password hash.
 """
 
+import json
 import re
-from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from types import MappingProxyType
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, PlainValidator, ValidationError, ValidationInfo
+from pydantic_core import ErrorDetails
 
 from interbank.money import parse_amount
 from interbank.names import BANK_NAME_RULE, USER_NAME_RULE, is_bank_name, is_user_name
-from nodes.security.json_text import JsonDocument, KeyPath, Mistake, format_path, kind, show, split_list
+from nodes.common.errors import ConfigError, ConfigIssue, TransientError
+from nodes.security.passwords import validate_password_hash
 
-MEMORY_KIB_MIN = 19 * 1024
-PASSES_MIN = 2
-_MEMORY_KIB_MAX = 256 * 1024
-_PASSES_MAX = 16
-_LANES_MAX = 4
-_SALT_AND_HASH_BYTES_MIN = 16
+_USERS_PER_STEP = 500
 _AMOUNT_LENGTH_MAX = 40
-_NAMED_MAX = 3
-_USERS_A_STEP = 500
-
-Made = TypeVar("Made")
-
-_DIGIT = "[A-Za-z0-9+/]"
-_BASE64 = rf"(?:{_DIGIT}{{4}}){{0,22}}(?:{_DIGIT}[AQgw]|{_DIGIT}{{2}}[AEIMQUYcgkosw048])?"
-"""Unpadded and canonical: no unused bit is set."""
-_PHC = re.compile(
-    r"\$argon2id\$v=19\$m=(?P<memory>[1-9][0-9]{0,7}),t=(?P<passes>[1-9][0-9]{0,3}),p=(?P<lanes>[1-9][0-9]?)"
-    rf"\$(?P<salt>{_BASE64})\$(?P<hash>{_BASE64})"
-)
-_MAKE_ONE = "make one with `cluster user hash-password`"
+_NAMES_SHOWN_MAX = 3
+_KEY_SHOWN_MAX = 30
+_PLAIN_KEY = re.compile(rf"[A-Za-z_][A-Za-z0-9_-]{{0,{_KEY_SHOWN_MAX}}}")
+_DUPLICATE = object()
+"""Replaces the value of a duplicate key. No field accepts it, so validation reports the key with its path."""
+_MESSAGES = {
+    "missing": "is missing",
+    "model_type": "must be an object",
+    "dict_type": 'must be an object like {"HDFC": "5,000.00"}',
+    "list_type": "must be a list of users",
+    "string_type": "must be a string",
+    "bool_type": "must be true or false",
+    "literal_error": "must be customer, operator or auditor",
+}
+"""By the type of pydantic's error, whose own messages use Python's terms."""
 
 
 class Role(IntEnum):
-    """What a user may do; the values are those of interbank.v1.Role."""
+    """What a user may do. The values are those of interbank.v1.Role."""
 
     CUSTOMER = 1
     OPERATOR = 2
     AUDITOR = 3
 
 
-_ROLES = {role.name.lower(): role for role in Role}
-
-
 @dataclass(frozen=True, slots=True)
 class User:
-    """One user. ``accounts`` maps each bank to the opening balance in minor units; ``banks`` lists the banks.
-
-    Users that differ only in ``banks`` are equal, since that does not affect logins. A disabled user cannot log
-    in, and existing logins are invalid; the accounts stay.
-    """
+    """One user. A disabled user cannot log in and has no sessions, but keeps the accounts."""
 
     name: str
     role: Role
     password_hash: str = field(repr=False)
     accounts: Mapping[str, int]
+    """The opening balance at each bank, in minor units; empty if the file was parsed without a currency."""
     is_disabled: bool = False
     banks: tuple[str, ...] = field(default=(), compare=False)
+    """The banks at which the user has an account."""
 
 
-class UsersMistaken(Exception):
-    """The text is not a valid users file; ``mistakes`` lists everything that is wrong, in file order."""
+def read_users_file(path: Path) -> str:
+    """Return the text of a users file. Raises `ConfigError`, or `TransientError` if a retry may succeed."""
+    try:
+        return path.read_text(encoding="utf-8-sig")
+    except FileNotFoundError as error:
+        raise ConfigError(
+            f"{path}: is missing: put it back (every backup has a copy), or correct `users` in cluster.yaml"
+        ) from error
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path}: is not UTF-8 text at byte {error.start}; save it as UTF-8") from error
+    except OSError as error:
+        raise TransientError(f"{path}: cannot be read: {error.strerror}") from error
 
-    def __init__(self, mistakes: list[Mistake]) -> None:
-        more = f" (and {len(mistakes) - 1} more)" if len(mistakes) > 1 else ""
-        super().__init__(f"{mistakes[0]}{more}")
-        self.mistakes = mistakes
 
+def parse_users(text: str, currency: str | None = None, *, file: object = "users.json") -> tuple[User, ...]:
+    """Return the users in the text of ``file``; raises `ConfigError` with every issue.
 
-def parse_users(text: str, currency: str | None = None) -> tuple[User, ...]:
-    """Return the users in the text of a users file; raises `UsersMistaken`.
-
-    Amounts are in ``currency``. The gateway, which keeps no balances, does not know it and leaves it
-    out: then amounts are not checked, and users have ``banks`` but no ``accounts``.
+    Amounts are in ``currency``. The gateway keeps no balances and omits it, so that amounts are not parsed.
     """
-    return finish(parse_in_steps(text, currency))
+    return tuple(user for batch in parse_user_batches(text, currency, file=file) for user in batch)
 
 
-def parse_in_steps(text: str, currency: str | None = None) -> Generator[None, None, tuple[User, ...]]:
-    """Do the same a few milliseconds at a time, for a program that must stay responsive."""
-    users: list[User] = []
-    mistakes: list[Mistake] = []
-    first: dict[str, KeyPath] = {}
-    for number, (path, document) in enumerate(split_list(text, "users")):
-        if number % _USERS_A_STEP == 0:
-            yield
-        if not document.is_json:
-            raise UsersMistaken(document.mistakes)
-        if path:
-            _check_user(document, path, document.value, currency)
-            _check_name_is_new(document, path, first)
-        else:
-            rows = document.members((), document.value, ["users"]).get("users", [])
-            if not isinstance(rows, list):
-                document.refuse(("users",), f"must be a list of users, not {kind(rows)}")
-        mistakes += document.mistakes
-        if path and not mistakes:
-            users.append(_make_user(document.value, currency))
-    if mistakes:
-        raise UsersMistaken(sorted(mistakes, key=lambda mistake: mistake.line))
-    return tuple(users)
+def parse_user_batches(text: str, currency: str | None = None, *, file: object) -> Iterator[list[User]]:
+    """Like `parse_users`, but yield after every few milliseconds, for a caller that must stay responsive.
 
-
-def finish(steps: Generator[None, None, Made]) -> Made:
-    """Run all steps at once and return their result."""
-    while True:
+    The error is raised after the last batch, so use none of the users before that.
+    """
+    rows = _parse_rows(text, file)
+    issues: list[ConfigIssue] = []
+    first_index: dict[str, int] = {}
+    batch: list[User] = []
+    for index, row in enumerate(rows):
         try:
-            next(steps)
-        except StopIteration as ended:
-            made: Made = ended.value
-            return made
+            user = _UserSchema.model_validate(row, context=currency).to_user()
+        except ValidationError as error:
+            issues += [_to_issue(details, _UserSchema, "users", index) for details in error.errors()]
+        else:
+            batch.append(user)
+            if (first := first_index.setdefault(user.name, index)) != index:
+                message = f'"{user.name}" is already the name of users[{first}]'
+                issues.append(ConfigIssue(f"users[{index}].name", message))
+        if index % _USERS_PER_STEP == 0:
+            yield batch
+            batch = []
+    yield batch
+    if issues:
+        raise ConfigError.from_issues(file, issues)
 
 
-def _make_user(row: Mapping[str, Any], currency: str | None) -> User:
-    opening = row.get("accounts", {})
-    accounts = {bank: parse_amount(amount, currency) for bank, amount in opening.items()} if currency else {}
-    role, is_disabled = _ROLES[row["role"]], row.get("disabled", False)
-    return User(row["name"], role, row["password_hash"], MappingProxyType(accounts), is_disabled, tuple(opening))
-
-
-def list_holders(users: Iterable[User]) -> dict[str, list[str]]:
-    """Return, by bank, the names of the users with an account there."""
-    holders: dict[str, list[str]] = {}
+def users_by_bank(users: Iterable[User]) -> dict[str, list[str]]:
+    """Return, for each bank, the names of the users who have an account there."""
+    names: dict[str, list[str]] = {}
     for user in users:
         for bank in user.banks:
-            holders.setdefault(bank, []).append(user.name)
-    return holders
+            names.setdefault(bank, []).append(user.name)
+    return names
 
 
-def find_strays(holders: Mapping[str, Sequence[str]], banks: Collection[str]) -> dict[str, str]:
-    """Return each bank in ``holders`` that is not in ``banks``, with a line that names the users with accounts."""
-    return {bank: _name_holders(names, bank) for bank, names in holders.items() if bank not in banks}
+def describe_unknown_banks(by_bank: Mapping[str, Sequence[str]], known: Collection[str]) -> list[str]:
+    """Return a clause such as "bob has an account at SBI" for each bank in ``by_bank`` that is not ``known``."""
+    return [_describe_accounts(names, bank) for bank, names in by_bank.items() if bank not in known]
 
 
-def _name_holders(names: Sequence[str], bank: str) -> str:
+def _describe_accounts(names: Sequence[str], bank: str) -> str:
     if len(names) == 1:
         return f"{names[0]} has an account at {bank}"
-    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-    return f"{', '.join(names[:_NAMED_MAX])}{more} have accounts at {bank}"
+    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
+    return f"{', '.join(names[:_NAMES_SHOWN_MAX])}{more} have accounts at {bank}"
 
 
-def _check_user(document: JsonDocument, path: KeyPath, row: object, currency: str | None) -> None:
-    fields = document.members(path, row, ["name", "role", "password_hash"], ["accounts", "disabled"])
-    for name, find_fault in (("name", _name_fault), ("role", _role_fault), ("password_hash", _hash_fault)):
-        fault = find_fault(fields[name]) if name in fields else ""
-        if fault:
-            document.refuse((*path, name), fault)
-    if not isinstance(fields.get("disabled", False), bool):
-        document.refuse((*path, "disabled"), f"must be true or false, not {show(fields['disabled'])}")
-    _check_accounts(document, (*path, "accounts"), fields.get("accounts", {}), currency)
+# The schema
 
 
-def _check_accounts(document: JsonDocument, path: KeyPath, accounts: object, currency: str | None) -> None:
-    if not isinstance(accounts, dict):
-        document.refuse(path, f'must be an object like {{"HDFC": "5,000.00"}}, not {kind(accounts)}')
-        return
-    for bank, amount in accounts.items():
-        if not is_bank_name(bank):
-            document.refuse((*path, bank), f"is not the name of a bank, which must be {BANK_NAME_RULE}")
-        fault = _amount_fault(amount, currency)
-        if fault:
-            document.refuse((*path, bank), fault)
+def _validate_user_name(name: str) -> str:
+    if not is_user_name(name):
+        raise ValueError(f"must be {USER_NAME_RULE}")
+    return name
 
 
-def _check_name_is_new(document: JsonDocument, path: KeyPath, first: dict[str, KeyPath]) -> None:
-    name = document.value.get("name") if isinstance(document.value, dict) else None
-    if isinstance(name, str) and first.setdefault(name, path) != path:
-        document.refuse((*path, "name"), f"{show(name)} is already the name of {format_path(first[name])}")
+def _validate_bank_name(name: str) -> str:
+    if not is_bank_name(name):
+        raise ValueError(f"is not the name of a bank, which must be {BANK_NAME_RULE}")
+    return name
 
 
-def _name_fault(value: object) -> str:
-    if isinstance(value, str) and is_user_name(value):
-        return ""
-    return f"must be {USER_NAME_RULE}, not {show(value)}"
+def _validate_amount(amount: object, info: ValidationInfo) -> int | None:
+    """Return minor units, or None if the validation context names no currency."""
+    if not isinstance(amount, str) or len(amount) > _AMOUNT_LENGTH_MAX:
+        raise ValueError('must be an amount in quotes, such as "5,000.00"')
+    return parse_amount(amount, info.context) if info.context else None
 
 
-def _role_fault(value: object) -> str:
-    if isinstance(value, str) and value in _ROLES:
-        return ""
-    return f"must be customer, operator or auditor, not {show(value)}"
+_BankName = Annotated[str, AfterValidator(_validate_bank_name)]
+_Amount = Annotated[int | None, PlainValidator(_validate_amount)]
 
 
-def _amount_fault(value: object, currency: str | None) -> str:
-    if not isinstance(value, str) or len(value) > _AMOUNT_LENGTH_MAX:
-        return f'must be an amount in quotes, such as "5,000.00", not {show(value)}'
+class _Schema(BaseModel):
+    # Banks import this module only for `Role`, so the validators are built on first use.
+    model_config = ConfigDict(strict=True, extra="forbid", hide_input_in_errors=True, defer_build=True)
+
+
+class _FileSchema(_Schema):
+    users: list[object]
+
+
+class _UserSchema(_Schema):
+    name: Annotated[str, AfterValidator(_validate_user_name)]
+    role: Literal["customer", "operator", "auditor"]
+    password_hash: Annotated[str, AfterValidator(validate_password_hash)]
+    accounts: dict[_BankName, _Amount] = {}
+    disabled: bool = False
+
+    def to_user(self) -> User:
+        balances = {bank: minor for bank, minor in self.accounts.items() if minor is not None}
+        role = Role[self.role.upper()]
+        return User(self.name, role, self.password_hash, balances, self.disabled, tuple(self.accounts))
+
+
+def _parse_rows(text: str, file: object) -> list[object]:
     try:
-        if currency:
-            parse_amount(value, currency)
-    except ValueError as error:
-        return str(error)
-    return ""
+        return _FileSchema.model_validate(json.loads(text, object_pairs_hook=_mark_duplicates)).users
+    except json.JSONDecodeError as error:
+        issues = [ConfigIssue("", f"column {error.colno}: not JSON: {error.msg}", error.lineno)]
+    except ValidationError as error:
+        issues = [_to_issue(details, _FileSchema) for details in error.errors()]
+    except (ValueError, RecursionError):
+        issues = [ConfigIssue("", "not usable JSON: a number is too long, or the nesting is too deep")]
+    raise ConfigError.from_issues(file, issues)
 
 
-def _hash_fault(value: object) -> str:
-    match = _PHC.fullmatch(value) if isinstance(value, str) else None
-    if match is None:
-        return f"must be an argon2id hash like $argon2id$v=19$m=...; {_MAKE_ONE}"
-    memory_kib, passes, lanes = int(match["memory"]), int(match["passes"]), int(match["lanes"])
-    bytes_min = min(len(match["salt"]), len(match["hash"])) * 6 // 8
-    if memory_kib < MEMORY_KIB_MIN or passes < PASSES_MIN or bytes_min < _SALT_AND_HASH_BYTES_MIN:
-        return f"is weaker than m={MEMORY_KIB_MIN},t={PASSES_MIN} with 16 bytes each of salt and hash; {_MAKE_ONE}"
-    if memory_kib > _MEMORY_KIB_MAX or passes > _PASSES_MAX or lanes > _LANES_MAX:
-        return f"costs more than m={_MEMORY_KIB_MAX},t={_PASSES_MAX},p={_LANES_MAX}; {_MAKE_ONE}"
-    return ""
+def _mark_duplicates(members: list[tuple[str, object]]) -> dict[str, object]:
+    result: dict[str, object] = {}
+    for key, value in members:
+        result[key] = _DUPLICATE if key in result else value
+    return result
+
+
+def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) -> ConfigIssue:
+    if details["type"] == "extra_forbidden":
+        message = f"unknown key; known here: {', '.join(schema.model_fields)}"
+    elif details["input"] is _DUPLICATE:
+        message = "appears twice; keep one"
+    else:
+        message = _MESSAGES.get(details["type"], details["msg"].removeprefix("Value error, "))
+    path = "".join(_format_step(step) for step in (*prefix, *details["loc"]) if step != "[key]")
+    return ConfigIssue(path.removeprefix("."), message)
+
+
+def _format_step(step: str | int) -> str:
+    if isinstance(step, int):
+        return f"[{step}]"
+    return f".{step}" if _PLAIN_KEY.fullmatch(step) else f"[{json.dumps(step[:_KEY_SHOWN_MAX])}]"

@@ -57,7 +57,7 @@ class Cast:
 def find_cast(config: ClusterConfig) -> Cast:
     """Choose payer, payee and banks.
 
-    Raises `CommandError`, and `AccountsMistaken` if users.json cannot be used.
+    Raises `CommandError`, and `ConfigError` if users.json cannot be used.
     """
     banks = [name for name in config.banks if name not in config.elsewhere]
     if len(banks) < 2:

@@ -27,11 +27,13 @@ def hash_password(*, password: str | None, output: str) -> None:
       cluster user hash-password
       cluster user hash-password --password-file new-password.txt
     """
-    from nodes.security.passwords import find_weakness, hash_password
+    from nodes.security.passwords import hash_password, validate_new_password
 
     password = _ask_password() if password is None else password
-    if weakness := find_weakness(password):
-        raise click.ClickException(f"the password {weakness}")
+    try:
+        validate_new_password(password)
+    except ValueError as error:
+        raise click.ClickException(f"the password {error}") from None
     hashed = hash_password(password)
     click.echo(json.dumps({"password_hash": hashed}) if output == "json" else hashed)
 

@@ -1,9 +1,9 @@
 """Finds users who still have the well-known demo password of a new cluster, which protects nothing."""
 
-from itertools import islice
+import json
 
-from nodes.security.json_text import split_list
 from nodes.security.passwords import verify_password
+from nodes.security.users import read_users_file
 from orchestrator.config.config import ClusterConfig
 
 _ASKED_MAX = 10
@@ -14,6 +14,5 @@ def find_demo_users(config: ClusterConfig) -> list[str]:
 
     Only the first few are checked, since each takes some 20 ms.
     """
-    rows = islice(split_list(config.users.read_text(encoding="utf-8-sig"), "users"), _ASKED_MAX)
-    asked = [(row.value["name"], row.value["password_hash"]) for path, row in rows if path]
-    return [name for name, password_hash in asked if verify_password(f"{name}123", password_hash)]
+    rows = json.loads(read_users_file(config.users))["users"][:_ASKED_MAX]
+    return [row["name"] for row in rows if verify_password(f"{row['name']}123", row["password_hash"])]

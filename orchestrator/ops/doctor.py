@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from orchestrator.config.accounts import AccountsMistaken, read_users
+from nodes.common.errors import ConfigError
+from orchestrator.config.accounts import read_users
 from orchestrator.config.config import ClusterConfig, ConfigMistaken, advise_export, load
 from orchestrator.config.files import find_half_written
 from orchestrator.config.folder import ClusterFolder
@@ -106,7 +107,7 @@ def _check_users(config: ClusterConfig) -> Iterator[Finding]:
 
     try:
         users = read_users(config)
-    except AccountsMistaken as error:
+    except ConfigError as error:
         for line in str(error).splitlines():
             yield Finding("users", "fail", line)
         return

@@ -40,7 +40,7 @@ class Restored(NamedTuple):
 def restore_backup(folder: ClusterFolder, backup: Path) -> Restored:
     """Replace the books with those of a backup; the cluster continues from them at its next start.
 
-    Raises `CommandError`, and `AccountsMistaken` if the backup's users are needed but invalid.
+    Raises `CommandError`, and `ConfigError` if the backup's users are needed but invalid.
     """
     saved = ClusterFolder(backup.resolve(), folder.config_name)
     if not (saved.config.is_file() and saved.database(GATEWAY).is_file()):
@@ -87,7 +87,7 @@ def _require_banks(folder: ClusterFolder, config: ClusterConfig) -> None:
 
 
 def _find_sound_users(config: ClusterConfig) -> Path | None:
-    """Return the path of the users file within the folder, if there is one; raises `AccountsMistaken`."""
+    """Return the path of the users file within the folder, if there is one; raises `ConfigError`."""
     users = find_users(config)
     if users:
         read_users(config)
@@ -122,11 +122,11 @@ def _lock_out(made: Path, here: Path) -> None:
     """End all logins, and keep the passwords that users have now, if the current gateway file can be read."""
     with closing(apsw.Connection(str(made))) as connection, suppress(apsw.SQLError), connection:
         # A backup from an older version may lack these tables: then it has no logins, and users.json counts.
-        connection.execute("DELETE FROM login")
+        connection.execute("DELETE FROM session")
         with suppress(DatabaseError):
             passwords = read_own_passwords(here)
-            connection.execute("DELETE FROM own_password")
-            connection.executemany("INSERT INTO own_password VALUES (?, ?, ?)", passwords)
+            connection.execute("DELETE FROM password_override")
+            connection.executemany("INSERT INTO password_override VALUES (?, ?, ?)", passwords)
 
 
 def _keep_waiting(made: Path, here: Path) -> None:

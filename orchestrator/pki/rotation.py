@@ -14,11 +14,11 @@ from cryptography import x509
 
 from nodes.security.signing_keys import (
     RetiredKey,
+    encode_retired_keys,
     key_id,
-    load_retired,
+    load_retired_keys,
     load_token_key,
     retired_keys_path,
-    write_retired,
 )
 from nodes.security.tokens import LIFETIME_S_MAX
 from orchestrator.config.config import ClusterConfig
@@ -119,13 +119,15 @@ def rotate_token_key(folder: ClusterFolder, overlap_s: float, nodes: RunningNode
     Without an overlap every login ends at once, in case the old key has leaked.
     """
     now = int(time.time())
-    retired = [key for key in load_retired(retired_keys_path(folder.token_key)) if key.until > now and overlap_s]
+    retired = [
+        key for key in load_retired_keys(retired_keys_path(folder.token_key)) if key.until > now and overlap_s
+    ]
     if overlap_s:
         old = load_token_key(folder.token_key).public_key()
         retired.append(RetiredKey(old, now + int(min(overlap_s, LIFETIME_S_MAX)) + _TAKEN_WITHIN_S))
     key = new_key()
     # In this order, so that every valid token can be verified at any moment (`nodes.security.signing_keys`).
-    atomic_write(retired_keys_path(folder.token_key), write_retired(retired))
+    atomic_write(retired_keys_path(folder.token_key), encode_retired_keys(retired))
     atomic_write(folder.token_key, key_pem(key))
     name = key_id(key.public_key())
     nodes.wait_token_key(name)

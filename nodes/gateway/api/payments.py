@@ -75,10 +75,10 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
         """List the user's valid logins."""
         own = _login()
-        held = self._logins.held(own.user)
+        held = self._logins.list_sessions(own.user)
         logins = [
             pb.Session(
-                created_at=write_time(int(login.since * 1_000_000)),
+                created_at=write_time(int(login.created_at * 1_000_000)),
                 expires_at=write_time(int(login.expires_at * 1_000_000)),
                 certificate=login.certificate,
                 is_current=login.token_id == own.token_id,

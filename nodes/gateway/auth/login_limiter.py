@@ -1,76 +1,67 @@
-"""Limits wrong passwords, so that guessing is slow and nobody else waits because of it.
+"""The rate limit on failed logins, which makes guessing passwords slow without locking users out.
 
-Each attempt is charged before the password is checked, one attempt after the other, and refunded
-if the password was right. Debts decrease with time. Three limits apply to an attempt:
+Each attempt is charged to three leaky buckets before the password is verified, and refunded if it is correct:
 
-- this user from this certificate, the tightest: it stops a guesser, but not the user
-  on another certificate;
-- this certificate, for any user: nobody can try one password on all users;
-- this user from all certificates together, the loosest: many certificates that guess
-  at one user at once can make that user wait, by seconds.
+- user and certificate: the tightest. It stops a guesser, but not the user on another certificate.
+- certificate: stops password spraying across users.
+- user: the loosest. Guessing from many certificates can delay that user by seconds.
 
-Unknown users are counted like others, so the limits reveal nothing.
+Unknown users are counted like existing ones, so the limits do not reveal who has an account.
 """
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
-
-import grpc
+from typing import NamedTuple
 
 from nodes.common.limits import LeakyBuckets
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import ResourceExhausted
 
 
-@dataclass(frozen=True, slots=True)
-class Bound:
-    """Allows ``failures_max`` failures at once, and one more every ``melts_s`` seconds."""
+class FailureLimit(NamedTuple):
+    """A leaky bucket that holds ``burst`` failures, and leaks one every ``interval_s`` seconds."""
 
-    failures_max: int
-    melts_s: float
+    burst: int
+    interval_s: float
 
 
-PAIR = Bound(10, 15.0)
-CERTIFICATE = Bound(24, 2.0)
-USER = Bound(50, 2.0)
+PER_USER_AND_CERTIFICATE = FailureLimit(10, 15.0)
+PER_CERTIFICATE = FailureLimit(24, 2.0)
+PER_USER = FailureLimit(50, 2.0)
 
-_DEBTS_MAX = 10_000
-"""How many debts are remembered. A certificate adds at most one each 2 s, so it would take 80 certificates to
-push out a debt before it has expired."""
+_BUCKETS_MAX = 10_000
+"""Of each kind. A certificate fills one new bucket every 2 s, so it takes over a hundred to evict one early."""
 
 
 class LoginLimiter:
-    """The debts, in seconds that have to pass. ``clock`` returns seconds and never goes back."""
+    """The buckets of all users and clients. ``clock`` returns monotonic seconds.
+
+    ``client`` is the identity in a certificate, so a renewal does not reset the limit.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._owed_s = LeakyBuckets(clock, leak_rate=1.0, max_keys=_DEBTS_MAX)
+        self._buckets = {
+            limit: LeakyBuckets(clock, leak_rate=1 / limit.interval_s, max_keys=_BUCKETS_MAX)
+            for limit in (PER_USER_AND_CERTIFICATE, PER_CERTIFICATE, PER_USER)
+        }
 
-    def __len__(self) -> int:
-        return len(self._owed_s)
-
-    def require_room(self, user: str, holder: str) -> None:
-        """Raise `RpcError` (RESOURCE_EXHAUSTED) if a limit is reached."""
-        wait_s = max(
-            self._owed_s.add(debtor, 0) - (bound.failures_max - 1) * bound.melts_s
-            for debtor, bound in _bounds(user, holder)
-        )
+    def check(self, user: str, client: str) -> None:
+        """Raise `ResourceExhausted`, with the time to wait, if a bucket is full."""
+        levels = self._add(user, client, 0)
+        wait_s = max((level + 1 - limit.burst) * limit.interval_s for limit, level in levels)
         if wait_s > 0:
-            said = f"too many wrong passwords: try again in {math.ceil(wait_s)} s"
-            raise RpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, said, retry_after_s=wait_s)
+            message = f"too many wrong passwords: try again in {math.ceil(wait_s)} s"
+            raise ResourceExhausted(message, retry_after_s=wait_s)
 
-    def charge(self, user: str, holder: str) -> None:
-        """Count one attempt; raises `RpcError` if a limit is reached."""
-        self.require_room(user, holder)
-        self._owe(user, holder, 1)
+    def charge(self, user: str, client: str) -> None:
+        """Count an attempt as failed; raises like `check`."""
+        self.check(user, client)
+        self._add(user, client, 1)
 
-    def give_back(self, user: str, holder: str) -> None:
-        """Refund an attempt whose password was right."""
-        self._owe(user, holder, -1)
+    def refund(self, user: str, client: str) -> None:
+        """Undo `charge` for an attempt whose password was correct."""
+        self._add(user, client, -1)
 
-    def _owe(self, user: str, holder: str, failures: int) -> None:
-        for debtor, bound in _bounds(user, holder):
-            self._owed_s.add(debtor, failures * bound.melts_s)
-
-
-def _bounds(user: str, holder: str) -> list[tuple[tuple[str, str], Bound]]:
-    return [((user, holder), PAIR), (("", holder), CERTIFICATE), ((user, ""), USER)]
+    def _add(self, user: str, client: str, failures: int) -> list[tuple[FailureLimit, float]]:
+        """Add to the three buckets of an attempt; return their limits and levels."""
+        keys = (PER_USER_AND_CERTIFICATE, (user, client)), (PER_CERTIFICATE, client), (PER_USER, user)
+        return [(limit, self._buckets[limit].add(key, failures)) for limit, key in keys]

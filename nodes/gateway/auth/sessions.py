@@ -1,19 +1,13 @@
-"""Logins: a password becomes a token, and a token a login, until it expires or is ended.
+"""Sessions: login, logout, password changes, and the check of the token on each call.
 
-A stranger learns only whether user and password are right together. For an unknown user the same work is done and
-the same error returned. Some users' hashes may be costlier than others, so the work for an unknown name imitates
-that for one of the users, always the same one per name. The hash, argon2id, is computed on a thread of lower
-priority than the payments', with a short queue. Beyond that queue logins are refused, so that a flood of logins
-takes neither memory nor CPU time from payments.
+A token is accepted only while its session is in the database, and a session is durable before its token is
+returned. A session ends with a logout or a password change, and when its user is removed, disabled or changed in
+users.json. Reverting the file does not restore it.
 
-A login is valid while it is on record (`nodes.storage.sqlite.sessions`), which is durable before anybody is
-told. A
-logout or a new password removes it, and so does the removal, disabling or change of role of its user. The users
-file is reloaded when it changes, so all of that takes effect at the next call. It is final, even if the change to
-the file is reverted.
+A failed login does not reveal whether the user exists: an unknown user gets the same error after the same work.
 
-Users who give their password may choose another one. It is stored separately, because the users file belongs to
-the operator. A later change to that file takes precedence.
+A password that a user chooses is stored as an override, because users.json belongs to the operator. A later change
+of that user's hash in the file deletes the override.
 """
 
 import asyncio
@@ -22,46 +16,43 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
-
-import grpc
+from typing import TypeVar
 
 from interbank.names import USER_NAME_RULE, is_user_name
 from nodes.common.limits import FairSemaphore
 from nodes.gateway.auth.login_limiter import LoginLimiter
-from nodes.gateway.auth.tokens import TokenIssuer, refuse_token
 from nodes.gateway.auth.users import Users
 from nodes.rpc.context import Caller, Principal
-from nodes.rpc.errors import RpcError, invalid_fields
+from nodes.rpc.errors import Unauthenticated, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.security.passwords import (
     PASSWORD_RULE,
-    find_weakness,
+    dummy_hash,
     hash_password,
     is_password,
-    make_decoy,
+    validate_new_password,
     verify_password,
 )
-from nodes.security.tokens import LIFETIME_S_MAX
+from nodes.security.tokens import LIFETIME_S_MAX, TokenError, TokenIssuer
 from nodes.security.users import User
-from nodes.storage.sqlite.sessions import NewPassword, PasswordOverride, Session, SessionStore
+from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 
-Answer = TypeVar("Answer")
+_Result = TypeVar("_Result")
 
-_LOGINS_MAX = 64
-"""Logins in progress, including queued ones; one certificate may have half of them."""
-_LOGINS_OF_USER_MAX = 1000
-"""Valid logins of one user; one more ends the oldest."""
-_NICER_BY = 5
-"""Leaves logins at least a quarter of a CPU when everything else wants all of it: each takes 0.1 s then."""
+LOGINS_IN_FLIGHT_MAX = 64
+"""Running and queued logins. One certificate may have half of them."""
+SESSIONS_PER_USER_MAX = 1000
+"""One more login ends the user's oldest session."""
+_NICE_INCREMENT = 5
+"""Leaves the hashing thread a quarter of a saturated core, on which a login takes 0.1 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoginResult:
-    """The answer to a login; ``expires_at`` is in seconds since 1970."""
+    """A new session and its token. ``expires_at`` is a Unix time."""
 
     token: str = field(repr=False)
     expires_at: float
@@ -71,217 +62,228 @@ class LoginResult:
 
 
 class SessionManager:
-    """All logins of the gateway. For one event loop; `close` ends its threads.
+    """The gateway's sessions, cached in memory. Use it from one event loop, and `close` it.
 
-    ``clock`` returns seconds since 1970; ``steady_clock`` returns seconds that never go back.
+    ``clock`` returns Unix time, and ``monotonic`` returns seconds that never go back.
     """
 
     def __init__(
         self,
         users: Users,
         tokens: TokenIssuer,
-        records: SessionStore,
+        store: SessionStore,
         *,
         clock: Callable[[], float] = time.time,
-        steady_clock: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._tokens = tokens
+        self._store = store
         self._clock = clock
-        self._steady_clock = steady_clock
-        self._throttle = LoginLimiter(steady_clock)
-        self._records = records
-        self._own_passwords = records.own_passwords()
-        self._held: dict[str, dict[str, Session]] = {}
-        """The logins of each user by token id, oldest first; some may have expired."""
-        self._ends_s: dict[str, float] = {}
-        """When each of them ends, by the steady clock: setting the other one back must not revive any."""
-        for login in records.logins():
-            self._hold(login)
-        self._threads = ThreadPoolExecutor(1, thread_name_prefix="password", initializer=_yield_to_others)
+        self._monotonic = monotonic
+        self._limiter = LoginLimiter(monotonic)
+        self._in_flight = ConcurrencyLimit(
+            "logins", per_identity=LOGINS_IN_FLIGHT_MAX // 2, total=LOGINS_IN_FLIGHT_MAX
+        )
+        # One login runs at a time. Two would triple the 99th percentile of payment latency. Also, the rate limit
+        # counts a running login as failed, and could reject another because of it.
+        self._running = FairSemaphore(1)
+        self._hashing = ThreadPoolExecutor(1, thread_name_prefix="password", initializer=_lower_thread_priority)
+        self._overrides = store.load_overrides()
+        self._sessions: dict[str, dict[str, Session]] = {}
+        """By user and token id, oldest first."""
+        self._deadlines: dict[str, float] = {}
+        """The monotonic expiry by token id, so that setting the clock back extends no session."""
+        for session in store.load_sessions():
+            self._cache(session)
         self.use_users(users)
-        self._places = ConcurrencyLimit("logins", per_identity=_LOGINS_MAX // 2, total=_LOGINS_MAX)
-        # Two at once would triple the payments' latency at the 99th percentile. And an attempt in progress counts
-        # as wrong until it is checked, so another could be refused because of one that is right.
-        self._turn = FairSemaphore(1)
 
     def close(self) -> None:
-        """End the threads; logins waiting for one are cancelled."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        """Stop the hashing thread."""
+        self._hashing.shutdown(wait=False, cancel_futures=True)
+
+    def authenticate(self, token: str, thumbprint: str) -> Principal:
+        """Return the user of a token that the certificate with ``thumbprint`` presents.
+
+        Raises `Unauthenticated` and nothing else.
+        """
+        try:
+            claims = self._tokens.verify(token, thumbprint, self._clock())
+        except TokenError as error:
+            raise Unauthenticated(str(error), about=error.user) from None
+        session = self._sessions.get(claims.user, {}).get(claims.token_id)
+        # The claims must match the session, so that a stolen signing key can neither take it over nor extend it.
+        if (
+            session is None
+            or thumbprint != session.thumbprint
+            or claims.expires_at > session.expires_at
+            or claims.role != self._users[claims.user].role
+            or self._deadlines[claims.token_id] <= self._monotonic()
+        ):
+            raise Unauthenticated("this session has ended: log in again", about=claims.user)
+        return Principal(claims.user, claims.role, claims.token_id, claims.expires_at)
+
+    async def log_in(self, name: str, password: str, caller: Caller, new_password: str = "") -> LoginResult:
+        """Create a session that is bound to the certificate of ``caller``.
+
+        A ``new_password`` replaces the current one, and ends the user's other sessions. Raises `InvalidArgument`,
+        `Unauthenticated`, or `ResourceExhausted` for the rate limit and for too many logins in flight.
+        """
+        if not is_user_name(name):
+            raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
+        if not is_password(password):
+            raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
+        client = caller.identity.uri
+        self._limiter.check(name, client)
+        with self._in_flight.hold(client):
+            async with self._running.hold(client):
+                if new_password:
+                    # Validate it first. Otherwise this error would confirm a guess without an audit log entry.
+                    await self._validate_new_password(name, new_password)
+                user = await self._verify_password(name, password, client)
+                new_hash = await self._hash_new_password(user, new_password) if new_password else ""
+        # Nothing suspends from here on, so the user cannot change before the commit.
+        if new_hash:
+            return self._change_password(user, new_hash, caller)
+        return self._create_session(user, caller, ended=self._sessions_to_evict(name))
+
+    def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
+        """End a session, or all sessions of its user, durably."""
+        sessions = self._sessions_of(principal.user)
+        self._commit(ended=[each for each in sessions if everywhere or each.token_id == principal.token_id])
+
+    def list_sessions(self, user: str) -> list[Session]:
+        """Return the unexpired sessions of ``user``, newest first."""
+        now = self._clock()
+        return [session for session in reversed(self._sessions_of(user)) if session.expires_at > now]
 
     def use_users(self, users: Users) -> None:
-        """Replace the users; a login ends if its user is gone or has changed."""
+        """Replace the users, and end the sessions of those who were removed, disabled or changed."""
         self._users = {name: user for name, user in users.items() if not user.is_disabled}
-        self._banks = {bank.lower() for user in users.values() for bank in user.banks}
-        self._hashes = [user.password_hash for user in self._users.values()] or [
-            hash_password(secrets.token_hex())
+        self._bank_names = {bank.lower() for user in users.values() for bank in user.banks}
+        self._hashes = [user.password_hash for user in self._users.values()] or [hash_password("no users")]
+        # Derived from the file alone, so it is stable across restarts and unpredictable from outside.
+        self._dummy_key = hashlib.sha256("".join(self._hashes).encode()).digest()
+        outdated = self._apply_overrides()
+        ended = [
+            session
+            for name, sessions in self._sessions.items()
+            for session in sessions.values()
+            if name not in self._users or session.credential_digest != _credential_digest(self._users[name])
         ]
-        # Derived from the users file alone: stable across restarts, and not predictable from outside.
-        self._decoy_key = hashlib.sha256("".join(self._hashes).encode()).digest()
-        void = self._take_own_passwords()
-        changed = [
-            login
-            for name, held in self._held.items()
-            for stamp in [_stamp(self._users.get(name))]
-            for login in held.values()
-            if login.user_stamp != stamp
-        ]
-        if void or changed:
-            self._write(changed, passwords=[(name, None) for name in void])
+        if outdated or ended:
+            self._commit(ended=ended, overrides=dict.fromkeys(outdated))
 
-    def _take_own_passwords(self) -> list[str]:
-        """Apply the passwords that users chose; return the users whose choice the users file has overruled."""
-        void = []
-        for name, own in self._own_passwords.items():
+    # Passwords
+
+    def _offload(self, function: Callable[..., _Result], *arguments: object) -> "asyncio.Future[_Result]":
+        """Call ``function`` on the hashing thread, which has a lower priority than payments."""
+        return asyncio.wrap_future(self._hashing.submit(function, *arguments))
+
+    def _apply_overrides(self) -> list[str]:
+        """Apply the password overrides; return the users whose hash the operator has changed since."""
+        outdated = []
+        for name, override in self._overrides.items():
             user = self._users.get(name)
-            if user is not None and user.password_hash == own.instead_of:
-                self._users[name] = replace(user, password_hash=own.password_hash)
+            if user is not None and user.password_hash == override.replaced_hash:
+                self._users[name] = replace(user, password_hash=override.password_hash)
             elif user is not None:
-                void.append(name)
-        return void
+                outdated.append(name)
+        return outdated
 
-    async def log_in(self, user: str, password: str, caller: Caller, new_password: str = "") -> LoginResult:
-        """Return a token for the certificate of ``caller``; raises `RpcError`.
+    async def _verify_password(self, name: str, password: str, client: str) -> User:
+        self._limiter.charge(name, client)
+        # The dummy hash is computed for existing users too, so that both cases take equally long.
+        user, dummy = self._users.get(name), self._dummy_hash(name)
+        is_correct = await self._offload(verify_password, password, user.password_hash if user else dummy)
+        if user is None or not is_correct or self._users.get(name) != user:
+            raise _wrong_password(name if name in self._users else "")
+        self._limiter.refund(name, client)
+        return user
 
-        A ``new_password`` replaces the present one, and ends all other logins of the user.
-        """
-        _check_fields(user, password)
-        self._throttle.require_room(user, caller.identity.uri)
-        with self._places.hold(caller.identity.uri):
-            async with self._turn.hold(caller.identity.uri):
-                if new_password:
-                    # Checked first: if it came after the present password, a refusal would confirm a guess without
-                    # a trace.
-                    await self._require_strong(user, new_password)
-                known = await self._identify(user, password, caller.identity.uri)
-                new_hash = await self._hash_new(known, new_password) if new_password else ""
-        # Nothing is awaited from here on, so all that was checked still holds.
-        if new_hash:
-            return self._replace_password(known, new_hash, caller)
-        return self._begin(known, caller, self._find_surplus(user))
+    def _dummy_hash(self, name: str) -> str:
+        """Return a hash for an unknown user. Costs differ between users, so each name imitates a fixed one."""
+        digest = hashlib.blake2b(name.encode(), digest_size=8, key=self._dummy_key).digest()
+        return dummy_hash(self._hashes[int.from_bytes(digest) % len(self._hashes)])
 
-    def _replace_password(self, user: User, new_hash: str, caller: Caller) -> LoginResult:
-        """Record a new password with its first login, which ends all others."""
-        before = self._own_passwords.get(user.name)
-        own = PasswordOverride(new_hash, before.instead_of if before else user.password_hash)
-        changed = replace(user, password_hash=new_hash)
-        logged_in = self._begin(changed, caller, [*self._held.get(user.name, {}).values()], [(user.name, own)])
-        self._users[user.name] = changed
-        return logged_in
+    async def _validate_new_password(self, name: str, password: str) -> None:
+        try:
+            await self._offload(validate_new_password, password, {name, *self._bank_names})
+        except ValueError as error:
+            raise invalid_fields(("new_password", str(error))) from None
 
-    async def _identify(self, user: str, password: str, holder: str) -> User:
-        self._throttle.charge(user, holder)
-        known, decoy = self._users.get(user), self._find_decoy(user)
-        password_hash = known.password_hash if known else decoy
-        is_right = await self._work(verify_password, password, password_hash)
-        # If the user has changed in the meantime, the password that was checked is out of date.
-        if known is None or not is_right or self._users.get(user) != known:
-            raise _refuse_password(user if user in self._users else "")
-        self._throttle.give_back(user, holder)
-        return known
-
-    async def _require_strong(self, user: str, password: str) -> None:
-        weakness = await self._work(find_weakness, password, {user, *self._banks})
-        if weakness:
-            raise invalid_fields(("new_password", weakness))
-
-    async def _hash_new(self, user: User, password: str) -> str:
-        new_hash = await self._work(hash_password, password, user.password_hash)
+    async def _hash_new_password(self, user: User, password: str) -> str:
+        new_hash = await self._offload(hash_password, password, user.password_hash)
         if self._users.get(user.name) != user:
-            raise _refuse_password(user.name)
+            raise _wrong_password(user.name)
         return new_hash
 
-    def _work(self, work: Callable[..., Answer], *given: Any) -> "asyncio.Future[Answer]":
-        return asyncio.wrap_future(self._threads.submit(work, *given))
+    def _change_password(self, user: User, new_hash: str, caller: Caller) -> LoginResult:
+        previous = self._overrides.get(user.name)
+        override = PasswordOverride(new_hash, previous.replaced_hash if previous else user.password_hash)
+        changed = replace(user, password_hash=new_hash)
+        result = self._create_session(changed, caller, ended=self._sessions_of(user.name), override=override)
+        self._users[user.name] = changed
+        return result
 
-    def _find_surplus(self, user: str) -> list[Session]:
-        """Return the expired logins of ``user``, or the oldest ones if there are too many."""
-        held = [*self._held.get(user, {}).values()]
-        now, too_many = self._clock(), max(0, len(held) + 1 - _LOGINS_OF_USER_MAX)
-        return [each for each in held if each.expires_at <= now] or held[:too_many]
+    # Sessions
 
-    def _begin(
-        self, user: User, caller: Caller, ended: Collection[Session], passwords: Collection[NewPassword] = ()
+    def _sessions_of(self, user: str) -> list[Session]:
+        return list(self._sessions.get(user, {}).values())
+
+    def _sessions_to_evict(self, user: str) -> list[Session]:
+        """Return the expired sessions of ``user``, or else the oldest if a new one would exceed the limit."""
+        sessions, now = self._sessions_of(user), self._clock()
+        excess = max(0, len(sessions) + 1 - SESSIONS_PER_USER_MAX)
+        return [session for session in sessions if session.expires_at <= now] or sessions[:excess]
+
+    def _create_session(
+        self, user: User, caller: Caller, *, ended: Collection[Session], override: PasswordOverride | None = None
     ) -> LoginResult:
         now, token_id = self._clock(), secrets.token_hex(16)
         token, expires_at = self._tokens.issue(
             user.name, user.role, token_id=token_id, thumbprint=caller.thumbprint, now=now
         )
-        certificate = caller.identity.path, caller.thumbprint
-        login = Session(token_id, user.name, _stamp(user), *certificate, now, expires_at)
-        self._write(ended, [login], passwords)
+        session = Session(
+            token_id, user.name, _credential_digest(user), caller.identity.path, caller.thumbprint, now, expires_at
+        )
+        self._commit(ended=ended, created=[session], overrides={user.name: override} if override else None)
         return LoginResult(token, expires_at, user.name, user.role, token_id)
 
-    def held(self, user: str) -> list[Session]:
-        """Return the valid logins of ``user``, newest first."""
-        now = self._clock()
-        return [login for login in self._held.get(user, {}).values() if login.expires_at > now][::-1]
-
-    def log_out(self, login: Principal, *, everywhere: bool = False) -> None:
-        """End a login, or all logins of its user, durably."""
-        held = self._held.get(login.user, {})
-        self._write([each for each in held.values() if everywhere or each.token_id == login.token_id])
-
-    def _write(
+    def _commit(
         self,
+        *,
         ended: Collection[Session],
-        begun: Collection[Session] = (),
-        passwords: Collection[NewPassword] = (),
+        created: Collection[Session] = (),
+        overrides: Mapping[str, PasswordOverride | None] | None = None,
     ) -> None:
-        """Change the records, then the copy in memory."""
-        self._records.write([login.token_id for login in ended], begun, passwords)
-        for login in ended:
-            del self._held[login.user][login.token_id], self._ends_s[login.token_id]
-        for login in begun:
-            self._hold(login)
-        for name, own in passwords:
-            self._own_passwords.pop(name, None)
-            if own is not None:
-                self._own_passwords[name] = own
+        """Change the database, then the cache."""
+        self._store.commit(ended=[session.token_id for session in ended], created=created, overrides=overrides)
+        for session in ended:
+            del self._sessions[session.user][session.token_id], self._deadlines[session.token_id]
+        for session in created:
+            self._cache(session)
+        for name, override in (overrides or {}).items():
+            if override is None:
+                del self._overrides[name]
+            else:
+                self._overrides[name] = override
 
-    def _hold(self, login: Session) -> None:
-        self._held.setdefault(login.user, {})[login.token_id] = login
-        left_s = min(login.expires_at - self._clock(), LIFETIME_S_MAX)
-        self._ends_s[login.token_id] = self._steady_clock() + left_s
-
-    def authenticate(self, token: str, thumbprint: str) -> Principal:
-        """Return the login of a token; raises `RpcError` (UNAUTHENTICATED) and nothing else."""
-        login = self._tokens.verify(token, thumbprint, self._clock())
-        held = self._held.get(login.user, {}).get(login.token_id)
-        # A thief of the signing key has no login on record, and cannot extend one beyond what it was granted.
-        if (
-            held is None
-            or thumbprint != held.thumbprint
-            or login.expires_at > held.expires_at
-            or login.role != self._users[login.user].role
-            or self._ends_s[login.token_id] <= self._steady_clock()
-        ):
-            refuse_token("this login has ended: log in again", login.user)
-        return login
-
-    def _find_decoy(self, user: str) -> str:
-        """Return the hash with which the password for an unknown user is compared."""
-        picked = hashlib.blake2b(user.encode(), digest_size=8, key=self._decoy_key).digest()
-        return make_decoy(self._hashes[int.from_bytes(picked) % len(self._hashes)])
+    def _cache(self, session: Session) -> None:
+        self._sessions.setdefault(session.user, {})[session.token_id] = session
+        remaining_s = min(session.expires_at - self._clock(), LIFETIME_S_MAX)
+        self._deadlines[session.token_id] = self._monotonic() + remaining_s
 
 
-def _yield_to_others() -> None:
-    """Lower this thread's CPU priority; Linux keeps priorities per thread."""
+def _lower_thread_priority() -> None:
+    # On Linux, PRIO_PROCESS with a thread id affects only that thread.
     thread = threading.get_native_id()
-    priority = os.getpriority(os.PRIO_PROCESS, thread)
-    os.setpriority(os.PRIO_PROCESS, thread, min(19, priority + _NICER_BY))
+    os.setpriority(os.PRIO_PROCESS, thread, min(19, os.getpriority(os.PRIO_PROCESS, thread) + _NICE_INCREMENT))
 
 
-def _check_fields(user: str, password: str) -> None:
-    if not is_user_name(user):
-        raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
-    if not is_password(password):
-        raise invalid_fields(("password", f"must be {PASSWORD_RULE}"))
+def _wrong_password(user: str) -> Unauthenticated:
+    return Unauthenticated("user or password is wrong", about=user)
 
 
-def _refuse_password(about: str) -> RpcError:
-    return RpcError(grpc.StatusCode.UNAUTHENTICATED, "user or password is wrong", about=about)
-
-
-def _stamp(user: User | None) -> str:
-    """Return a hash that changes with the user's role and password, and reveals neither; empty for no user."""
-    return hashlib.sha256(f"{user.role:d} {user.password_hash}".encode()).hexdigest()[:16] if user else ""
+def _credential_digest(user: User) -> str:
+    """Return a value that changes with the user's role and password hash, and reveals neither."""
+    return hashlib.sha256(f"{user.role:d} {user.password_hash}".encode()).hexdigest()[:16]

@@ -1,75 +1,75 @@
-"""The gateway's users, read from users.json at the start and whenever it changes."""
+"""Loads users.json for the gateway, at start-up and whenever the file changes."""
 
 import stat
 import time
 from collections.abc import Callable, Collection, Generator, Mapping
+from contextlib import suppress
 from pathlib import Path
-from types import MappingProxyType
 
 from nodes.common.errors import ConfigError, TransientError
-from nodes.security.users import User, UsersMistaken, find_strays, finish, list_holders, parse_in_steps
+from nodes.security.users import User, describe_unknown_banks, parse_user_batches, read_users_file, users_by_bank
 
 Users = Mapping[str, User]
 """The users by name."""
 
-_REGISTERED_WITHIN_S = 10.0
-"""How long banks have to register for the first time before accounts at missing banks are reported."""
+_REGISTRATION_GRACE_S = 10.0
 
 
 def load_users(path: Path) -> Users:
-    """Read the users file. The users have no balances: those belong to the banks.
+    """Read the users file, without balances.
 
-    Raises `TransientError`: whoever changed the file will fix it, and a starting gateway waits for that.
+    Raises `TransientError`, so that the supervisor starts the gateway again until the file is corrected.
     """
+    steps = load_users_incrementally(path)
     try:
-        return finish(load_in_steps(path))
+        while True:
+            next(steps)
+    except StopIteration as result:
+        users: Users = result.value
+        return users
     except ConfigError as error:
         raise TransientError(str(error)) from error
 
 
-def load_in_steps(path: Path) -> Generator[None, None, Users]:
-    """Do the same a few milliseconds at a time: payments must not wait while ten thousand users are read.
+def load_users_incrementally(path: Path) -> Generator[None, None, Users]:
+    """Read the users file, yielding every few milliseconds so that payments continue.
 
-    Raises `ConfigError`, and `TransientError` only if the same file may be readable later.
+    Raises a `ConfigError` of one line, or `TransientError` if reading the same file again may succeed.
     """
-    try:
+    with suppress(OSError):  # reading the file reports the same error
         if path.stat().st_mode & stat.S_IWOTH:
             raise ConfigError(f"{path} can be changed by everybody: chmod o-w {path}")
-        text = path.read_text(encoding="utf-8-sig")
-        yield
-        users = yield from parse_in_steps(text)
-        yield
-    except FileNotFoundError as error:
-        raise ConfigError(f"there is no users file {path}: put it back, each backup has a copy") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: not UTF-8 text at byte {error.start}; save it as UTF-8") from error
-    except OSError as error:
-        raise TransientError(f"cannot read the users file {path}: {error.strerror}") from error
-    except UsersMistaken as error:
-        raise ConfigError(f"{path}:{error}") from error
-    return MappingProxyType({user.name: user for user in users})
+    text = read_users_file(path)
+    users: dict[str, User] = {}
+    try:
+        for batch in parse_user_batches(text, file=path):
+            users |= {user.name: user for user in batch}
+            yield
+    except ConfigError as error:
+        raise ConfigError.from_issues(path, error.issues, shown_max=1) from error
+    return users
 
 
 class AccountHolders:
-    """Who has accounts at which bank, from the users file ``path``; ``clock`` returns seconds that never go back.
+    """Finds accounts in the users file at banks that have never registered, which may be typing errors.
 
-    The gateway keeps no accounts, and accepts a file that names a bank which has never registered: it
-    may still do so. The gateway's status reports such banks.
+    ``clock`` returns monotonic seconds. Banks that start with the gateway get ten seconds to register.
     """
 
     def __init__(self, path: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._file = path.name
         self._clock = clock
-        self._silent_until_s = clock() + _REGISTERED_WITHIN_S
-        self._holders: Mapping[str, list[str]] = {}
+        self._grace_ends_s = clock() + _REGISTRATION_GRACE_S
+        self._users_by_bank: Mapping[str, list[str]] = {}
 
     def use_users(self, users: Users) -> None:
-        """Use these users from now on."""
-        self._holders = list_holders(users.values())
+        """Replace the users."""
+        self._users_by_bank = users_by_bank(users.values())
 
-    def find_strays(self, banks: Collection[str]) -> list[str]:
-        """Return a line for each bank with accounts that is not in ``banks``: whose they are, and what to do."""
-        if self._clock() < self._silent_until_s:
+    def check_banks(self, registered: Collection[str]) -> list[str]:
+        """Return a warning for each bank that has accounts but is not ``registered``."""
+        if self._clock() < self._grace_ends_s:
             return []
-        advice = "which has never registered here: correct the name, take the account out, or start that bank"
-        return [f"{self._file}: {stray}, {advice}" for stray in find_strays(self._holders, banks).values()]
+        advice = "which has never registered here: correct the name, remove the account, or start that bank"
+        unknown = describe_unknown_banks(self._users_by_bank, registered)
+        return [f"{self._file}: {accounts}, {advice}" for accounts in unknown]

@@ -5,7 +5,7 @@ decision       how each payment ended, in order, written once: a unique index re
                decision on a payment, and a trigger any change
 tally          the number of payments by outcome, which saves counting rows
 bank           the address of each registered bank
-login          the valid logins; own_password: passwords that users chose in place of those in the users
+session        the sessions; password_override: passwords that users chose in place of those in the users
                file (`nodes.storage.sqlite.sessions`)
 contradiction  records of gateway and banks that cannot both be true, each once
 concern        which decisions concern which user (`nodes.storage.sqlite.history_index`)
@@ -171,7 +171,7 @@ class GatewayStore:
         self._commits = CommitCounter(connection)
         self.chain = ChainTable(connection, "gateway", table="decision", columns="*", acts=self._acts)
         self._index = HistoryIndex(connection)
-        self.logins = SessionStore(connection)
+        self.sessions = SessionStore(connection)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
 
     @property
@@ -252,7 +252,7 @@ class GatewayStore:
         All logins end, since nobody knows which ones were ended after the file was copied.
         """
         self._execute("BEGIN IMMEDIATE")
-        self._execute("DELETE FROM login")
+        self._execute("DELETE FROM session")
         # These were raised because records were missing here; now they are recovered, or still ``unknown``.
         self._execute(
             "DELETE FROM contradiction WHERE recorded = ? OR epoch > (SELECT number FROM epoch) AND epoch <= ?",

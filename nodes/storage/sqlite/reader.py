@@ -132,7 +132,7 @@ def read_own_passwords(gateway: Path) -> list[tuple[Any, ...]]:
     Raises `nodes.storage.sqlite.database.DatabaseError`.
     """
     with _open(gateway) as file:
-        return list(_select(file, "SELECT * FROM own_password"))
+        return list(_select(file, "SELECT * FROM password_override"))
 
 
 @contextmanager

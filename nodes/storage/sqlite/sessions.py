@@ -1,6 +1,6 @@
-"""Valid logins, and the passwords that users chose themselves, in the gateway's database."""
+"""Sessions and password overrides in the gateway's database."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import apsw
@@ -8,72 +8,80 @@ import apsw
 from nodes.common.failpoints import failpoint
 
 SESSION_SCHEMA = """
-CREATE TABLE login (
+CREATE TABLE session (
     token_id TEXT PRIMARY KEY,
     user TEXT NOT NULL,
-    user_stamp TEXT NOT NULL,
+    credential_digest TEXT NOT NULL,
     certificate TEXT NOT NULL,
     thumbprint TEXT NOT NULL,
-    since REAL NOT NULL,
+    created_at REAL NOT NULL,
     expires_at REAL NOT NULL
 ) STRICT, WITHOUT ROWID;
-CREATE TABLE own_password (
+CREATE TABLE password_override (
     user TEXT PRIMARY KEY,
     password_hash TEXT NOT NULL,
-    instead_of TEXT NOT NULL
+    replaced_hash TEXT NOT NULL
 ) STRICT, WITHOUT ROWID;
+"""
+_SELECT_SESSIONS = """
+SELECT token_id, user, credential_digest, certificate, thumbprint, created_at, expires_at
+FROM session ORDER BY created_at
 """
 
 
 class Session(NamedTuple):
-    """A login that has not ended; times are in seconds since 1970."""
+    """A session that has not been ended, although it may have expired. Times are Unix times."""
 
     token_id: str
     user: str
-    user_stamp: str
-    """Changes with the user's role and password, which ends the login."""
+    credential_digest: str
+    """A digest of the user's role and password hash. The session ends when it changes."""
     certificate: str
-    """The path of its identity, such as ``client/shell``."""
+    """The identity of the client certificate, such as ``client/shell``."""
     thumbprint: str
-    """Of exactly that certificate."""
-    since: float
+    created_at: float
     expires_at: float
 
 
 class PasswordOverride(NamedTuple):
-    """Valid while the users file has the hash ``instead_of``: a later change by the operator takes precedence."""
+    """A password that a user chose. It applies only while users.json still has ``replaced_hash``."""
 
     password_hash: str
-    instead_of: str
-
-
-NewPassword = tuple[str, PasswordOverride | None]
-"""(user, the chosen password; None if it is no longer valid)."""
+    replaced_hash: str
 
 
 class SessionStore:
-    """Both tables of one database."""
+    """Reads and writes both tables."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
 
-    def logins(self) -> list[Session]:
-        """Return all logins on record, oldest first."""
-        rows: Any = self._connection.execute("SELECT * FROM login ORDER BY since")
+    def load_sessions(self) -> list[Session]:
+        """Return all sessions, oldest first."""
+        rows: Any = self._connection.execute(_SELECT_SESSIONS)
         return [Session(*row) for row in rows]
 
-    def own_passwords(self) -> dict[str, PasswordOverride]:
-        """Return the chosen passwords, by user."""
-        rows: Any = self._connection.execute("SELECT * FROM own_password")
-        return {user: PasswordOverride(*password) for user, *password in rows}
+    def load_overrides(self) -> dict[str, PasswordOverride]:
+        """Return the password overrides by user."""
+        rows: Any = self._connection.execute("SELECT user, password_hash, replaced_hash FROM password_override")
+        return {user: PasswordOverride(*hashes) for user, *hashes in rows}
 
-    def write(self, ended: Iterable[str], begun: Iterable[Session], passwords: Iterable[NewPassword]) -> None:
-        """Record ended logins (by token id), new logins and new passwords, durably and in one transaction."""
+    def commit(
+        self,
+        *,
+        ended: Iterable[str] = (),
+        created: Iterable[Session] = (),
+        overrides: Mapping[str, PasswordOverride | None] | None = None,
+    ) -> None:
+        """Apply changes in one durable transaction.
+
+        ``ended`` holds token ids. ``overrides`` is by user; a value of None deletes the override.
+        """
         failpoint("gateway.session.before-write")
-        with self._connection:
-            self._connection.executemany("DELETE FROM login WHERE token_id = ?", [(each,) for each in ended])
-            self._connection.executemany("INSERT INTO login VALUES (?, ?, ?, ?, ?, ?, ?)", begun)
-            for user, password in passwords:
-                self._connection.execute("DELETE FROM own_password WHERE user = ?", (user,))
-                if password is not None:
-                    self._connection.execute("INSERT INTO own_password VALUES (?, ?, ?)", (user, *password))
+        with self._connection as database:
+            database.executemany("DELETE FROM session WHERE token_id = ?", [(token_id,) for token_id in ended])
+            database.executemany("INSERT INTO session VALUES (?, ?, ?, ?, ?, ?, ?)", created)
+            for user, override in (overrides or {}).items():
+                database.execute("DELETE FROM password_override WHERE user = ?", (user,))
+                if override is not None:
+                    database.execute("INSERT INTO password_override VALUES (?, ?, ?)", (user, *override))

@@ -22,11 +22,12 @@ from grpc_health.v1 import health_pb2
 
 from interbank.names import Identity
 from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
+from nodes.common.errors import ConfigError
 from nodes.core.models import Decide, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.codec import prepares_to_proto
 from nodes.rpc.errors import RpcError
-from nodes.security.users import UsersMistaken, parse_users
+from nodes.security.users import parse_users
 from nodes.wire.codec import key_to_proto, rows_to_proto
 from orchestrator.config import config as cluster_config
 from orchestrator.shell import parser as language
@@ -331,7 +332,7 @@ def all_targets() -> list[Target]:
         BankAnswers(),
         TokenTarget(),
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, cluster_config.ConfigMistaken),
-        TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), UsersMistaken),
+        TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
         TextTarget("a shell line", _SHELL_LINES, language.parse, language.Mistake),
         TextTarget("a control request", _CONTROL_LINES, _read_control, ValueError),
     ]

@@ -47,7 +47,6 @@ from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.auth import sessions as logins
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.gateway.auth.users import AccountHolders
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake as heads
@@ -62,6 +61,7 @@ from nodes.rpc.node_service import NodeService
 from nodes.rpc.server_calls import ServerCalls
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
+from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role, User
 from nodes.storage.sqlite.bank import SCHEMA as BANK_SCHEMA
 from nodes.storage.sqlite.bank import BankStore
@@ -321,8 +321,8 @@ class World:
         checking = patch.multiple(logins, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
         self._haste.enter_context(checking)
         self._haste.enter_context(patch.object(heads, "_AWAITED_S", 0))
-        self.logins = SessionManager(users, issuer, self.store.logins)
-        self.logins._throttle = LoginLimiter(count().__next__)
+        self.logins = SessionManager(users, issuer, self.store.sessions)
+        self.logins._limiter = LoginLimiter(count().__next__)
         self._coordinator = _HastyCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         self.gateway = PaymentEngine(self._coordinator, self.store, record=lambda _: None, report=lambda _: None)
         self.banks = {name: BankBeside(name, self.gateway, issuer) for name in BANKS}
@@ -432,7 +432,9 @@ class World:
 
     def give_token(self, user: str, thumbprint: str) -> str:
         """Return a token as for a login of ``user`` with that certificate."""
-        return self.logins._begin(self.logins._users[user], Caller(SHELL, thumbprint, None), []).token
+        return self.logins._create_session(
+            self.logins._users[user], Caller(SHELL, thumbprint, None), ended=[]
+        ).token
 
     @property
     def token_keys(self) -> list[str]:

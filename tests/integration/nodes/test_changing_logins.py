@@ -8,7 +8,7 @@ import pytest
 
 from interbank.v1 import payment_pb2 as pb
 from nodes.security.passwords import hash_password
-from nodes.security.signing_keys import RetiredKey, load_token_key, retired_keys_path, write_retired
+from nodes.security.signing_keys import RetiredKey, encode_retired_keys, load_token_key, retired_keys_path
 from tests.support.authority import make_token_key, swap_in
 from tests.support.watching import wait_until
 
@@ -98,7 +98,7 @@ def test_a_mistake_in_the_users_file_changes_nothing_and_is_reported_with_its_li
         swap_in(path, b'{"users": [\n  {"name": "alice"}\n]}')
         wait_until(lambda: bool(nodes.status("gateway").warnings), "a warning")
         [warning] = nodes.status("gateway").warnings
-        assert "users.json:2: users[0].role: is missing" in warning
+        assert "users.json: users[0].role: is missing" in warning
         assert is_logged_in(alice)
         swap_in(path, before)
         wait_until(lambda: not nodes.status("gateway").warnings, "no warning")
@@ -119,13 +119,13 @@ def test_token_keys_roll_over_with_an_overlap_and_an_expired_key_is_refused(node
     old_key = load_token_key(nodes.token_key).public_key()
     old_name = nodes.status("gateway").certificate.token_key
     with nodes.client("alice") as before:
-        swap_in(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, FAR_OFF)]))
+        swap_in(retired_keys_path(nodes.token_key), encode_retired_keys([RetiredKey(old_key, FAR_OFF)]))
         make_token_key(nodes.token_key)
         wait_until(lambda: nodes.status("gateway").certificate.token_key != old_name, "another key signs")
         with nodes.client("alice") as after:
             assert is_logged_in(before)
             assert is_logged_in(after)
-            swap_in(retired_keys_path(nodes.token_key), write_retired([RetiredKey(old_key, 1)]))
+            swap_in(retired_keys_path(nodes.token_key), encode_retired_keys([RetiredKey(old_key, 1)]))
             wait_until(lambda: not is_logged_in(before), "the old key is past its time")
             assert is_logged_in(after)
 

@@ -16,7 +16,7 @@ from statistics import median
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles
 from interbank.v1 import payment_pb2
-from nodes.gateway.auth.login_limiter import USER
+from nodes.gateway.auth.login_limiter import PER_USER
 from tests.integration.security.site import CODE, Site
 from tests.support.running_nodes import RunningNodes
 
@@ -48,7 +48,7 @@ def _time_login(site: Site, request: payment_pb2.LoginRequest, files: TlsFiles) 
         if code is not CODE.RESOURCE_EXHAUSTED:
             assert code is CODE.UNAUTHENTICATED, code
             return took_ms
-        time.sleep(USER.melts_s)
+        time.sleep(PER_USER.interval_s)
 
 
 def _name(user: str, number: int) -> str:

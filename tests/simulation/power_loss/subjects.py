@@ -114,9 +114,11 @@ class GatewaySubject(_Stored):
             self._store.save_bank(random.choice(("HDFC", "ICICI")), f"localhost:{random.randrange(9999)}")
             return
         if random.random() < 0.1:
-            held = [login.token_id for login in self._store.logins.logins()]
+            held = [login.token_id for login in self._store.sessions.load_sessions()]
             begun = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            self._store.logins.write(held[:3], [begun], [("alice", PasswordOverride(begun.token_id, ""))])
+            self._store.sessions.commit(
+                ended=held[:3], created=[begun], overrides={"alice": PasswordOverride(begun.token_id, "")}
+            )
             return
         events: list[gateway_turn.Event] = [
             gateway_turn.Voted(bank, [self._draw_vote(random, opened.payment)], [])

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from nodes.bank.authorization import Grants
 from nodes.core.authorization import Grant
 from nodes.core.soundness import Unsound
-from nodes.gateway.auth.tokens import TokenIssuer
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
+from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role
 
 NOW = 1_800_000_000

@@ -370,11 +370,13 @@ def test_the_logins_in_an_old_copy_end(cluster):
     restore(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     own = PasswordOverride("another", "first")
-    store.logins.write([], [Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)], [("alice", own)])
+    store.sessions.commit(
+        created=[Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)], overrides={"alice": own}
+    )
     store.close()
     run(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
-    assert (store.logins.logins(), store.logins.own_passwords()) == ([], {"alice": own})
+    assert (store.sessions.load_sessions(), store.sessions.load_overrides()) == ([], {"alice": own})
     store.close()
 
 

@@ -178,8 +178,8 @@ CREATE TRIGGER recovery_is_written_once_1 BEFORE UPDATE ON recovery
 BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
 CREATE TRIGGER recovery_is_written_once_2 BEFORE DELETE ON recovery
 BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
-DROP TABLE login;
-DROP TABLE own_password;
+DROP TABLE session;
+DROP TABLE password_override;
 CREATE TABLE revoked_token (token_id TEXT PRIMARY KEY, expires_at REAL NOT NULL) STRICT, WITHOUT ROWID;
 PRAGMA user_version = 7;
 """

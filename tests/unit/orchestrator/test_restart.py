@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
+from nodes.common.errors import ConfigError
 from orchestrator.cli import restart as module
-from orchestrator.config.accounts import AccountsMistaken
 from tests.unit.orchestrator.described import node
 
 
@@ -45,5 +45,5 @@ def test_a_gateway_that_could_not_start_again_is_not_stopped(tmp_path, monkeypat
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     (tmp_path / "users.json").write_text('{"users": [,]}')
     done = CliRunner().invoke(module.restart, [*words, "--file", str(tmp_path / "cluster.yaml")])
-    assert isinstance(done.exception, AccountsMistaken)
+    assert isinstance(done.exception, ConfigError)
     assert "users.json:1:" in str(done.exception)

@@ -14,10 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import Outbox, OutboxState, PaymentRequest, Unavailable, new_payment_id
+from nodes.common.errors import ConfigError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 from orchestrator.cli.restore import restore
-from orchestrator.config.accounts import AccountsMistaken
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.ops import backup as taking
@@ -89,16 +89,16 @@ def test_a_restore_revives_no_ended_login_and_no_replaced_password(folder, is_he
     login = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
     then, now = PasswordOverride("of then", "first"), PasswordOverride("of now", "first")
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        SessionStore(file).write([], [login], [("alice", then), ("bob", then)])
+        SessionStore(file).commit(created=[login], overrides={"alice": then, "bob": then})
     backup, _ = save(folder)
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        SessionStore(file).write(["stolen"], [], [("alice", now), ("bob", None)])
+        SessionStore(file).commit(ended=["stolen"], overrides={"alice": now, "bob": None})
     if not is_here:
         folder.database("gateway").unlink()
     restore_backup(folder, backup)
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        assert SessionStore(file).logins() == []
-        assert SessionStore(file).own_passwords() == ({"alice": now} if is_here else {"alice": then, "bob": then})
+        assert SessionStore(file).load_sessions() == []
+        assert SessionStore(file).load_overrides() == ({"alice": now} if is_here else {"alice": then, "bob": then})
 
 
 @pytest.mark.parametrize("is_in_backup", [True, False])
@@ -448,7 +448,7 @@ def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
     (backup / users).parent.mkdir(parents=True, exist_ok=True)
     (backup / users).write_text("import theirs")
     newest = folder.database("gateway").read_bytes()
-    with pytest.raises(AccountsMistaken, match="not JSON"):
+    with pytest.raises(ConfigError, match="not JSON"):
         restore_backup(folder, backup)
     assert not (folder.root / users).exists()
     assert folder.database("gateway").read_bytes() == newest

@@ -4,9 +4,10 @@ import json
 
 import pytest
 
+from nodes.common.errors import ConfigError
 from nodes.security.passwords import hash_password
 from orchestrator.config import accounts
-from orchestrator.config.accounts import AccountsMistaken, ensure_accounts
+from orchestrator.config.accounts import ensure_accounts
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 
@@ -46,46 +47,36 @@ def test_an_accounts_file_is_private_and_has_no_password_hashes(folder):
 
 
 def test_an_account_at_an_unknown_bank_is_refused_and_nothing_is_written(folder):
-    with pytest.raises(AccountsMistaken) as caught:
+    with pytest.raises(ConfigError) as caught:
         ensure(folder, ("alice", {"HDFC": "1", "ICICI": "1"}), ("bob", {"AXIS": "1"}))
     [first, second] = str(caught.value).splitlines()
     assert first.startswith(
-        "users.json:1: alice has an account at ICICI, which is not a bank in cluster.yaml: correct"
+        "users.json: alice has an account at ICICI, which is not a bank in cluster.yaml: correct"
     )
-    assert second.startswith("users.json:1: bob has an account at AXIS, which")
+    assert second.startswith("users.json: bob has an account at AXIS, which")
     assert not folder.state.exists()
 
 
-def test_an_unknown_bank_is_named_with_the_line_of_its_first_account(folder):
-    users = [
-        {"name": name, "role": "customer", "password_hash": HASH, "accounts": {"AXIS": "1"}}
-        for name in ("alice", "bob")
-    ]
-    text = json.dumps({"users": users}, indent=1)
-    (folder.root / "users.json").write_text(text)
-    with pytest.raises(AccountsMistaken) as caught:
-        ensure_accounts(load(folder.config))
-    line = 1 + text.splitlines().index('    "AXIS": "1"')
-    assert str(caught.value).startswith(f"users.json:{line}: alice, bob have accounts at AXIS, which")
-
-
-def test_every_mistake_is_named_with_its_line(folder):
-    with pytest.raises(AccountsMistaken) as caught:
+def test_every_error_is_named_with_its_path(folder):
+    with pytest.raises(ConfigError) as caught:
         ensure(folder, ("Alice", {"HDFC": "1"}), ("bob", {"HDFC": 1}))
-    assert [line[:13] for line in str(caught.value).splitlines()] == ["users.json:1:"] * 2
+    assert [line.split(": ")[1] for line in str(caught.value).splitlines()] == [
+        "users[0].name",
+        "users[1].accounts.HDFC",
+    ]
 
 
 def test_of_thousands_of_mistakes_a_hundred_are_listed_and_the_rest_counted(folder):
-    with pytest.raises(AccountsMistaken, match=r"\nusers\.json: and 1,900 more mistakes$") as caught:
+    with pytest.raises(ConfigError, match=r" \(and 1,900 more\)$") as caught:
         ensure(folder, *((f"user-{number}", {"HDFC": 1}) for number in range(2_000)))
-    assert len(str(caught.value).splitlines()) == 101
+    assert len(str(caught.value).splitlines()) == 100
 
 
 @pytest.mark.parametrize(("content", "said"), [(None, "is missing"), (b"\xff", "is not UTF-8 text")])
 def test_an_unreadable_file_is_named(folder, content, said):
     if content is not None:
         (folder.root / "users.json").write_bytes(content)
-    with pytest.raises(AccountsMistaken, match=rf"users\.json: .*{said}"):
+    with pytest.raises(ConfigError, match=rf"users\.json: .*{said}"):
         ensure_accounts(load(folder.config))
 
 

@@ -36,7 +36,7 @@ class Nodes:
         self._wait(f"{len(serials)} elsewhere" if elsewhere else len(serials))
 
     def wait_token_key(self, name):
-        self._wait(key_id(load_token_keys(self.folder.token_key).signs.public_key()) == name)
+        self._wait(key_id(load_token_keys(self.folder.token_key).signing_key.public_key()) == name)
 
     def wait_revoked(self, identity, since):
         self._wait(f"{identity.path} revoked")
@@ -226,7 +226,7 @@ def test_rotation_needs_an_authority(folder):
 
 
 def test_a_retired_token_key_is_accepted_until_its_logins_expire(folder):
-    old = load_token_keys(folder.token_key).signs.public_key()
+    old = load_token_keys(folder.token_key).signing_key.public_key()
     nodes = Nodes(folder)
     began = time.time()
     list(rotate_token_key(folder, 5.0, nodes))
@@ -242,9 +242,9 @@ def test_a_retired_token_key_is_accepted_until_its_logins_expire(folder):
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_crash_during_a_token_key_rotation_keeps_every_login_valid(folder, crash_at, number):
-    old = load_token_keys(folder.token_key).signs.public_key()
+    old = load_token_keys(folder.token_key).signing_key.public_key()
     with crash_at(number):
         list(rotate_token_key(folder, 60.0, Nodes(folder)))
     keys = load_token_keys(folder.token_key)
-    assert old in [keys.signs.public_key(), *(key.public_key for key in keys.retired)]
+    assert old in [keys.signing_key.public_key(), *(key.public_key for key in keys.retired)]
     assert is_at_rest(folder)

@@ -1,0 +1,72 @@
+"""The rate limit on failed logins slows guessers without locking users out."""
+
+import pytest
+
+from nodes.gateway.auth.login_limiter import PER_CERTIFICATE, PER_USER, PER_USER_AND_CERTIFICATE, LoginLimiter
+from nodes.rpc.errors import ResourceExhausted
+
+BURST = PER_USER_AND_CERTIFICATE.burst
+
+
+@pytest.fixture
+def limiter(clock):
+    return LoginLimiter(clock)
+
+
+def count_allowed(limiter, attempts):
+    allowed = 0
+    for user, client in attempts:
+        try:
+            limiter.charge(user, client)
+        except ResourceExhausted:
+            continue
+        allowed += 1
+    return allowed
+
+
+def test_a_guesser_is_stopped_without_locking_the_user_out(limiter):
+    assert count_allowed(limiter, [("alice", "thief")] * 100) == BURST
+    limiter.check("alice", "shell")
+
+
+def test_password_spraying_is_stopped_without_locking_the_users_out(limiter):
+    assert count_allowed(limiter, [(f"user-{number}", "thief") for number in range(100)]) == PER_CERTIFICATE.burst
+    limiter.check("user-0", "shell")
+
+
+def test_many_certificates_guessing_at_one_user_are_stopped(limiter, clock):
+    assert count_allowed(limiter, [("alice", f"thief-{number}") for number in range(100)]) == PER_USER.burst
+    limiter.check("bob", "thief-1")
+    clock.now_s += PER_USER.interval_s
+    limiter.check("alice", "shell")
+
+
+def test_correct_passwords_neither_count_nor_make_up_for_wrong_ones(limiter):
+    count_allowed(limiter, [("alice", "shell")] * (BURST - 1))
+    for _ in range(100):
+        limiter.charge("alice", "shell")
+        limiter.refund("alice", "shell")
+    assert count_allowed(limiter, [("alice", "shell")] * 5) == 1
+
+
+def test_the_error_says_when_one_more_attempt_is_allowed(limiter, clock):
+    count_allowed(limiter, [("alice", "shell")] * BURST)
+    clock.now_s += 4.5
+    with pytest.raises(ResourceExhausted, match="too many wrong passwords: try again in 11 s") as caught:
+        limiter.charge("alice", "shell")
+    assert caught.value.retry_after_s == pytest.approx(10.5)
+    clock.now_s += 10.6
+    assert count_allowed(limiter, [("alice", "shell")] * 5) == 1
+
+
+def test_a_rejected_attempt_is_not_counted(limiter, clock):
+    count_allowed(limiter, [("alice", "shell")] * 1000)
+    clock.now_s += PER_USER_AND_CERTIFICATE.interval_s * BURST + 1
+    assert count_allowed(limiter, [("alice", "shell")] * 1000) == BURST
+
+
+def test_a_certificate_cannot_evict_its_own_bucket(limiter, clock):
+    count_allowed(limiter, [("alice", "thief")] * 100)
+    count_allowed(limiter, [(f"user-{number}", "thief") for number in range(11_000)])
+    clock.now_s += 2 * PER_CERTIFICATE.interval_s
+    assert count_allowed(limiter, [("alice", "thief")]) == 0

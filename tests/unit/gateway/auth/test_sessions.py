@@ -1,0 +1,555 @@
+"""Logins, the end of sessions, and password changes."""
+
+import asyncio
+import os
+import threading
+from collections.abc import AsyncIterator, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import apsw
+import grpc
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from interbank.names import Identity, PeerKind
+from nodes.gateway.auth import sessions as module
+from nodes.gateway.auth.login_limiter import PER_USER_AND_CERTIFICATE
+from nodes.gateway.auth.sessions import SessionManager
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import RpcError
+from nodes.security.passwords import hash_password
+from nodes.security.signing_keys import TokenKeys
+from nodes.security.tokens import TokenIssuer
+from nodes.security.users import Role, User
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
+from tests.support.clock import Clock
+
+ENDED = "this session has ended: log in again"
+SHELL, OTHER = "thumbprint-of-shell", "thumbprint-of-another"
+KEY = ec.generate_private_key(ec.SECP256R1())
+
+
+def hash_cheaply(password: str) -> str:
+    """Hash too cheaply for any users file, so that a login takes no time."""
+    return hash_password(password, "$argon2id$v=19$m=8,t=1,p=1$")
+
+
+USERS = {
+    "alice": User("alice", Role.CUSTOMER, hash_cheaply("alice123"), {}, banks=("ICICI",)),
+    "eve": User("eve", Role.AUDITOR, hash_cheaply("eve123"), {}),
+}
+
+
+def caller(thumbprint: str = SHELL) -> Caller:
+    name = thumbprint.rpartition("-")[2]
+    return Caller(Identity("payments.local", PeerKind.CLIENT, name), thumbprint, None)
+
+
+class Gateway:
+    """What a gateway keeps across restarts: clock, key and store."""
+
+    def __init__(self) -> None:
+        self.clock = Clock()
+        self.database = apsw.Connection(":memory:")
+        self.database.execute(SESSION_SCHEMA)
+        self.started: list[SessionManager] = []
+
+    def start(
+        self,
+        users: Mapping[str, User] = USERS,
+        key: ec.EllipticCurvePrivateKey = KEY,
+        monotonic: Clock | None = None,
+    ) -> SessionManager:
+        tokens, store = TokenIssuer(TokenKeys(key), "payments.local"), SessionStore(self.database)
+        clocks = {"clock": self.clock, "monotonic": monotonic or self.clock}
+        self.started.append(SessionManager(users, tokens, store, **clocks))
+        return self.started[-1]
+
+
+@pytest.fixture
+def gateway() -> Iterator[Gateway]:
+    gateway = Gateway()
+    yield gateway
+    for sessions in gateway.started:
+        sessions.close()
+
+
+@pytest.fixture
+def sessions(gateway: Gateway) -> SessionManager:
+    return gateway.start()
+
+
+class SlowHashing:
+    """Password checks that wait until they are released."""
+
+    def __init__(self) -> None:
+        self.go = threading.Event()
+        self.entered = threading.Semaphore(0)
+        self.running = 0
+        self.running_max = 0
+        self._lock = threading.Lock()
+
+    def __call__(self, password: str, password_hash: str) -> bool:
+        with self._lock:
+            self.running += 1
+            self.running_max = max(self.running, self.running_max)
+        self.entered.release()
+        assert self.go.wait(10)
+        with self._lock:
+            self.running -= 1
+        return password == "right"
+
+
+@pytest.fixture
+async def hashing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SlowHashing]:
+    hashing = SlowHashing()
+    monkeypatch.setattr(module, "verify_password", hashing)
+    yield hashing
+    hashing.go.set()
+
+
+async def login_error(
+    sessions: SessionManager, user: str, password: str, thumbprint: str = SHELL, new: str = ""
+) -> RpcError:
+    with pytest.raises(RpcError) as caught:
+        await sessions.log_in(user, password, caller(thumbprint), new)
+    return caught.value
+
+
+def token_error(sessions: SessionManager, token: str, thumbprint: str = SHELL) -> str:
+    with pytest.raises(RpcError) as caught:
+        sessions.authenticate(token, thumbprint)
+    assert caught.value.code == grpc.StatusCode.UNAUTHENTICATED
+    return caught.value.message
+
+
+# -- logging in ---------------------------------------------------------------
+
+
+async def test_the_correct_password_gives_a_valid_token(gateway: Gateway, sessions: SessionManager) -> None:
+    result = await sessions.log_in("eve", "eve123", caller())
+    assert (result.user, result.role) == ("eve", 3)
+    assert result.expires_at == gateway.clock.now_s + 3600
+    principal = sessions.authenticate(result.token, SHELL)
+    assert (principal.user, principal.role, principal.expires_at) == ("eve", 3, result.expires_at)
+
+
+async def test_the_repr_of_a_login_result_hides_its_token(sessions: SessionManager) -> None:
+    result = await sessions.log_in("alice", "alice123", caller())
+    assert result.token not in repr(result)
+
+
+async def test_a_wrong_password_and_an_unknown_user_get_the_same_error(sessions: SessionManager) -> None:
+    wrong = await login_error(sessions, "alice", "eve123")
+    unknown = await login_error(sessions, "mallory", "eve123")
+    assert wrong.code == unknown.code == grpc.StatusCode.UNAUTHENTICATED
+    assert wrong.message == unknown.message == "user or password is wrong"
+
+
+COSTLY = "$argon2id$v=19$m=16,t=3,p=2$" + "A" * 22 + "$" + "B" * 43
+"""A hash that takes twice the memory and more passes."""
+
+
+def cost_of(password_hash: str) -> tuple[str, int, int]:
+    *costs, salt, derived = password_hash.split("$")
+    return "$".join(costs), len(salt), len(derived)
+
+
+async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So response times reveal neither the users with a costlier hash nor the others."""
+    verified: list[str] = []
+    # Not even a matching password lets an unknown user in.
+    monkeypatch.setattr(module, "verify_password", lambda _, password_hash: verified.append(password_hash) or True)
+    users = USERS | {"rich": replace(USERS["alice"], name="rich", password_hash=COSTLY)}
+    costs = []
+    for _ in range(2):  # a restart changes nothing
+        sessions = gateway.start(users)
+        for number in range(300):
+            gateway.clock.now_s += 60
+            await login_error(sessions, f"stranger{number}", "guess")
+        costs.append([cost_of(password_hash) for password_hash in verified])
+        verified.clear()
+    assert costs[0] == costs[1]
+    assert set(costs[0]) == {cost_of(user.password_hash) for user in users.values()}
+    assert 50 < costs[0].count(cost_of(COSTLY)) < 150
+
+
+async def test_nobody_can_log_in_if_there_are_no_users(gateway: Gateway) -> None:
+    error = await login_error(gateway.start({}), "alice", "alice123")
+    assert error.code == grpc.StatusCode.UNAUTHENTICATED
+
+
+@pytest.mark.parametrize(
+    "user", ["", "Alice", "alice ", "alice@HDFC", "a\0", "' OR 1=1 --", "x" * 33, "x" * 2**20, "аlice"]
+)
+async def test_an_invalid_user_name_is_rejected_and_the_field_named(sessions: SessionManager, user: str) -> None:
+    error = await login_error(sessions, user, "alice123")
+    assert error.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert [field for field, _ in error.violations] == ["user"]
+
+
+@pytest.mark.parametrize("password", ["", "alice123\0", "x" * 129, "x" * 2**20])
+async def test_an_invalid_password_is_rejected_and_not_repeated(sessions: SessionManager, password: str) -> None:
+    error = await login_error(sessions, "alice", password)
+    assert error.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert error.message == "password: must be 1 to 128 characters, none of them NUL"
+    assert [field for field, _ in error.violations] == ["password"]
+
+
+async def test_a_password_of_128_characters_is_checked(sessions: SessionManager) -> None:
+    assert (await login_error(sessions, "alice", "é" * 128)).code == grpc.StatusCode.UNAUTHENTICATED
+
+
+# -- rate and concurrency limits ----------------------------------------------------
+
+
+async def test_concurrent_correct_passwords_do_not_count_as_wrong(sessions: SessionManager) -> None:
+    count = PER_USER_AND_CERTIFICATE.burst * 3
+    result = await asyncio.gather(*(sessions.log_in("alice", "alice123", caller()) for _ in range(count)))
+    assert len({each.token for each in result}) == count
+
+
+async def test_excess_logins_are_rejected_and_the_rest_verified_one_at_a_time(
+    sessions: SessionManager, hashing: SlowHashing
+) -> None:
+    tasks = [
+        asyncio.create_task(sessions.log_in(f"user-{number % 7}", "wrong", caller(f"thumbprint-{number}")))
+        for number in range(1000)
+    ]
+    assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
+    hashing.go.set()
+    error = await asyncio.gather(*tasks, return_exceptions=True)
+    codes = [each.code for each in error if isinstance(each, RpcError)]
+    assert codes.count(grpc.StatusCode.UNAUTHENTICATED) == 64
+    assert codes.count(grpc.StatusCode.RESOURCE_EXHAUSTED) == 936
+    assert all(each.retry_after_s for each in error[64:] if isinstance(each, RpcError))
+    assert hashing.running_max == 1
+
+
+async def test_a_user_who_logs_in_again_and_again_delays_others_by_one_login_only(
+    sessions: SessionManager, hashing: SlowHashing
+) -> None:
+    ended: list[str] = []
+
+    async def log_in(user: str, thumbprint: str) -> None:
+        await sessions.log_in(user, "right", caller(thumbprint))
+        ended.append(user)
+
+    tasks = [asyncio.create_task(log_in("alice", SHELL)) for _ in range(20)]
+    assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
+    other = asyncio.create_task(log_in("eve", OTHER))
+    await asyncio.sleep(0)
+    hashing.go.set()
+    await asyncio.gather(other, *tasks)
+    assert ended.index("eve") <= 2
+
+
+async def test_a_rate_limited_login_is_rejected_without_queuing(
+    sessions: SessionManager, hashing: SlowHashing
+) -> None:
+    hashing.go.set()
+    for _ in range(PER_USER_AND_CERTIFICATE.burst):
+        await login_error(sessions, "alice", "guess")
+    hashing.go.clear()
+    other = asyncio.create_task(sessions.log_in("eve", "right", caller(OTHER)))
+    await asyncio.sleep(0)
+    error = await asyncio.wait_for(login_error(sessions, "alice", "guess"), 5)
+    assert error.code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    hashing.go.set()
+    await other
+
+
+async def test_a_login_rejected_for_load_does_not_count_as_wrong(
+    sessions: SessionManager, hashing: SlowHashing
+) -> None:
+    tasks = [
+        asyncio.create_task(sessions.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}"))) for n in range(64)
+    ]
+    assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
+    busy = "this node has too many logins in flight; retry later"
+    for _ in range(PER_USER_AND_CERTIFICATE.burst * 2):
+        assert (await login_error(sessions, "alice", "right")).message == busy
+    hashing.go.set()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert (await sessions.log_in("alice", "right", caller())).user == "alice"
+
+
+async def test_a_canceled_login_frees_its_slot(sessions: SessionManager, hashing: SlowHashing) -> None:
+    tasks = [
+        asyncio.create_task(sessions.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}"))) for n in range(64)
+    ]
+    assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    hashing.go.set()
+    assert (await sessions.log_in("alice", "right", caller())).user == "alice"
+
+
+# -- the end of a session (A17, A21) --------------------------------------------
+
+
+async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    token = (await sessions.log_in("alice", "alice123", caller())).token
+    other = (await sessions.log_in("alice", "alice123", caller())).token
+    sessions.log_out(sessions.authenticate(token, SHELL))
+    for later in (sessions, gateway.start()):
+        assert token_error(later, token) == ENDED
+        assert later.authenticate(other, SHELL).user == "alice"
+
+
+async def test_a_logout_that_cannot_be_recorded_fails(gateway: Gateway, sessions: SessionManager) -> None:
+    token = (await sessions.log_in("alice", "alice123", caller())).token
+    principal = sessions.authenticate(token, SHELL)
+    gateway.database.pragma("query_only", True)
+    with pytest.raises(apsw.ReadOnlyError):
+        sessions.log_out(principal)
+    assert sessions.authenticate(token, SHELL) == principal
+
+
+async def test_logging_out_everywhere_ends_all_sessions_of_that_user_only(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(3)]
+    eve = (await sessions.log_in("eve", "eve123", caller())).token
+    sessions.log_out(sessions.authenticate(tokens[1], SHELL), everywhere=True)
+    for later in (sessions, gateway.start()):
+        assert [token_error(later, token) for token in tokens] == [ENDED] * 3
+        assert later.authenticate(eve, SHELL).user == "eve"
+
+
+async def test_users_see_their_valid_sessions_newest_first(gateway: Gateway, sessions: SessionManager) -> None:
+    began = gateway.clock.now_s
+    for _ in range(3):
+        await sessions.log_in("alice", "alice123", caller())
+        gateway.clock.now_s += 1500
+    for later in (sessions, gateway.start()):
+        assert [(session.certificate, session.created_at) for session in later.list_sessions("alice")] == [
+            ("client/shell", began + 3000),
+            ("client/shell", began + 1500),
+        ]
+    assert sessions.list_sessions("mallory") == []
+
+
+async def test_a_session_beyond_the_limit_ends_the_oldest(
+    gateway: Gateway, sessions: SessionManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SESSIONS_PER_USER_MAX", 3)
+    tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(5)]
+    assert [token_error(sessions, token) for token in tokens[:2]] == [ENDED] * 2
+    assert [sessions.authenticate(token, SHELL).user for token in tokens[2:]] == ["alice"] * 3
+
+
+async def test_expired_sessions_are_deleted_at_the_users_next_login(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    for _ in range(3):
+        await sessions.log_in("alice", "alice123", caller())
+    gateway.clock.now_s += 3600
+    await sessions.log_in("alice", "alice123", caller())
+    assert gateway.database.execute("SELECT count(*) FROM session").get == 1
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_no_session_lasts_longer_because_a_clock_is_set_back(gateway: Gateway, restart: bool) -> None:
+    """A token issued while the clock was hours ahead must not become valid when that time arrives."""
+    steady = Clock()
+    sessions = gateway.start(monotonic=steady)
+    token = (await sessions.log_in("alice", "alice123", caller())).token
+    gateway.clock.now_s -= 6 * 3600
+    if restart:
+        sessions = gateway.start(monotonic=steady)
+    assert token_error(sessions, token) == "the token is not valid: log in again"
+    steady.now_s += 6 * 3600
+    gateway.clock.now_s += 6 * 3600
+    assert token_error(sessions, token) == ENDED
+
+
+async def test_a_stolen_key_and_a_known_session_id_do_not_take_over_the_session(sessions: SessionManager) -> None:
+    """Session ids are written to the audit log."""
+    principal = sessions.authenticate((await sessions.log_in("alice", "alice123", caller())).token, SHELL)
+    forger, now = TokenIssuer(TokenKeys(KEY), "payments.local"), Clock.now_s
+    forged, _ = forger.issue("alice", principal.role, token_id=principal.token_id, thumbprint=OTHER, now=now)
+    assert token_error(sessions, forged, OTHER) == ENDED
+
+
+# -- passwords that users choose ---------------------------------------------------
+
+NEW = "violet ladder tuesday"
+
+
+async def test_a_new_password_ends_all_sessions_but_the_one_that_chose_it(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    old = (await sessions.log_in("alice", "alice123", caller())).token
+    eve = (await sessions.log_in("eve", "eve123", caller())).token
+    new = (await sessions.log_in("alice", "alice123", caller(), NEW)).token
+    for later in (sessions, gateway.start()):
+        assert token_error(later, old) == ENDED
+        assert later.authenticate(new, SHELL).user == "alice"
+        assert later.authenticate(eve, SHELL).user == "eve"
+        assert (await login_error(later, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
+        assert (await later.log_in("alice", NEW, caller())).user == "alice"
+
+
+async def test_a_new_password_needs_the_current_one(sessions: SessionManager) -> None:
+    error = await login_error(sessions, "alice", "guess", new=NEW)
+    assert (error.code, error.message) == (grpc.StatusCode.UNAUTHENTICATED, "user or password is wrong")
+    assert (await sessions.log_in("alice", "alice123", caller())).user == "alice"
+
+
+@pytest.mark.parametrize("weak", ["short", "alice2026!", "ICICI-1234", "password1", "x" * 129])
+async def test_a_guessable_new_password_is_rejected_and_changes_nothing(
+    sessions: SessionManager, weak: str
+) -> None:
+    token = (await sessions.log_in("alice", "alice123", caller())).token
+    error = await login_error(sessions, "alice", "alice123", new=weak)
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert [field for field, _ in error.violations] == ["new_password"]
+    assert weak not in error.message
+    assert sessions.authenticate(token, SHELL).user == "alice"
+
+
+async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(sessions: SessionManager) -> None:
+    """Otherwise a right guess would be confirmed unseen: the audit log has only logins and denials."""
+    for user, password in (("alice", "alice123"), ("alice", "guess"), ("mallory", "guess")):
+        error = await login_error(sessions, user, password, new="ICICI-1234")
+        assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_a_password_set_later_by_the_operator_replaces_the_users_own_permanently(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    await sessions.log_in("alice", "alice123", caller(), "first of two choices")
+    token = (await sessions.log_in("alice", "first of two choices", caller(), NEW)).token
+    sessions.use_users(USERS | {"alice": replace(USERS["alice"], accounts={"HDFC": 1})})
+    assert sessions.authenticate(token, SHELL).user == "alice", "a new account does not change the user"
+    reset = USERS | {"alice": replace(USERS["alice"], password_hash=hash_cheaply("reset by hand"))}
+    sessions.use_users(reset)
+    assert token_error(sessions, token) == ENDED
+    assert (await sessions.log_in("alice", "reset by hand", caller())).user == "alice"
+    sessions.use_users(USERS)
+    for later in (sessions, gateway.start()):
+        assert (await login_error(later, "alice", NEW)).code is grpc.StatusCode.UNAUTHENTICATED
+        assert (await later.log_in("alice", "alice123", caller())).user == "alice"
+
+
+@pytest.mark.parametrize("changed", [{}, {"alice": replace(USERS["alice"], is_disabled=True)}])
+async def test_a_user_who_was_removed_or_disabled_returns_with_the_password_they_chose(
+    sessions: SessionManager, changed: dict[str, User]
+) -> None:
+    await sessions.log_in("alice", "alice123", caller(), NEW)
+    sessions.use_users({"eve": USERS["eve"], **changed})
+    sessions.use_users(USERS)
+    assert (await login_error(sessions, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
+    assert (await sessions.log_in("alice", NEW, caller())).user == "alice"
+
+
+async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(gateway: Gateway) -> None:
+    """Otherwise response times would reveal which users exist and have chosen a password."""
+    costly = replace(USERS["alice"], password_hash=hash_password("alice123", COSTLY))
+    assert cost_of(costly.password_hash) == cost_of(COSTLY)
+    await gateway.start({"alice": costly}).log_in("alice", "alice123", caller(), NEW)
+    assert cost_of(gateway.database.execute("SELECT password_hash FROM password_override").get) == cost_of(COSTLY)
+
+
+async def test_sessions_and_passwords_are_stored_in_the_gateways_file(tmp_path: Path) -> None:
+    for password, new in (("alice123", NEW), (NEW, "")):
+        store = GatewayStore.open(tmp_path / "gateway.db")
+        sessions = SessionManager(USERS, TokenIssuer(TokenKeys(KEY), "payments.local"), store.sessions)
+        await sessions.log_in("alice", password, caller(), new)
+        assert len(sessions.list_sessions("alice")) == (1 if new else 2)
+        sessions.close()
+        store.close()
+
+
+# -- users that change while the gateway runs -------------------------------------
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["while it runs", "before it starts"])
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {},
+        {"alice": replace(USERS["alice"], role=Role.AUDITOR)},
+        {"alice": replace(USERS["alice"], password_hash=hash_cheaply("another1"))},
+        {"alice": replace(USERS["alice"], password_hash=hash_cheaply("alice123"))},
+        {"alice": replace(USERS["alice"], is_disabled=True)},
+    ],
+    ids=["removed", "another role", "another password", "hashed again", "disabled"],
+)
+async def test_a_changed_user_has_no_session_any_more(
+    gateway: Gateway, sessions: SessionManager, changed: dict[str, User], restart: bool
+) -> None:
+    alice = (await sessions.log_in("alice", "alice123", caller())).token
+    eve = (await sessions.log_in("eve", "eve123", caller())).token
+    users = {"eve": USERS["eve"], **changed}
+    if restart:
+        sessions = gateway.start(users)
+    else:
+        sessions.use_users(users)
+    assert token_error(sessions, alice) == ENDED
+    assert sessions.authenticate(eve, SHELL).user == "eve"
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("changed", [{}, {"alice": replace(USERS["alice"], is_disabled=True)}])
+async def test_reverting_a_change_does_not_revive_the_sessions_it_ended(
+    gateway: Gateway, sessions: SessionManager, changed: dict[str, User], restart: bool
+) -> None:
+    """Disabling a user for a moment is meant to end the session of a thief."""
+    stolen = (await sessions.log_in("alice", "alice123", caller())).token
+    gateway.clock.now_s += 0.001
+    if restart:
+        sessions = gateway.start(changed)
+    else:
+        sessions.use_users(changed)
+    gateway.clock.now_s += 0.001
+    sessions.use_users(USERS)
+    gateway.clock.now_s += 0.001
+    new = (await sessions.log_in("alice", "alice123", caller())).token
+    for now_or_later in (sessions, gateway.start()):
+        assert token_error(now_or_later, stolen) == ENDED
+        assert now_or_later.authenticate(new, SHELL).user == "alice"
+
+
+async def test_a_disabled_user_gets_the_same_error_as_an_unknown_one(sessions: SessionManager) -> None:
+    sessions.use_users({"alice": replace(USERS["alice"], is_disabled=True)})
+    with pytest.raises(RpcError, match="user or password is wrong"):
+        await sessions.log_in("alice", "alice123", caller())
+
+
+@pytest.mark.parametrize(
+    ("function", "result", "new"), [("verify_password", True, ""), ("hash_password", "a hash", NEW)]
+)
+async def test_a_user_who_is_removed_during_the_password_check_is_not_logged_in(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch, function: str, result: object, new: str
+) -> None:
+    sessions, slow = gateway.start(), SlowHashing()
+    monkeypatch.setattr(module, function, lambda *args: [slow(*args), result][1])
+    login = asyncio.create_task(sessions.log_in("alice", "alice123", caller(), new))
+    assert await asyncio.to_thread(slow.entered.acquire, timeout=10)
+    sessions.use_users({"eve": USERS["eve"]})
+    slow.go.set()
+    with pytest.raises(RpcError, match="user or password is wrong"):
+        await login
+    sessions.use_users(USERS)
+    assert sessions.list_sessions("alice") == []
+
+
+async def test_passwords_are_checked_at_a_lower_priority_than_payments(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def own_priority() -> int:
+        return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
+
+    seen: list[int] = []
+    monkeypatch.setattr(module, "verify_password", lambda *_: seen.append(own_priority()) or True)
+    await gateway.start().log_in("alice", "alice123", caller())
+    assert seen == [min(19, own_priority() + 5)]

@@ -1,0 +1,151 @@
+"""Every error in users.json is reported with its path, and without the file's secrets."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from nodes.common.errors import ConfigError
+from nodes.security.passwords import verify_password
+from nodes.security.users import Role, describe_unknown_banks, parse_users, read_users_file
+
+SUPPLIED = Path(__file__).parents[3] / "users.json"
+HASH = "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU"
+ALICE = {"name": "alice", "role": "customer", "password_hash": HASH, "accounts": {"HDFC": "5,000.00"}}
+BOB = {"name": "bob", "role": "customer", "password_hash": HASH}
+
+
+def to_json(*rows):
+    return json.dumps({"users": rows}, indent=2)
+
+
+def errors(text, currency="INR"):
+    with pytest.raises(ConfigError) as caught:
+        parse_users(text, currency)
+    return [line.removeprefix("users.json: ") for line in str(caught.value).splitlines()]
+
+
+def test_the_supplied_file_has_five_users_with_demo_passwords():
+    users = parse_users(read_users_file(SUPPLIED), "INR")
+    assert {user.name: (user.role, user.accounts) for user in users} == {
+        "alice": (Role.CUSTOMER, {"HDFC": 500_000, "ICICI": 1_000_000, "SBI": 250_000}),
+        "bob": (Role.CUSTOMER, {"HDFC": 300_000, "ICICI": 400_000}),
+        "charlie": (Role.CUSTOMER, {"ICICI": 750_000, "SBI": 600_000}),
+        "dave": (Role.OPERATOR, {}),
+        "eve": (Role.AUDITOR, {}),
+    }
+    assert all(verify_password(f"{user.name}123", user.password_hash) for user in users)
+    assert "argon2" not in repr(users)
+
+
+def test_without_a_currency_amounts_are_not_parsed():
+    [user] = parse_users(to_json(ALICE | {"accounts": {"HDFC": "1.005"}}))
+    assert (user.accounts, user.banks) == ({}, ("HDFC",))
+    assert "must be an amount in quotes" in errors(to_json(ALICE | {"accounts": {"HDFC": 5}}), None)[0]
+
+
+def test_a_user_can_be_disabled():
+    users = [parse_users(to_json(ALICE | more))[0] for more in ({}, {"disabled": False}, {"disabled": True})]
+    assert [user.is_disabled for user in users] == [False, False, True]
+
+
+def test_all_errors_are_reported_at_once():
+    assert errors(to_json(ALICE | {"role": "boss"}, BOB, {"name": "eve", "role": "auditor"}, BOB)) == [
+        "users[0].role: must be customer, operator or auditor",
+        "users[2].password_hash: is missing",
+        'users[3].name: "bob" is already the name of users[1]',
+    ]
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"name": "../x"}, "users[0].name: must be 1 to 32 characters"),
+        ({"name": ""}, "users[0].name: must be 1 to 32 characters"),
+        ({"name": "x" * 33}, "users[0].name: must be 1 to 32 characters"),
+        ({"name": "\u0430lice"}, "users[0].name: must be 1 to 32 characters"),
+        ({"name": "\ud800"}, "users[0].name: "),
+        ({"name": None}, "users[0].name: must be a string"),
+        ({"role": "Customer"}, "users[0].role: must be customer, operator or auditor"),
+        ({"role": ["customer"]}, "users[0].role: must be customer, operator or auditor"),
+        ({"password_hash": "alice123"}, "users[0].password_hash: must be an argon2id hash"),
+        ({"password_hash": 7}, "users[0].password_hash: must be a string"),
+        ({"disabled": "yes"}, "users[0].disabled: must be true or false"),
+        ({"disabled": 1}, "users[0].disabled: must be true or false"),
+        ({"paswword_hash": "x"}, "users[0].paswword_hash: unknown key; known here: name, role,"),
+        ({"a\n\x1b": "x"}, 'users[0]["a\\n\\u001b"]: unknown key'),
+        ({"\ud800": "x"}, "users[0]"),
+        ({"accounts": []}, "users[0].accounts: must be an object like"),
+        ({"accounts": None}, "users[0].accounts: must be an object like"),
+        ({"accounts": {"hdfc": "1"}}, "users[0].accounts.hdfc: is not the name of a bank, which must be 2 to 16"),
+        ({"accounts": {"HDFC": 5000}}, "users[0].accounts.HDFC: must be an amount in quotes"),
+        ({"accounts": {"HDFC": "-1"}}, "users[0].accounts.HDFC: '-1' is not an amount"),
+        ({"accounts": {"HDFC": "1.005"}}, "users[0].accounts.HDFC: '1.005' has more than the 2 decimals of INR"),
+        ({"accounts": {"HDFC": "9" * 18}}, "is more than the largest amount"),
+    ],
+)
+def test_an_invalid_field_is_reported_in_one_line(change, expected):
+    [error] = errors(to_json(ALICE | change))
+    assert expected in error
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{field: HASH + "!"} for field in (*ALICE, "disabled", "hash")] + [{HASH: 1}, {"accounts": {"HDFC": HASH}}],
+)
+def test_no_error_contains_a_password_hash(change):
+    [error] = errors(to_json(ALICE | change))
+    assert not any(secret[:4] in error for secret in HASH.split("$")[-2:])
+
+
+@pytest.mark.parametrize(
+    ("member", "path"),
+    [
+        ('"HDFC": "5,000.00"', "users[0].accounts.HDFC"),
+        ('"role": "customer"', "users[0].role"),
+        ('"users": [', "users"),
+    ],
+)
+def test_a_duplicate_key_is_an_error(member, path):
+    first = member.replace("[", "[]")
+    assert errors(to_json(ALICE).replace(member, f"{first}, {member}")) == [f"{path}: appears twice; keep one"]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("[]", "must be an object"),
+        ("{}", "users: is missing"),
+        ('{"users": {"alice": "alice123"}}', "users: must be a list of users"),
+        ('{"users": ["alice123"]}', "users[0]: must be an object"),
+        ('{"users": [], "more": 1}', "more: unknown key; known here: users"),
+        ('{"users": [\n  {} {}]}', "users.json:2: column 6: not JSON: Expecting ',' delimiter"),
+        ("[" * 100_000, "not usable JSON: a number is too long, or the nesting is too deep"),
+    ],
+    ids=range(7),
+)
+def test_a_file_of_another_shape_is_rejected(text, expected):
+    assert errors(text) == [expected]
+
+
+def test_an_unreadable_file_is_named_with_the_remedy(tmp_path):
+    path = tmp_path / "users.json"
+    with pytest.raises(ConfigError, match=r"users\.json: is missing: put it back"):
+        read_users_file(path)
+    with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
+        read_users_file(tmp_path)
+    path.write_bytes(b'{"users": [\xff]}')
+    with pytest.raises(ConfigError, match="not UTF-8 text at byte 11"):
+        read_users_file(path)
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        (["ann"], "ann has an account at SBI"),
+        (["ann", "ben", "cid"], "ann, ben, cid have accounts at SBI"),
+        (["ann", "ben", "cid", "dan", "eli"], "ann, ben, cid and 2 more have accounts at SBI"),
+    ],
+)
+def test_an_unknown_bank_takes_one_line_however_many_accounts_it_has(names, expected):
+    assert describe_unknown_banks({"HDFC": names, "SBI": names}, ["HDFC"]) == [expected]
