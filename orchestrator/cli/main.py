@@ -157,7 +157,7 @@ def _explain(error: Exception) -> str | None:
     ):
         said = str(error)
         # What a client says of a node that it cannot reach.
-        return f"{said}: `cluster status` shows why" if said.endswith(" is away") else said
+        return f"{said}: `cluster status` shows why" if said.endswith(" is unavailable") else said
     if isinstance(error, UnicodeEncodeError):
         # Python keeps such bytes of arguments and the environment as characters that no other text has.
         return "an argument or CLUSTER_PASSWORD is not valid UTF-8"

@@ -59,6 +59,8 @@ def shell(
       echo "history -n 5" | CLUSTER_PASSWORD=... cluster shell -u alice -o json
     """
     from interbank import Outbox
+    from interbank.failpoints import set_failpoint_hook
+    from nodes.common.failpoints import failpoint
     from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
     from orchestrator.config.config import load
     from orchestrator.shell.connection import connect
@@ -67,6 +69,7 @@ def shell(
 
     config = load(folder.config)
     enable_storage_failpoints(folder.crash_order("shell") if config.is_test else None)
+    set_failpoint_hook(failpoint if config.is_test else None)
     is_typed = not lines and sys.stdin.isatty()
     # Only one shell of a user sends at a time: if Ctrl-Z stopped it, the others would wait for ever.
     signal.signal(signal.SIGTSTP, signal.SIG_IGN)

@@ -134,7 +134,7 @@ class AdminClient(Connection):
         try:
             yield
         except Unsound as error:
-            raise InternalError(f"{self._whom} sent an invalid response: {error}") from error
+            raise InternalError(f"{self._peer_name} sent an invalid response: {error}") from error
 
 
 def connect_gateway(config: ClusterConfig) -> AdminClient:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import apsw
 
-from interbank import Outbox, OutboxItem
+from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
 from nodes.storage.sqlite.database import DatabaseError, fsync_directory
 from nodes.storage.sqlite.reader import read_own_passwords
@@ -139,7 +139,7 @@ def _keep_waiting(made: Path, here: Path) -> None:
     ended_then = _find_ended(Outbox(made).all_items())
     try:
         items = Outbox(here).all_items()
-    except DatabaseError:
+    except OutboxError:
         return  # damaged, or from a newer version: likewise
     made.unlink(missing_ok=True)
     Outbox(here).copy_to(made)

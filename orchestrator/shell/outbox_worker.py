@@ -22,6 +22,7 @@ from interbank import (
     ClientError,
     DeliveryError,
     Outbox,
+    OutboxError,
     OutboxItem,
     OutboxSender,
     OutcomeUnknown,
@@ -29,7 +30,6 @@ from interbank import (
     Unauthenticated,
     Unavailable,
 )
-from nodes.storage.sqlite.database import DatabaseError
 
 _WAIT_FIRST_S = 0.2
 _WAIT_MAX_S = 5.0
@@ -149,7 +149,7 @@ class Courier:
                 # The login ended while a payment was waiting: the next round starts by renewing it.
                 self._is_doubtful = True
                 self._again.set()
-        except (ClientError, DatabaseError) as error:
+        except (ClientError, OutboxError) as error:
             self._note(str(error), is_login_needed=isinstance(error, Unauthenticated))
 
     def _reach(self) -> None:

@@ -4,9 +4,8 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from interbank import Outbox, OutboxItem, OutboxState, PaymentRequest
+from interbank import Outbox, OutboxError, OutboxItem, OutboxState, PaymentRequest
 from nodes.common.failpoints import failpoint
-from nodes.storage.sqlite.database import DatabaseError
 
 
 class WaitingPayments:
@@ -89,5 +88,5 @@ class WaitingPayments:
         """Treat it like the others from now on: tell of its end if it was shown to wait."""
         left, self._paying_id, self.is_saved = self._paying_id, "", False
         if left in self._items:
-            with suppress(DatabaseError):  # then it is told after the next look
+            with suppress(OutboxError):  # then it is told after the next look
                 self.look()

@@ -129,7 +129,7 @@ def _describe_reason(reason: str) -> str:
 
 
 def _describe_wait(request: PaymentRequest, trouble: str) -> str:
-    who, _, _ = trouble.partition(";")
+    who, _, _ = trouble.replace("is unavailable", "is away").partition(";")
     if who.endswith("is away"):
         accounts = request.payer_account, request.payee_account
         if who.removesuffix(" is away") in ("the gateway", *(account.rpartition("@")[2] for account in accounts)):
@@ -140,7 +140,12 @@ def _describe_wait(request: PaymentRequest, trouble: str) -> str:
 
 def _show_logins(logins: Sequence[ActiveSession]) -> list[str]:
     rows = [
-        (_local(login.since), _local(login.expires_at), login.certificate, "this one" if login.is_current else "")
+        (
+            _local(login.created_at),
+            _local(login.expires_at),
+            login.certificate,
+            "this one" if login.is_current else "",
+        )
         for login in logins
     ]
     return render_table([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
@@ -226,7 +231,7 @@ def _item_fields(item: OutboxItem) -> dict[str, Any]:
 
 
 def _login_fields(login: ActiveSession) -> dict[str, Any]:
-    times = {"since": _utc(login.since), "expires_at": _utc(login.expires_at)}
+    times = {"since": _utc(login.created_at), "expires_at": _utc(login.expires_at)}
     return {**times, "certificate": login.certificate, "is_current": login.is_current}
 
 

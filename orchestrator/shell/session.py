@@ -17,6 +17,7 @@ from typing import TypeVar
 from interbank import (
     Client,
     Outbox,
+    OutboxError,
     OutboxItem,
     OutboxState,
     OutcomeUnknown,
@@ -30,7 +31,6 @@ from interbank import (
 from interbank.money import parse_amount
 from nodes.common.failpoints import failpoint
 from nodes.core.validation import Malformed, parse_payment
-from nodes.storage.sqlite.database import DatabaseError
 from orchestrator.output.errors import CommandError
 from orchestrator.shell.commands import (
     CancelItem,
@@ -115,7 +115,7 @@ class ShellSession:
     def finish(self) -> None:
         """Send waiting payments before a non-interactive shell ends, unless that has just failed."""
         if self._courier is not None and self.waiting.items and not self._is_patience_spent:
-            with suppress(DatabaseError):  # The next shell sends it.
+            with suppress(OutboxError):  # The next shell sends it.
                 self._carry_all(self._courier)
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ class ShellSession:
         if self._courier is not None:
             self._courier.stop(_LAST_SEND_S)
             self._courier = None
-            with suppress(DatabaseError):  # The next shell will find out what has ended.
+            with suppress(OutboxError):  # The next shell will find out what has ended.
                 self.waiting.look()
 
     def perform(self, command: Command) -> Result:  # noqa: PLR0911, PLR0912 - one return a command
@@ -136,7 +136,7 @@ class ShellSession:
             case Plain.CHANGE_PASSWORD:
                 return self._change_password()
             case Plain.LIST_LOGINS:
-                return LoggedInAt(self._ask(self._client.logins))
+                return LoggedInAt(self._ask(self._client.sessions))
             case ShowBalance(bank, user):
                 return self._ask(lambda: self._client.balances(bank, user))
             case Pay():
@@ -338,7 +338,7 @@ class ShellSession:
         try:
             self._carry(courier, item.request.payment_id)
             return Sent(self.waiting.find_saved() or item, courier.trouble)
-        except DatabaseError as error:
+        except OutboxError as error:
             # With only an error the user would pay again, while this payment is sent once the outbox can be read.
             return Sent(replace(item, state=OutboxState.UNKNOWN), str(error))
 

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import click
 
-from interbank import CannotCancel, ClientError, OutboxItem, OutboxState
-from nodes.storage.sqlite.database import DatabaseError
+from interbank import CannotCancel, ClientError, OutboxError, OutboxItem, OutboxState
 from orchestrator.output.console import fit_terminal
 from orchestrator.output.errors import DECLINED, FAILED, OK, QUEUED, USAGE, CommandError
 from orchestrator.shell import parser as language
@@ -75,7 +74,7 @@ class Terminal:
             return OK if command is None else self._run(command)
         except Mistake as error:
             return self._complain(error, USAGE)
-        except (CommandError, CannotCancel, ClientError, DatabaseError) as error:
+        except (CommandError, CannotCancel, ClientError, OutboxError) as error:
             return self._complain(error, FAILED)
 
     def _run(self, command: Command) -> int:

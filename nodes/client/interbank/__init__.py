@@ -1,4 +1,4 @@
-"""The client library: pay from any Python program, and never pay twice.
+"""The client library: make payments from any Python program, exactly once.
 
 In the folder of a cluster:
 
@@ -10,44 +10,38 @@ In the folder of a cluster:
     with Client("localhost:50052", load_tls(files, kind=PeerKind.CLIENT)) as client:
         client.log_in("alice", password)
         request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100_000, "INR")
-        save(request)                                    # before the first send
+        save(request)                                    # before the first attempt
         result = client.pay(request)                     # committed, or declined with a reason
 
-There are three outcomes. `PaymentResult` means committed or declined, for good. `Rejected` is as good as
-declined, unless an earlier send is still unanswered. Every other error leaves the outcome *unknown*: the
-payment may or may not have happened. The caller then has one duty: send the same request again, with the same
-id, or look the payment up by id and payer (others may have used the same id). `NotFound` from such a lookup is
-final only five minutes after the last send, because the request may still be in transit. The request must
-therefore be on disk before it is sent. `errors` lists every error that a call can raise, and which of them
-mean that it has begun nothing.
+Idempotency. A payment's id is its idempotency key: the gateway answers a repeated request with the recorded
+outcome. A `PaymentResult` is final. `Rejected` is final too, unless an earlier attempt is still unanswered. After
+any other error the outcome may be unknown (`interbank.errors` has the table). Retry with the same id, or look the
+payment up by id and payer. `NotFound` from a lookup is final only five minutes after the last attempt, because the
+request may still be in flight. So store the request durably before you send it.
 
-`Outbox` and `OutboxSender` do exactly that: they save payments, send them in order, retry with increasing delays,
-and report how each ended. Any number of processes may save, and any may deliver, each through a `Client` or a
-`ThreadedClient`:
+`Outbox` and `OutboxSender` do this for you. They save payments, send them in order and retry with back-off. Any
+number of processes may share an outbox:
 
     outbox = Outbox(Path("outbox.db"))
     outbox.save("alice", request)
-    ended = Delivery(outbox, client, "alice").deliver_all(until=threading.Event())
+    ended = OutboxSender(outbox, client, "alice").deliver_all(until=threading.Event())
 
-A batch job that is killed while it saves, and started again, must not save the same payments under new ids. So
-derive each id from the job, such as `str(uuid.uuid5(uuid.NAMESPACE_URL, "salaries/2026-12/alice"))`: `save` then
-finds what is there already.
+A batch job that is restarted must not save the same payments under new ids. Derive each id from the job, as in
+`str(uuid.uuid5(uuid.NAMESPACE_URL, "salaries/2026-12/alice"))`, and `save` returns the existing item.
 
-A login expires after an hour. Calls then raise `Unauthenticated`, and nothing was begun. A shop that receives
-payments logs in as itself. It must check more than the outcome, since anyone can pay any amount under any id:
+A session expires after an hour. Calls then raise `Unauthenticated` and start nothing. A shop that receives
+payments logs in as itself. It must check more than the outcome, because anyone can pay any amount under any id:
 
     view = client.payment(request.payment_id, payer="alice")    # NotFound: not paid so far
     is_paid = view.outcome == "committed" and view.fulfills(request)
 
-A program with many concurrent payments uses one of two other clients, which batch concurrent requests on one
-stream: `AsyncClient` for tasks of an event loop, `ThreadedClient` for threads. A single payment is sent
-immediately; among many, each costs a tenth of a separate call. Outcomes, errors and the caller's duty are the
-same. Each client belongs to one user, so a program with many users needs one per user. After one of these two
-was used, no client works in processes forked from that process, and gRPC may abort even a forked process that
-makes no calls. Start such processes with "spawn", or earlier.
+`AsyncClient` (for asyncio tasks) and `ThreadedClient` (for threads) batch concurrent payments on one stream, at
+about a tenth of the cost of separate calls. They have the same outcomes and errors as `Client`. Each instance
+serves one user. Once either has been used, gRPC does not work in forked processes and may abort them: start
+processes with "spawn", or beforehand.
 
     async with AsyncClient("localhost:50052", tls) as client:
-        await client.log_in("alice", password)           # logs in again by itself when the login expires
+        await client.log_in("alice", password)           # renews the session when it expires
         results = await asyncio.gather(*map(client.pay, requests), return_exceptions=True)
 """
 
@@ -86,21 +80,21 @@ if TYPE_CHECKING:
         new_payment_id,
     )
     from interbank.names import PeerKind
-    from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
+    from interbank.outbox import CannotCancel, Outbox, OutboxError, OutboxItem, OutboxState
     from interbank.outbox_sender import DeliveryError, OutboxSender
     from interbank.threaded_client import ThreadedClient
     from interbank.tls import CertificateError, TlsFiles, load_tls
 
 _MODULES = (
-    "interbank.async_client",
-    "interbank.client",
-    "interbank.outbox_sender",
-    "interbank.errors",
-    "interbank.outbox",
-    "interbank.models",
-    "interbank.threaded_client",
-    "interbank.names",
-    "interbank.tls",
+    "names",
+    "tls",
+    "errors",
+    "models",
+    "outbox",
+    "client",
+    "async_client",
+    "threaded_client",
+    "outbox_sender",
 )
 
 __all__ = [
@@ -121,6 +115,7 @@ __all__ = [
     "NotFound",
     "NotStarted",
     "Outbox",
+    "OutboxError",
     "OutboxItem",
     "OutboxSender",
     "OutboxState",
@@ -147,7 +142,7 @@ __all__ = [
 def __getattr__(name: str) -> object:
     # Imported on first use, so that `interbank.money` and `interbank.names` do not load gRPC.
     if name in __all__:
-        for module in map(importlib.import_module, _MODULES):
+        for module in (importlib.import_module(f"interbank.{each}") for each in _MODULES):
             if hasattr(module, name):
                 return getattr(module, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,24 +1,28 @@
-"""Payments of many callers, batched on one stream, for programs with an event loop.
+"""The asyncio client, which batches concurrent payments on one `PayMany` stream.
 
-A payment on its own is sent immediately. Payments requested while a message is being written go
-out together in the next one: the busier the program, the larger the messages, and the cheaper
-each payment. Each caller gets its own answer or error, as if it were alone.
+A single payment is sent immediately. Payments requested while a message is being written form the next message,
+so batches grow with the load. Each caller gets its own result or error.
 
-When the stream breaks, unanswered payments are unknown: they may or may not have begun.
-Payments not sent yet are unaffected and go out on the next stream; they fail only if the
-gateway cannot be reached.
+If the stream breaks, the outcome of the payments in flight is unknown. Queued payments are sent on the next
+stream, and fail only if the gateway cannot be reached.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.protobuf.message import Message
 
-from interbank.client import PAY_TIMEOUT_S
-from interbank.connection import require_address
+from interbank.connection import (
+    CALL_TIMEOUT_S,
+    PAY_TIMEOUT_S,
+    REQUEST_ID_KEY,
+    Response,
+    record_aio_use,
+    require_address,
+)
 from interbank.errors import (
     ClientClosed,
     ClientError,
@@ -28,83 +32,63 @@ from interbank.errors import (
     Overloaded,
     TlsError,
     Unauthenticated,
-    explain,
-    explain_refused,
+    from_pay_error,
+    from_rpc_error,
+    invalid_field,
 )
-from interbank.fork_guard import note_use
-from interbank.models import (
-    Balances,
-    Page,
-    PaymentRequest,
-    PaymentResult,
-    PaymentView,
-    SessionInfo,
-    read_balances,
-    read_page,
-    read_payment,
-    read_result,
-    read_session,
-    write_payment,
-)
-from interbank.names import Identity, PeerKind
+from interbank.models import Balances, Page, PaymentRequest, PaymentResult, PaymentView, SessionInfo
+from interbank.names import PAYMENT_ID_RULE, Identity, PeerKind, is_payment_id
 from interbank.tls import Tls, dial, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.common.tasks import cancel_all, is_cancelled
-from nodes.rpc.context import PAYMENT_ID_ECHOED_MAX, REQUEST_ID_KEY
 
-_CALL_TIMEOUT_S = 5.0
-_MESSAGE_ITEMS_MAX = 1024
-_ITEM_BYTES_MAX = 2048
-"""Several times the size of a valid payment; a larger one must not make its whole message fail."""
-_SWEEP_EVERY_S = 0.1
+_BATCH_MAX = 1024
+_PAYMENT_BYTES_MAX = 2048
+"""Several times the size of a valid payment. A larger one could make its whole batch fail."""
+_EXPIRY_INTERVAL_S = 0.1
 _IDLE_S = 0.2
-"""A stream idle for this long is released: the gateway has room for few, and a shop has a client for each
-shopper. Opening another costs a lone caller little."""
-_LAST_EVENTS_S = 0.01
-"""gRPC keeps reporting events of a call for a moment after it was cancelled. If the event loop has ended by then,
-the process's next loop prints a traceback."""
-_LAST_ANSWERS_S = 0.7
-"""How long a gateway whose certificate was revoked has to answer what is in flight."""
-_NOT_BEGUN = (Unauthenticated, Overloaded)
-"""Errors that end a stream before the gateway has accepted any of the payments left unanswered on it.
+"""An idle stream is closed after this time: the gateway allows few, and a shop has a client for each shopper."""
+_CANCEL_GRACE_S = 0.01
+"""gRPC delivers events of a cancelled call for a moment. If its loop has ended, the next prints a traceback."""
+_REVOCATION_GRACE_S = 0.7
+"""How long a gateway whose certificate was revoked may still respond to the payments in flight."""
+_STREAM_REJECTIONS = (Unauthenticated, Overloaded)
+"""Errors with which the gateway ends a stream only if it has started none of the unanswered payments.
 
-A revoked certificate is not among them: it ends the stream at once, whatever is in flight.
+`TlsError` is not among them: a revocation ends the stream regardless of what is in flight.
 """
 
-Answer = TypeVar("Answer")
-Stream = grpc.aio.StreamStreamCall[pb.PayManyRequest, pb.PayManyResponse]
+_Stream = grpc.aio.StreamStreamCall[pb.PayManyRequest, pb.PayManyResponse]
+_Metadata = list[tuple[str, str]]
 
 
-class _Asked:
-    """A payment from request to answer: its waiting callers and their deadline."""
+class _PendingCall:
+    """A payment without a result yet, and the callers that wait for it."""
 
     __slots__ = ("callers", "deadline", "is_sent", "message", "request")
 
     def __init__(self, request: PaymentRequest) -> None:
         self.request = request
-        self.message = write_payment(request)
+        self.message = request.to_proto()
         self.callers: list[asyncio.Future[PaymentResult]] = []
         self.deadline = 0.0
         self.is_sent = False
 
-    def settle(self, answer: PaymentResult | ClientError) -> None:
-        """Give the answer to all waiting callers."""
+    def resolve(self, result: PaymentResult | ClientError) -> None:
         for caller in self.callers:
             if not caller.done():
-                if isinstance(answer, ClientError):
-                    # Each caller gets an error of its own, since raising one adds to its traceback.
-                    caller.set_exception(copy(answer))
+                if isinstance(result, ClientError):
+                    caller.set_exception(copy(result))  # raising an error extends its traceback
                 else:
-                    caller.set_result(answer)
+                    caller.set_result(result)
         self.callers = []
 
 
 class AsyncClient:
-    """The gateway, called by many tasks of one user at once. All methods raise `ClientError`.
+    """A client of the gateway for the concurrent tasks of one user. All methods raise `ClientError`.
 
-    `pay` never resends by itself, with one exception: payments that an expired login left unbegun. To log in
-    again, the client keeps the password, in this object only.
+    It keeps the password in memory to renew an expired session, and then resends the payments that were rejected
+    for that reason. It never retries a payment otherwise.
 
     Use it on one event loop at a time. It can move to another once the first has ended, as after `asyncio.run`.
     """
@@ -113,40 +97,40 @@ class AsyncClient:
         require_address(address)
         self._address = address
         self._tls = tls
+        self._gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
         self._credentials = ("", "")
-        self._metadata: list[tuple[str, str]] = []
+        self._metadata: _Metadata = []
         self._is_closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def _join_loop(self) -> None:
-        """Bind to the caller's event loop; whatever was in flight on a previous loop ended with that loop."""
+    def _bind_loop(self) -> asyncio.AbstractEventLoop:
+        """Bind to the running event loop and return it. Calls on a previous loop ended with that loop."""
         if self._is_closed:
-            raise ClientClosed("this client was closed: make another")
-        note_use()
+            raise ClientClosed("this client was closed: create a new one")
+        record_aio_use()
         loop = asyncio.get_running_loop()
         if self._loop is loop:
-            return
-        if self._loop is not None and not self._loop.is_closed():
-            raise ClientClosed(
-                "this client is in use on another event loop: make another, or a `ThreadedClient` for all threads"
-            )
+            return loop
         if self._loop is not None:
-            # Drop these before opening another: gRPC releases ended loops only with its last channel.
-            del self._channel, self._stub, self._streaming, self._stream
+            if not self._loop.is_closed():
+                raise ClientClosed("this client is in use on another event loop: share a ThreadedClient instead")
+            # gRPC releases a closed loop only with the last channel, so these go before a new one is opened.
+            del self._channel, self._stub, self._stream_task, self._stream
         self._loop = loop
         self._open(self._tls)
-        self._is_fresh = False
-        self._renewing = asyncio.Lock()
-        self._asked: dict[str, _Asked] = {}
-        self._waiting: list[_Asked] = []
-        self._gathered = asyncio.Event()
-        self._streaming: asyncio.Task[None] | None = None
-        self._stream: Stream | None = None
-        self._sweep: asyncio.TimerHandle | None = None
+        self._is_session_untried = False
+        self._renewal_lock = asyncio.Lock()
+        self._pending: dict[str, _PendingCall] = {}
+        self._queue: list[_PendingCall] = []
+        self._has_queued = asyncio.Event()
+        self._stream_task: asyncio.Task[None] | None = None
+        self._stream: _Stream | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        return loop
 
     def _open(self, tls: Tls) -> None:
         self._tls = tls
-        self._channel = dial(self._address, tls, Identity(tls.identity.cluster, PeerKind.GATEWAY))
+        self._channel = dial(self._address, tls, self._gateway)
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
 
     async def __aenter__(self) -> Self:
@@ -156,230 +140,251 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close the client; unanswered payments are unknown."""
+        """Close the client. Unanswered payments fail with `OutcomeUnknown`."""
         self._is_closed = True
         if self._loop is asyncio.get_running_loop():
-            await self._end_stream()
+            await self._close_stream()
             await self._channel.close()
 
     async def log_in(self, user: str, password: str) -> SessionInfo:
-        """Log in, and log in again automatically whenever the login expires."""
-        self._join_loop()
-        await self._end_stream()
-        # Payments requested from here on do not belong to the previous user: they wait for this login.
+        """Start a session, which is renewed automatically whenever it expires."""
+        self._bind_loop()
+        await self._close_stream()
+        # Payments requested from now on must not use the previous session. They wait for this one.
         self._credentials, self._metadata = (user, password), []
-        return await self._renew()
+        return await self._authenticate()
 
     async def log_out(self) -> None:
-        """End the login, here and at the gateway."""
-        self._join_loop()
-        await self._end_stream()
-        # Forgotten first: a call that the ended login refuses would otherwise log in again.
+        """End the session."""
+        self._bind_loop()
+        await self._close_stream()
+        # Forget the password first, or a call rejected for the ended session would log in again.
         metadata, self._credentials, self._metadata = self._metadata, ("", ""), []
         await self._call(lambda: self._stub.Logout, pb.LogoutRequest(), metadata=metadata)
 
     async def pay(
         self, request: PaymentRequest, timeout_s: float = PAY_TIMEOUT_S, *, as_user: str = ""
     ) -> PaymentResult:
-        """Pay, and wait for the outcome.
+        """Make a payment and wait for its outcome, like `Client.pay`.
 
-        After `OutcomeUnknown` or `Unavailable`, or if the call is cancelled, the payment may or may not have
-        happened: send the same request again, with the same id. If ``as_user`` is given and another user is
-        logged in, nothing is sent and `Unauthenticated` is raised.
+        If the task is cancelled, the payment may have happened: retry it with the same id.
         """
-        self._join_loop()
+        loop = self._bind_loop()
         if as_user not in ("", self._credentials[0]):
             raise Unauthenticated(f"{as_user} is not logged in on this client")
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s  # raises for a non-number, so it comes before anything is queued
-        asked = self._asked.get(request.payment_id)
-        if asked is None:
-            asked = self._ask(request)
-        elif asked.request != request:
-            # Not `IdUsed`, which is final: the other payment may come to nothing, or this one be sent by another
-            # client.
+        deadline = loop.time() + timeout_s  # may raise TypeError, so it precedes queuing
+        pending = self._pending.get(request.payment_id)
+        if pending is None:
+            pending = self._enqueue(request)
+        elif pending.request != request:
+            # `IdempotencyConflict` would be final, but the other payment may never start.
             raise NotStarted(
                 "this payment id is in flight for another payment: use a new id, or wait until it ends"
             )
         caller: asyncio.Future[PaymentResult] = loop.create_future()
-        asked.callers.append(caller)
-        asked.deadline = max(asked.deadline, deadline)
-        if self._sweep is None:
-            self._sweep = loop.call_later(_SWEEP_EVERY_S, self._give_up_late_ones)
+        pending.callers.append(caller)
+        pending.deadline = max(pending.deadline, deadline)
+        if self._expiry_timer is None:
+            self._expiry_timer = loop.call_later(_EXPIRY_INTERVAL_S, self._expire_pending)
         try:
             return await caller
         except asyncio.CancelledError:
-            self._take_back(asked, caller)
+            if caller in pending.callers:
+                pending.callers.remove(caller)
+                if not pending.callers and not pending.is_sent:
+                    del self._pending[request.payment_id]
             raise
 
     async def payment(self, payment_id: str, user: str = "", payer: str = "") -> PaymentView:
         """Return one payment, like `Client.payment`."""
         request = pb.GetPaymentRequest(payment_id=payment_id, user=user, payer=payer)
-        return read_payment((await self._look(lambda: self._stub.GetPayment, request)).payment)
+        return PaymentView.from_proto((await self._query(lambda: self._stub.GetPayment, request)).payment)
 
     async def payments(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
         """Return a page of payments, like `Client.payments`."""
         request = pb.ListPaymentsRequest(page_size=page_size, page_token=page_token, user=user)
-        return read_page(await self._look(lambda: self._stub.ListPayments, request))
+        return Page.from_proto(await self._query(lambda: self._stub.ListPayments, request))
 
     async def balances(self, bank: str = "", user: str = "") -> Balances:
-        """Return the accounts, like `Client.balances`."""
+        """Return balances, like `Client.balances`."""
         request = pb.GetBalanceRequest(bank=bank, user=user)
-        return read_balances(await self._look(lambda: self._stub.GetBalance, request))
+        return Balances.from_proto(await self._query(lambda: self._stub.GetBalance, request))
 
-    # -- what waits -------------------------------------------------------------
+    # Pending payments
 
-    def _ask(self, request: PaymentRequest) -> _Asked:
-        asked = _Asked(request)
-        if asked.message.ByteSize() > _ITEM_BYTES_MAX:
-            raise InvalidRequest(f"the payment has more than {_ITEM_BYTES_MAX} bytes", ())
-        if len(request.payment_id) > PAYMENT_ID_ECHOED_MAX:  # its refusal would find no caller
-            raise InvalidRequest("payment_id: must be a UUID", [("payment_id", "must be a UUID")])
-        self._asked[request.payment_id] = asked
-        self._waiting.append(asked)
-        self._gathered.set()
-        if self._streaming is None or self._streaming.done():
-            self._streaming = asyncio.create_task(self._hold_streams())
-        return asked
+    def _enqueue(self, request: PaymentRequest) -> _PendingCall:
+        pending = _PendingCall(request)
+        if pending.message.ByteSize() > _PAYMENT_BYTES_MAX:
+            raise InvalidRequest(f"the payment has more than {_PAYMENT_BYTES_MAX} bytes")
+        if not is_payment_id(request.payment_id):  # results are matched by id, and an invalid one is truncated
+            raise invalid_field("payment_id", PAYMENT_ID_RULE)
+        self._pending[request.payment_id] = pending
+        self._queue.append(pending)
+        self._has_queued.set()
+        if self._stream_task is None or self._stream_task.done():
+            self._stream_task = asyncio.create_task(self._run_streams())
+        return pending
 
-    def _take_back(self, asked: _Asked, caller: asyncio.Future[PaymentResult]) -> None:
-        """Forget a cancelled caller, and its payment if nobody else waits for it and it was not sent."""
-        if caller in asked.callers:
-            asked.callers.remove(caller)
-            if not asked.callers and not asked.is_sent:
-                del self._asked[asked.request.payment_id]
+    def _resolve(self, payment_id: str, result: PaymentResult | ClientError) -> None:
+        pending = self._pending.pop(payment_id, None)
+        if pending is not None:
+            pending.resolve(result)
 
-    def _answer(self, payment_id: str, answer: PaymentResult | ClientError) -> None:
-        asked = self._asked.pop(payment_id, None)
-        if asked is not None:
-            asked.settle(answer)
-
-    def _give_up_late_ones(self) -> None:
-        """Fail payments past their deadline.
-
-        Those already sent are remembered, so that a late answer is not taken for another payment's.
-        """
+    def _expire_pending(self) -> None:
+        """Fail payments past their deadline. Sent ones keep their id reserved until their result arrives."""
         loop = asyncio.get_running_loop()
-        self._sweep = loop.call_later(_SWEEP_EVERY_S, self._give_up_late_ones) if self._asked else None
-        self._leave_revoked()
+        self._expiry_timer = loop.call_later(_EXPIRY_INTERVAL_S, self._expire_pending) if self._pending else None
+        self._apply_revocation()
         now = loop.time()
-        for asked in [asked for asked in self._asked.values() if asked.deadline <= now]:
-            asked.settle(OutcomeUnknown("the gateway did not answer in time"))
-            if not asked.is_sent:
-                del self._asked[asked.request.payment_id]
+        for pending in [pending for pending in self._pending.values() if pending.deadline <= now]:
+            pending.resolve(OutcomeUnknown("the gateway did not respond in time"))
+            if not pending.is_sent:
+                del self._pending[pending.request.payment_id]
 
-    # -- the stream -------------------------------------------------------------
+    def _fail_pending(self, error: ClientError) -> None:
+        """Fail the payments that were sent on a stream that has ended, or all queued ones if none was sent."""
+        was_used = self._has_in_flight()
+        for payment_id, pending in list(self._pending.items()):
+            if pending.is_sent and not isinstance(error, _STREAM_REJECTIONS):
+                self._resolve(payment_id, OutcomeUnknown(f"the stream broke before the result arrived: {error}"))
+            elif pending.is_sent or not was_used:
+                self._resolve(payment_id, error)
+        self._queue = list(self._pending.values())
+        if not self._queue:
+            self._has_queued.clear()
 
-    async def _hold_streams(self) -> None:
-        """Open a stream as long as there is something to pay, and handle those that break."""
-        while self._gathered.is_set():
-            self._leave_revoked()
-            # The channel is kept because it closes with its last reference, and others may switch to a new one.
+    def _has_in_flight(self) -> bool:
+        return any(pending.is_sent for pending in self._pending.values())
+
+    # The stream
+
+    async def _run_streams(self) -> None:
+        """Open one stream after another for as long as payments are queued."""
+        while self._has_queued.is_set():
+            self._apply_revocation()
+            # A channel closes with its last reference, and other tasks may switch to a new one.
             tls, metadata, _channel = self._tls, self._metadata, self._channel
             stream = self._stream = self._stub.PayMany(metadata=metadata)
-            sending = asyncio.create_task(self._send(stream, tls))
+            sender = asyncio.create_task(self._send(stream, tls))
             try:
                 await self._receive(stream)
-                if sending.done() and not self._has_sent():
-                    continue  # the stream was idle; what came in the meantime goes out on the next
+                if sender.done() and not self._has_in_flight():
+                    continue  # closed because it was idle
                 error: ClientError = OutcomeUnknown("the gateway ended the stream")
             except grpc.aio.AioRpcError as failure:
-                error = explain(failure)
+                error = from_rpc_error(failure)
             except asyncio.CancelledError:
-                if is_cancelled():
+                if _is_task_cancelled():
                     stream.cancel()
-                    await asyncio.sleep(_LAST_EVENTS_S)
+                    await asyncio.sleep(_CANCEL_GRACE_S)
                     raise
                 error = TlsError("the gateway's certificate was revoked")
             finally:
                 stream.cancel()
                 self._stream = None
-                await cancel_all(sending)
-            is_renewed = isinstance(error, TlsError) and self._take_certificate(tls)
-            if is_renewed and not self._has_sent():
+                await cancel_tasks(sender)
+            if isinstance(error, TlsError) and self._reload_certificate(tls) and not self._has_in_flight():
                 continue
-            if isinstance(error, Unauthenticated) and self._credentials[0] and not self._is_fresh:
-                await self._log_in_again(metadata)
+            if isinstance(error, Unauthenticated) and self._credentials[0] and not self._is_session_untried:
+                await self._renew_and_requeue(metadata)
             else:
-                self._is_fresh = False
-                self._fail(error)
+                self._is_session_untried = False
+                self._fail_pending(error)
 
-    async def _send(self, stream: Stream, tls: Tls) -> None:
-        """Once the stream is accepted, send what has queued up, message by message, as long as ``tls`` is in use.
-
-        It waits because gRPC reports a write to a refused stream as an internal error and hides the refusal.
-        """
+    async def _send(self, stream: _Stream, tls: Tls) -> None:
+        """Send the queued payments in batches until the stream is idle or ``tls`` is replaced."""
+        # gRPC reports a write to a rejected stream as an internal error, which would hide the rejection.
         if not any(key == REQUEST_ID_KEY for key, _ in await stream.initial_metadata()):
             return
-        while await self._is_in_use() and self._tls is tls:
-            batch = [asked for asked in self._waiting[:_MESSAGE_ITEMS_MAX] if asked.callers]
-            del self._waiting[:_MESSAGE_ITEMS_MAX]
-            if not self._waiting:
-                self._gathered.clear()
-            for asked in batch:
-                asked.is_sent = True
+        while await self._wait_for_queue() and self._tls is tls:
+            batch = [pending for pending in self._queue[:_BATCH_MAX] if pending.callers]
+            del self._queue[:_BATCH_MAX]
+            if not self._queue:
+                self._has_queued.clear()
+            for pending in batch:
+                pending.is_sent = True
             if batch:
-                await stream.write(pb.PayManyRequest(payments=[asked.message for asked in batch]))
+                await stream.write(pb.PayManyRequest(payments=[pending.message for pending in batch]))
         await stream.done_writing()
 
-    async def _is_in_use(self) -> bool:
-        """Wait until there is something to send; False once the stream is idle and nothing is unanswered."""
-        while not self._gathered.is_set():
+    async def _wait_for_queue(self) -> bool:
+        """Wait until a payment is queued; return False once the stream is idle with nothing in flight."""
+        while not self._has_queued.is_set():
             try:
                 async with asyncio.timeout(_IDLE_S):
-                    await self._gathered.wait()
+                    await self._has_queued.wait()
             except TimeoutError:
-                if not self._asked:
+                if not self._pending:
                     return False
         return True
 
-    def _has_sent(self) -> bool:
-        """Tell whether any payment was sent and is still unanswered."""
-        return any(asked.is_sent for asked in self._asked.values())
-
-    async def _receive(self, stream: Stream) -> None:
+    async def _receive(self, stream: _Stream) -> None:
         while isinstance(response := await stream.read(), pb.PayManyResponse):
-            self._is_fresh = False
+            self._is_session_untried = False
             for result in response.results:
-                refused = explain_refused(result.error) if result.HasField("error") else None
-                self._answer(result.payment_id, refused or read_result(result))
+                error = from_pay_error(result.error) if result.HasField("error") else None
+                self._resolve(result.payment_id, error or PaymentResult.from_proto(result))
 
-    def _fail(self, error: ClientError) -> None:
-        """Fail the payments that a stream's end affects: those sent on it, or all queued ones if none was."""
-        has_begun = self._has_sent()
-        for payment_id, asked in list(self._asked.items()):
-            if asked.is_sent and not isinstance(error, _NOT_BEGUN):
-                self._answer(payment_id, OutcomeUnknown(f"the stream broke before the answer came: {error}"))
-            elif asked.is_sent or not has_begun:
-                self._answer(payment_id, error)
-        self._waiting = list(self._asked.values())
-        if not self._waiting:
-            self._gathered.clear()
+    async def _close_stream(self) -> None:
+        # A stream that is opened during the wait would still use the old session, hence the loop.
+        while self._stream_task is not None and not self._stream_task.done():
+            await cancel_tasks(self._stream_task)
+        self._stream_task = None  # its error refers to this client, and the cycle would keep the channel open
+        for payment_id in list(self._pending):
+            self._resolve(payment_id, OutcomeUnknown("the client was closed, or its session ended"))
 
-    async def _end_stream(self) -> None:
-        # Repeated for a stream opened in the meantime: it would continue with the old login.
-        while self._streaming is not None and not self._streaming.done():
-            await cancel_all(self._streaming)
-        # Its error refers to this client: the cycle would keep the connection open until garbage collection.
-        self._streaming = None
-        for payment_id in list(self._asked):
-            self._answer(payment_id, OutcomeUnknown("the client was closed, or its login ended"))
+    # Sessions
 
-    # -- logins -----------------------------------------------------------------
+    async def _authenticate(self) -> SessionInfo:
+        credentials = user, password = self._credentials
+        tls = self._tls
+        try:
+            response = await self._call(lambda: self._stub.Login, pb.LoginRequest(user=user, password=password))
+        except TlsError:
+            if self._reload_certificate(tls):
+                return await self._authenticate()
+            raise
+        except Unauthenticated:
+            if self._credentials == credentials:
+                self._credentials = "", ""  # more attempts with this password would lock the user out
+            raise
+        if self._credentials == credentials:  # otherwise the user has changed or logged out during the call
+            self._metadata = [("authorization", f"Bearer {response.token}")]
+        return SessionInfo.from_proto(response)
 
-    def _leave_revoked(self) -> None:
-        """Switch to a new channel if the gateway's certificate was revoked; cut the stream on the old one soon.
+    async def _renew_session(self, expired: _Metadata) -> None:
+        """Log in again, unless another task has replaced the ``expired`` session or nobody is logged in."""
+        async with self._renewal_lock:
+            if self._metadata is expired and self._credentials[0]:
+                await self._authenticate()
 
-        The gateway itself has moved on to its next certificate, and answers what is in flight before that.
-        """
-        tls = refresh_for_peer(self._tls, Identity(self._tls.identity.cluster, PeerKind.GATEWAY))
+    async def _renew_and_requeue(self, expired: _Metadata) -> None:
+        """Renew the session, and queue the payments that the gateway rejected because it had expired."""
+        try:
+            await self._renew_session(expired)
+        except ClientError as error:
+            self._fail_pending(error)
+            return
+        self._is_session_untried = True  # if it is rejected as well, the payments fail
+        self._pending = {payment_id: pending for payment_id, pending in self._pending.items() if pending.callers}
+        self._queue = list(self._pending.values())
+        for pending in self._queue:
+            pending.is_sent = False
+        if self._queue:
+            self._has_queued.set()
+
+    # The channel
+
+    def _apply_revocation(self) -> None:
+        """If the gateway's certificate was revoked, switch to a new channel and soon cancel the old stream."""
+        tls = refresh_for_peer(self._tls, self._gateway)
         if tls is not self._tls:
             self._open(tls)
             if self._stream is not None:
-                asyncio.get_running_loop().call_later(_LAST_ANSWERS_S, self._stream.cancel)
+                asyncio.get_running_loop().call_later(_REVOCATION_GRACE_S, self._stream.cancel)
 
-    def _take_certificate(self, failed: Tls) -> bool:
-        """Switch to the certificate and authorities on disk; tell whether they differ from those that failed."""
+    def _reload_certificate(self, failed: Tls) -> bool:
+        """Switch to the certificate and CAs on disk; return whether they differ from those that failed."""
         if self._tls is failed:
             tls = reload_if_changed(failed)
             if tls is None:
@@ -387,75 +392,50 @@ class AsyncClient:
             self._open(tls)
         return True
 
-    async def _look(self, find: Callable[[], Callable[..., Awaitable[Answer]]], request: Message) -> Answer:
-        """Call what ``find`` returns; once more after renewing an expired login or a replaced certificate."""
-        self._join_loop()
+    async def _query(
+        self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message
+    ) -> Response:
+        """Make a read-only call. Retry it once after renewing the session or reloading the certificate."""
+        self._bind_loop()
         tls, metadata, user = self._tls, self._metadata, self._credentials[0]
         try:
-            return await self._call(find, request, metadata=metadata)
+            return await self._call(get_method, request, metadata=metadata)
         except (Unauthenticated, TlsError) as error:
-            if isinstance(error, TlsError) and not self._take_certificate(tls):
+            if isinstance(error, TlsError) and not self._reload_certificate(tls):
                 raise
-            await self._renew_once(metadata)
+            await self._renew_session(metadata)
             if self._credentials[0] != user:
-                raise  # the answer for another user is not for this caller
-        return await self._call(find, request, metadata=self._metadata)
-
-    async def _renew_once(self, over: list[tuple[str, str]]) -> None:
-        """Log in again, unless the login ``over`` was already replaced, or nobody is logged in."""
-        async with self._renewing:
-            if self._metadata is over and self._credentials[0]:
-                await self._renew()
-
-    async def _renew(self) -> SessionInfo:
-        credentials = user, password = self._credentials
-        tls = self._tls
-        try:
-            request = pb.LoginRequest(user=user, password=password)
-            answer = await self._call(lambda: self._stub.Login, request)
-        except TlsError:
-            if self._take_certificate(tls):
-                return await self._renew()
-            raise
-        except Unauthenticated:
-            if self._credentials == credentials:
-                self._credentials = "", ""  # repeated attempts with them would lock the user out
-            raise
-        if self._credentials == credentials:  # else another user has logged in, or this one out
-            self._metadata = [("authorization", f"Bearer {answer.token}")]
-        return read_session(answer)
+                raise  # a retry would return another user's data
+        return await self._call(get_method, request, metadata=self._metadata)
 
     async def _call(
-        self, find: Callable[[], Callable[..., Awaitable[Answer]]], request: Message, **options: Any
-    ) -> Answer:
-        self._leave_revoked()
-        # A channel closes with its last reference; other tasks may switch to a new one during this call.
-        channel = self._channel
+        self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message, **options: Any
+    ) -> Response:
+        self._apply_revocation()
+        channel = self._channel  # keeps it open if another task switches to a new one during the call
         try:
-            return await find()(request, timeout=_CALL_TIMEOUT_S, **options)
+            return await get_method()(request, timeout=CALL_TIMEOUT_S, **options)
         except grpc.aio.AioRpcError as error:
-            raise explain(error) from error
+            raise from_rpc_error(error) from error
         except grpc.aio.UsageError:
-            self._join_loop()  # raises if the client was closed in the meantime
+            self._bind_loop()  # raises `ClientClosed` if that is the cause
             raise
         except asyncio.CancelledError:
-            if is_cancelled():
+            if _is_task_cancelled():
                 raise
             raise OutcomeUnknown("the client was closed") from None
         finally:
             del channel
 
-    async def _log_in_again(self, over: list[tuple[str, str]]) -> None:
-        """Renew an expired login, and resend on the next stream what it left unbegun."""
-        try:
-            await self._renew_once(over)
-        except ClientError as error:
-            self._fail(error)
-            return
-        self._is_fresh = True
-        self._asked = {payment_id: asked for payment_id, asked in self._asked.items() if asked.callers}
-        self._waiting = list(self._asked.values())
-        for asked in self._waiting:
-            asked.is_sent = False
-        if self._waiting:
-            self._gathered.set()
+
+async def cancel_tasks(*tasks: asyncio.Task[Any]) -> None:
+    """Cancel the tasks and wait until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _is_task_cancelled() -> bool:
+    """Return whether the current task was cancelled, and not only the gRPC call that it awaits."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0

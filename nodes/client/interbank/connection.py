@@ -1,36 +1,58 @@
-"""A blocking connection to one node. It repeats no call, except after its certificate was renewed."""
+"""The blocking connection to a node, which follows certificate changes, and the fork guard of all clients."""
 
+import os
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeVar
 
 import grpc
 
-from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, explain
-from interbank.fork_guard import require_unforked
+from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error
 from interbank.names import Identity, PeerKind, is_address
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
-_CALL_TIMEOUT_S = 5.0
-_MENDED_BY_RENEWAL = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
+CALL_TIMEOUT_S = 5.0
+PAY_TIMEOUT_S = 10.0
+REQUEST_ID_KEY = "x-request-id"
+"""The metadata key of a call's request id. The gateway sends it when it accepts a stream."""
 
-Answer = TypeVar("Answer")
+_CERTIFICATE_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
+
+Response = TypeVar("Response")
+
+_aio_pids: set[int] = set()
+"""The processes that have used gRPC with asyncio: this one, or those it was forked from."""
+
+
+def record_aio_use() -> None:
+    """Record that this process uses gRPC with asyncio. Raises `ClientClosed` as `require_unforked` does."""
+    if (pid := os.getpid()) not in _aio_pids:
+        require_unforked()
+        _aio_pids.add(pid)
+
+
+def require_unforked() -> None:
+    """Raise `ClientClosed` in a process forked after gRPC was used with asyncio: any call would crash or hang."""
+    if _aio_pids and os.getpid() not in _aio_pids:
+        raise ClientClosed(
+            "gRPC does not work in a process that was forked after an AsyncClient or a ThreadedClient was used: "
+            'start it with "spawn" instead of "fork", or before they are used'
+        )
 
 
 def require_address(address: str) -> None:
-    """Raise ValueError unless ``address`` is host:port; gRPC would look elsewhere and never find the gateway."""
+    """Raise ValueError unless ``address`` is host:port. gRPC would accept it and never reach the node."""
     if not is_address(address):
         raise ValueError(f"{address!r} is not host:port, such as localhost:50052")
 
 
 class Connection:
-    """A channel to a node; the gateway, unless another is named.
+    """A channel to the node ``peer``, by default the gateway. Subclasses create their stubs in `_open`.
 
-    A channel keeps the certificate that it was created with. If a call fails in a way that a new
-    certificate may fix, and there is a new one on disk, the call is repeated once on a new channel with
-    that certificate. While calls succeed, a replaced certificate is not picked up, since a login is
-    bound to the certificate that it was made with. A revocation of the node's certificate is picked up by the next
-    call: whoever has stolen its key would answer every call.
+    A session is bound to a certificate, so the channel keeps its certificate for as long as calls succeed. If a
+    call fails in a way that a new certificate may fix, and there is one on disk, the call is retried once on a new
+    channel. A revocation of the peer's certificate takes effect on the next call, because calls to an impostor
+    would not fail.
     """
 
     _is_closed = False
@@ -43,8 +65,8 @@ class Connection:
         self._tls = tls
         self._interceptors = interceptors
         self._peer = peer or Identity(tls.identity.cluster, PeerKind.GATEWAY)
-        self._whom = self._peer.name or GATEWAY
-        self._renewing = threading.Lock()
+        self._peer_name = self._peer.name or GATEWAY
+        self._reopen_lock = threading.Lock()
         self._open()
 
     def __enter__(self) -> Self:
@@ -59,65 +81,70 @@ class Connection:
         self._channel.close()
 
     def _open(self) -> None:
+        # A previous channel is not closed: other threads may have calls in flight. It ends with the last of them.
         self._channel = dial_blocking(self._address, self._tls, self._peer, interceptors=self._interceptors)
 
     def _call(
-        self, find: Callable[[], Callable[..., Answer]], request: Any, *, acts_once: bool = False, **options: Any
-    ) -> Answer:
-        """Call the method that ``find`` returns, on the current channel.
+        self,
+        get_method: Callable[[], Callable[..., Response]],
+        request: Any,
+        *,
+        at_most_once: bool = False,
+        **options: Any,
+    ) -> Response:
+        """Call the stub method that ``get_method`` returns for the current channel. Raises `ClientError`.
 
-        A call that ``acts_once`` is not repeated if the first attempt may have been accepted: if the second were
-        refused, its caller would be told that nothing happened.
+        With ``at_most_once``, a call that may have been accepted is not retried: if the retry were rejected, the
+        caller would conclude that nothing happened.
         """
-        self._leave_revoked()
+        self._apply_revocation()
         tls = self._tls
         try:
-            return self._call_once(find, request, **options)
+            return self._call_once(get_method, request, **options)
         except grpc.RpcError as error:
-            failure = explain(error, self._whom)
-            is_renewed = error.code() in _MENDED_BY_RENEWAL and self._renew(tls)
-            may_have_begun = isinstance(failure, Unavailable) and not isinstance(failure, NotStarted)
-            if not is_renewed or (acts_once and may_have_begun):
+            failure = from_rpc_error(error, self._peer_name)
+            is_reloaded = error.code() in _CERTIFICATE_FAILURES and self._reload_certificate(tls)
+            may_have_started = isinstance(failure, Unavailable) and not isinstance(failure, NotStarted)
+            if not is_reloaded or (at_most_once and may_have_started):
                 raise failure from error
         try:
-            return self._call_once(find, request, **options)
+            return self._call_once(get_method, request, **options)
         except grpc.RpcError as error:
-            raise explain(error, self._whom) from error
+            raise from_rpc_error(error, self._peer_name) from error
 
     def _call_once(
         self,
-        find: Callable[[], Callable[..., Answer]],
+        get_method: Callable[[], Callable[..., Response]],
         request: Any,
-        timeout: float = _CALL_TIMEOUT_S,
+        timeout: float = CALL_TIMEOUT_S,
         **options: Any,
-    ) -> Answer:
+    ) -> Response:
         require_unforked()
         try:
             if not self._is_closed:
-                return find()(request, timeout=timeout, **options)
-        except ValueError:  # gRPC's way to say that another thread has closed the channel; nothing is sent
+                return get_method()(request, timeout=timeout, **options)
+        except ValueError:  # raised by gRPC, before it sends, if another thread has closed the channel
             if not self._is_closed:
                 raise
-        raise ClientClosed("this client was closed: make another")
+        raise ClientClosed("this client was closed: create a new one")
 
-    def _leave_revoked(self) -> None:
-        """Switch to a new channel if the node's certificate was revoked: its holder cannot answer on that."""
+    def _apply_revocation(self) -> None:
+        """If the peer's certificate was revoked, switch to a channel that does not accept it."""
         if refresh_for_peer(self._tls, self._peer) is self._tls:
             return  # without the lock, which another thread may hold when this process forks
-        with self._renewing:
+        with self._reopen_lock:
             tls = refresh_for_peer(self._tls, self._peer)
             if tls is not self._tls:
                 self._tls = tls
                 self._open()
 
-    def _renew(self, failed: Tls) -> bool:
-        """Switch to the certificate on disk; tell whether it differs from the one that failed."""
-        with self._renewing:
+    def _reload_certificate(self, failed: Tls) -> bool:
+        """Switch to the certificate on disk; return whether it differs from the one that failed."""
+        with self._reopen_lock:
             if self._tls is failed:
                 tls = reload_if_changed(failed)
                 if tls is None:
                     return False
-                # Not closed: other threads may have calls in flight. The old channel ends with the last of them.
                 self._tls = tls
                 self._open()
             return True

@@ -1,46 +1,38 @@
-"""What callers give and get: payments, balances and sessions, and how they travel in messages."""
+"""Payments, balances and sessions as callers see them, with their protobuf conversions."""
 
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
-from functools import cache
-from typing import Literal, cast
+from typing import Literal, Self
 
 import uuid_utils
-from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank.errors import InvalidRequest
+from interbank.errors import InvalidRequest, invalid_field
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.models import Outcome, Reason
 
 OutcomeName = Literal["pending", "committed", "declined"]
 
+_OUTCOMES: dict[int, OutcomeName] = {
+    pb.OUTCOME_PENDING: "pending",
+    pb.OUTCOME_COMMITTED: "committed",
+    pb.OUTCOME_DECLINED: "declined",
+}
+_REASONS: dict[int, str] = {
+    number: name.removeprefix("DECLINE_REASON_").lower() if number else ""
+    for name, number in pb.DeclineReason.items()
+}
 
-@dataclass(frozen=True, slots=True)
-class SessionInfo:
-    """The logged-in user, and when the login expires."""
 
-    user: str
-    role: str
-    expires_at: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class ActiveSession:
-    """A valid login; ``certificate`` names the one it was made with, such as ``client/shell``."""
-
-    since: datetime
-    expires_at: datetime
-    certificate: str
-    is_current: bool
-    """Whether this is the login of the calling client."""
+def new_payment_id() -> str:
+    """Generate the id of a new payment, which is also its idempotency key (UUID version 7)."""
+    return str(uuid_utils.uuid7())
 
 
 @dataclass(frozen=True, slots=True)
 class PaymentRequest:
-    """What to pay. Create the id once (`new_payment_id`) and keep it for every resend.
+    """A payment to make. Generate ``payment_id`` once, with `new_payment_id`, and reuse it for every retry.
 
-    ``amount_minor`` is an integer in minor units: 100_000 in INR is ₹1,000.00.
+    Accounts are written ``user@BANK``. ``amount_minor`` is in minor units: 100_000 in INR is ₹1,000.00.
     """
 
     payment_id: str
@@ -50,20 +42,45 @@ class PaymentRequest:
     currency: str
     memo: str = ""
 
+    def to_proto(self) -> pb.PayRequest:
+        """Build the message. Raises `InvalidRequest` if a field has the wrong type or is out of range."""
+        if not isinstance(self.payment_id, str):
+            # protobuf accepts bytes and None for a string. The response would then not match the request's id.
+            raise invalid_field("payment_id", "must be text")
+        try:
+            return pb.PayRequest(
+                payment_id=self.payment_id,
+                payer_account=self.payer_account,
+                payee_account=self.payee_account,
+                amount_minor=self.amount_minor,
+                currency=self.currency,
+                memo=self.memo,
+            )
+        except (TypeError, ValueError) as error:
+            raise InvalidRequest(f"the payment cannot be encoded: {error}") from error
+
 
 @dataclass(frozen=True, slots=True)
 class PaymentResult:
-    """How a payment ended: ``committed``, or ``declined`` with a reason such as ``insufficient_funds``."""
+    """The outcome of a payment: ``committed``, or ``declined`` with a reason such as ``insufficient_funds``.
+
+    ``replayed`` is true if this is the recorded outcome of an earlier request with the same idempotency key.
+    """
 
     payment_id: str
     outcome: OutcomeName
     reason: str
     replayed: bool
 
+    @classmethod
+    def from_proto(cls, result: pb.PayResponse | pb.PayResult) -> Self:
+        """Convert the response to `Pay`, or one result of `PayMany`."""
+        return cls(result.payment_id, _OUTCOMES[result.outcome], _reason_name(result.reason), result.replayed)
+
 
 @dataclass(frozen=True, slots=True)
 class PaymentView:
-    """A payment as its user sees it. ``direction`` is outgoing, incoming or between_own_accounts."""
+    """A payment as one user sees it. ``direction`` is outgoing, incoming or between_own_accounts."""
 
     payment_id: str
     payer_account: str
@@ -77,10 +94,27 @@ class PaymentView:
     created_at: datetime
     decided_at: datetime | None
 
-    def fulfills(self, request: PaymentRequest) -> bool:
-        """Tell whether every field of this payment matches the request, whatever its outcome.
+    @classmethod
+    def from_proto(cls, payment: pb.Payment) -> Self:
+        """Convert a payment of `GetPayment` or `ListPayments`."""
+        return cls(
+            payment_id=payment.payment_id,
+            payer_account=payment.payer_account,
+            payee_account=payment.payee_account,
+            amount_minor=payment.amount_minor,
+            currency=payment.currency,
+            memo=payment.memo,
+            outcome=_OUTCOMES[payment.outcome],
+            reason=_reason_name(payment.reason),
+            direction=pb.Direction.Name(payment.direction).removeprefix("DIRECTION_").lower(),
+            created_at=payment.created_at.ToDatetime(UTC),
+            decided_at=payment.decided_at.ToDatetime(UTC) if payment.HasField("decided_at") else None,
+        )
 
-        A payment without a memo matches any memo: a gateway recovered from its banks' books has lost them.
+    def fulfills(self, request: PaymentRequest) -> bool:
+        """Return whether every field of this payment matches the request, regardless of the outcome.
+
+        A payment without a memo matches any memo, because a gateway recovered from the banks' ledgers has none.
         """
         names = [field.name for field in fields(request)]
         return all(getattr(self, name) == getattr(request, name) for name in names if name != "memo" or self.memo)
@@ -88,15 +122,20 @@ class PaymentView:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Some payments, newest first; ``next_page_token`` is empty on the last page."""
+    """A page of payments, newest first. ``next_page_token`` is empty on the last page."""
 
     payments: tuple[PaymentView, ...]
     next_page_token: str
 
+    @classmethod
+    def from_proto(cls, response: pb.ListPaymentsResponse) -> Self:
+        """Convert the response to `ListPayments`."""
+        return cls(tuple(map(PaymentView.from_proto, response.payments)), response.next_page_token)
+
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """An account in minor units; ``available_minor`` is what can be spent."""
+    """The balance of an account. ``available_minor``, which can be spent, is the posted balance less holds."""
 
     account: str
     posted_minor: int
@@ -107,96 +146,54 @@ class Balance:
 
 @dataclass(frozen=True, slots=True)
 class Balances:
-    """The user's accounts, and the banks that could not be reached."""
+    """A user's balances, and the banks that could not be reached."""
 
     balances: tuple[Balance, ...]
     unavailable_banks: tuple[str, ...]
 
-
-def new_payment_id() -> str:
-    """Create the id of a new payment (UUID version 7)."""
-    return str(uuid_utils.uuid7())
-
-
-def write_payment(request: PaymentRequest) -> pb.PayRequest:
-    """Build the message for a payment; raises `InvalidRequest` if a field has the wrong type or does not fit."""
-    if not isinstance(request.payment_id, str):
-        # protobuf accepts bytes and None as text; the answer would then carry a different id than the request.
-        raise InvalidRequest("payment_id: must be text", [("payment_id", "must be text")])
-    try:
-        return pb.PayRequest(
-            payment_id=request.payment_id,
-            payer_account=request.payer_account,
-            payee_account=request.payee_account,
-            amount_minor=request.amount_minor,
-            currency=request.currency,
-            memo=request.memo,
+    @classmethod
+    def from_proto(cls, response: pb.GetBalanceResponse) -> Self:
+        """Convert the response to `GetBalance`."""
+        balances = tuple(
+            Balance(each.account, each.posted_minor, each.held_minor, each.available_minor, each.currency)
+            for each in response.balances
         )
-    except (TypeError, ValueError) as error:
-        raise InvalidRequest(f"the payment cannot be encoded: {error}", ()) from error
+        return cls(balances, tuple(response.unavailable_banks))
 
 
-def read_result(answer: pb.PayResponse | pb.PayResult) -> PaymentResult:
-    """Return the outcome in an answer."""
-    return PaymentResult(
-        answer.payment_id, _outcome_name(answer.outcome), _reason_name(answer.reason), answer.replayed
-    )
+@dataclass(frozen=True, slots=True)
+class SessionInfo:
+    """The result of logging in: the user, the role, and when the session expires."""
+
+    user: str
+    role: str
+    expires_at: datetime
+
+    @classmethod
+    def from_proto(cls, response: pb.LoginResponse) -> Self:
+        """Convert the response to `Login`, leaving out the token."""
+        role = access_pb2.Role.Name(response.role).removeprefix("ROLE_").lower()
+        return cls(response.user, role, response.expires_at.ToDatetime(UTC))
 
 
-def read_session(answer: pb.LoginResponse) -> SessionInfo:
-    """Return the session in an answer."""
-    role = access_pb2.Role.Name(answer.role).removeprefix("ROLE_").lower()
-    return SessionInfo(answer.user, role, _read_time(answer.expires_at))
+@dataclass(frozen=True, slots=True)
+class ActiveSession:
+    """One of a user's sessions. ``certificate`` is the identity it is bound to, such as ``client/shell``."""
 
+    created_at: datetime
+    expires_at: datetime
+    certificate: str
+    is_current: bool
+    """Whether this is the session of the calling client."""
 
-def read_login(login: pb.Session) -> ActiveSession:
-    """Return one of the logins in an answer."""
-    return ActiveSession(
-        _read_time(login.created_at), _read_time(login.expires_at), login.certificate, login.is_current
-    )
-
-
-def read_balances(answer: pb.GetBalanceResponse) -> Balances:
-    """Return the accounts, and the banks that could not be reached."""
-    balances = tuple(
-        Balance(b.account, b.posted_minor, b.held_minor, b.available_minor, b.currency) for b in answer.balances
-    )
-    return Balances(balances, tuple(answer.unavailable_banks))
-
-
-def read_page(answer: pb.ListPaymentsResponse) -> Page:
-    """Return a page of payments."""
-    return Page(tuple(map(read_payment, answer.payments)), answer.next_page_token)
-
-
-def read_payment(payment: pb.Payment) -> PaymentView:
-    """Return a payment as its user sees it."""
-    return PaymentView(
-        payment_id=payment.payment_id,
-        payer_account=payment.payer_account,
-        payee_account=payment.payee_account,
-        amount_minor=payment.amount_minor,
-        currency=payment.currency,
-        memo=payment.memo,
-        outcome=_outcome_name(payment.outcome),
-        reason=_reason_name(payment.reason),
-        direction=pb.Direction.Name(payment.direction).removeprefix("DIRECTION_").lower(),
-        created_at=_read_time(payment.created_at),
-        decided_at=_read_time(payment.decided_at) if payment.HasField("decided_at") else None,
-    )
-
-
-@cache
-def _outcome_name(outcome: int) -> OutcomeName:
-    return cast(OutcomeName, Outcome(outcome).name.lower())
+    @classmethod
+    def from_proto(cls, session: pb.Session) -> Self:
+        """Convert a session of `ListSessions`."""
+        created_at, expires_at = session.created_at.ToDatetime(UTC), session.expires_at.ToDatetime(UTC)
+        return cls(created_at, expires_at, session.certificate, session.is_current)
 
 
 def _reason_name(reason: int) -> str:
-    """Return the reason's name; empty for none, and by number for one that only a newer gateway knows."""
-    if not reason:
-        return ""
-    return Reason(reason).name.lower() if reason in set(Reason) else f"reason_{reason}"
-
-
-def _read_time(at: Timestamp) -> datetime:
-    return at.ToDatetime(tzinfo=UTC)
+    """Return the name of a decline reason, or ``reason_N`` for one that only a newer gateway knows."""
+    name = _REASONS.get(reason)
+    return f"reason_{reason}" if name is None else name

@@ -1,11 +1,11 @@
-"""Names and identities: which names are valid, and how a certificate states its holder.
+"""Valid names, ids and addresses, and the identities in certificates.
 
 Names end up in paths, logs and certificates, so they are checked against an allowlist, never
 sanitized. An account is one user at one bank, written ``bob@HDFC``; a user has at most one
 account per bank, so the pair identifies the account.
 
 A certificate carries exactly one URI, ``spiffe://<cluster>/<path>`` (SPIFFE X.509-SVID, section
-2); the path alone says what the holder is:
+2); the path alone determines the kind of principal:
 
     ==================  ========  =======================
     path                kind      name for TLS (DNS)
@@ -16,9 +16,9 @@ A certificate carries exactly one URI, ``spiffe://<cluster>/<path>`` (SPIFFE X.5
     ``operator``        OPERATOR  ``operator.<cluster>``
     ==================  ========  =======================
 
-gRPC for Python tells a client only that the DNS name in the server's certificate matched. Every
+From gRPC for Python, a client learns only that the DNS name in the server's certificate matched. Every
 certificate therefore repeats its identity as that DNS name, and every client requires it: a bank
-that answers at another bank's address fails the handshake.
+that listens at another bank's address fails the handshake.
 """
 
 import re
@@ -38,30 +38,38 @@ _ADDRESS = re.compile(
     rf"((?=[^:]{{1,253}}:){_LABEL}(\.{_LABEL})*|\[[0-9A-Fa-f:.]{{2,45}}\]):(?P<port>[0-9]{{1,5}})"
 )
 _PORT_MAX = 65535
+_UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+_NIL_UUID = "00000000-0000-0000-0000-000000000000"
 
 BANK_NAME_RULE = "2 to 16 characters from A-Z and 0-9, starting with a letter"
 USER_NAME_RULE = "1 to 32 characters from a-z, 0-9, _ and -, starting with a letter"
 CLIENT_NAME_RULE = "1 to 32 characters from a-z, 0-9 and -, starting with a letter"
 CLUSTER_NAME_RULE = "a lower-case DNS name of at most 100 characters, such as payments.local"
+PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
+
+
+def is_payment_id(text: str) -> bool:
+    """Return whether ``text`` may be a payment's id, its idempotency key (`PAYMENT_ID_RULE`)."""
+    return _UUID.fullmatch(text) is not None and text != _NIL_UUID
 
 
 def is_bank_name(text: str) -> bool:
-    """Tell whether ``text`` may name a bank (`BANK_NAME_RULE`)."""
+    """Return whether ``text`` may name a bank (`BANK_NAME_RULE`)."""
     return _BANK_NAME.fullmatch(text) is not None
 
 
 def is_user_name(text: str) -> bool:
-    """Tell whether ``text`` may name a user (`USER_NAME_RULE`)."""
+    """Return whether ``text`` may name a user (`USER_NAME_RULE`)."""
     return _USER_NAME.fullmatch(text) is not None
 
 
 def is_client_name(text: str) -> bool:
-    """Tell whether ``text`` may name a client program (`CLIENT_NAME_RULE`)."""
+    """Return whether ``text`` may name a client program (`CLIENT_NAME_RULE`)."""
     return _CLIENT_NAME.fullmatch(text) is not None
 
 
 def is_cluster_name(text: str) -> bool:
-    """Tell whether ``text`` may name a cluster (`CLUSTER_NAME_RULE`)."""
+    """Return whether ``text`` may name a cluster (`CLUSTER_NAME_RULE`)."""
     return len(text) <= _CLUSTER_NAME_MAX and _CLUSTER_NAME.fullmatch(text) is not None
 
 
@@ -80,13 +88,13 @@ def _split_account(text: str) -> tuple[str, str] | None:
 
 
 def is_address(text: str) -> bool:
-    """Tell whether ``text`` is host:port (``localhost:50052``, ``[::1]:50052``) with a port of 1 to 65535."""
+    """Return whether ``text`` is host:port (``localhost:50052``, ``[::1]:50052``) with a port of 1 to 65535."""
     match = _ADDRESS.fullmatch(text)
     return match is not None and 1 <= int(match["port"]) <= _PORT_MAX
 
 
 class PeerKind(Enum):
-    """What a certificate stands for; the values are those of interbank.v1.PeerKind."""
+    """The kind of principal that a certificate identifies; the values are those of interbank.v1.PeerKind."""
 
     CLIENT = 1
     OPERATOR = 2
@@ -96,7 +104,7 @@ class PeerKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The holder of a certificate. ``name`` is empty for the kinds that exist once, gateway and operator."""
+    """The principal of a certificate. ``name`` is empty for the gateway and the operator, which exist once."""
 
     cluster: str
     kind: PeerKind
@@ -120,7 +128,7 @@ class Identity:
 
 
 def parse_identity(uri: str) -> Identity:
-    """Return the identity that a SPIFFE URI states; raises ValueError for any other URI."""
+    """Return the identity in a SPIFFE URI; raises ValueError for any other URI."""
     scheme, _, rest = uri.partition("://")
     cluster, _, path = rest.partition("/")
     kind, _, name = path.partition("/")

@@ -1,24 +1,21 @@
-"""Payments that a client has promised to send: on disk from before the first send until their outcome is known.
+"""The outbox: a SQLite file that holds each payment from before its first attempt until its outcome is known.
 
-Each item is in one of three conditions:
+    NEVER_SENT   No attempt can have reached the gateway. The item can be cancelled, and expires after a day.
+    UNKNOWN      An attempt is unanswered, so the payment may have happened. It is retried with the same
+                 idempotency key for as long as it takes.
+    final        COMMITTED, DECLINED, REJECTED, EXPIRED or CANCELLED. The state never changes again.
 
-    never sent               nothing was sent; can be cancelled, and expires after a day
-    sent, answer unknown     it may have happened: only the gateway can tell, so it is
-                             asked, by the same id, for as long as it takes; a refusal
-                             now says nothing about a send that may still arrive
-    final                    committed, declined, refused (the gateway will never accept
-                             it), expired or cancelled
+`interbank.outbox_sender` sends a user's items in the order in which they were saved.
 
-A user's items are ordered by when they were saved; `interbank.outbox_sender` keeps that order.
-
-Several shells may share one outbox. The database file is locked while open, so each operation
-opens and closes it; a process that finds it open waits.
+Processes can share an outbox: each operation opens the file with an exclusive lock, and the others wait.
 """
 
+import errno
+import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import closing, contextmanager, suppress
+from dataclasses import astuple, dataclass, fields, replace
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,22 +23,15 @@ from typing import Any, NamedTuple
 import apsw
 
 from interbank.errors import IdempotencyConflict
-from interbank.models import PaymentRequest, write_payment
-from nodes.common.failpoints import failpoint
-from nodes.storage.sqlite.database import (
-    CorruptDatabase,
-    DatabaseError,
-    DatabaseInUse,
-    copy_database,
-    open_database,
-)
+from interbank.failpoints import failpoint
+from interbank.models import PaymentRequest
 
 EXPIRES_AFTER_S = 24 * 3600
-_BUSY_WAIT_S = 10.0
-
 IN_FLIGHT_MAX_S = 300.0
-"""A request has arrived by then or never will: no connection keeps bytes for longer."""
+"""A request arrives within this time or never: no connection buffers data for longer."""
 
+_LOCK_TIMEOUT_S = 10.0
+_VFS_WRITE_BYTES_MAX = 64 * 1024
 _SCHEMA_VERSION = 2
 _SCHEMA = """
 CREATE TABLE item (
@@ -61,14 +51,12 @@ CREATE TABLE item (
 ) STRICT;
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
 """
+_COLUMNS = "user, state, reason, saved_at, payment_id, payer_account, payee_account, amount_minor, currency, memo"
 _ONE = "WHERE user = ? AND payment_id = ?"
-_UPGRADES = {
-    1: "ALTER TABLE item ADD COLUMN sent_at REAL; UPDATE item SET sent_at = unixepoch() WHERE state = 2",
-}
 
 
 class OutboxState(IntEnum):
-    """The state of an item."""
+    """The state of an item. The values are stored in the file."""
 
     NEVER_SENT = 1
     UNKNOWN = 2
@@ -84,12 +72,16 @@ class OutboxState(IntEnum):
         return self > OutboxState.UNKNOWN
 
 
+class OutboxError(Exception):
+    """The outbox file cannot be used. The message names it and gives the remedy."""
+
+
 class CannotCancel(Exception):
-    """The item was sent, or has ended, so it cannot be cancelled."""
+    """The item does not exist, was sent, or is final."""
 
 
-class Earlier(NamedTuple):
-    """An item's state before a send; ``sent_at``, on the ``uptime`` clock, is the last unanswered send."""
+class PriorState(NamedTuple):
+    """An item's state before a change. ``sent_at`` is the uptime of its last unanswered attempt, if any."""
 
     state: OutboxState
     sent_at: float | None
@@ -97,7 +89,7 @@ class Earlier(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutboxItem:
-    """One payment in the outbox. ``reason`` explains the state, if needed; ``saved_at`` is in Unix seconds."""
+    """A payment in the outbox. ``reason`` says why it was not committed; ``saved_at`` is Unix time."""
 
     user: str
     request: PaymentRequest
@@ -107,12 +99,12 @@ class OutboxItem:
 
 
 class Outbox:
-    """The outbox in one file. All changes are durable when the method returns.
+    """The outbox at ``path``. Every change is durable when its method returns.
 
-    All methods raise `DatabaseError` when the file cannot be read or written, or is locked for 10 s.
+    All methods raise `OutboxError` if the file cannot be read or written, or stays locked for 10 s.
 
-    ``clock`` returns seconds since 1970; it dates saved items and decides which have expired. ``uptime`` returns
-    seconds since boot and decides which sends are too old to arrive still: it ignores clock changes and suspends.
+    ``clock`` returns Unix time, and decides when items expire. ``uptime`` returns seconds since boot, and decides
+    whether an attempt may still be in flight, which must not depend on changes of the clock.
     """
 
     def __init__(
@@ -123,74 +115,57 @@ class Outbox:
         self._uptime = uptime
 
     def save(self, user: str, request: PaymentRequest) -> OutboxItem:
-        """Save a payment; call this before the first send.
+        """Save a payment before its first attempt. Saving it again returns the existing item.
 
-        Returns an existing item as it is. Raises `IdempotencyConflict` if the id belongs to another payment, and
-        `Malformed` if the payment cannot be written into a message.
+        Raises `IdempotencyConflict` if the user has saved a different payment with this id, and `InvalidRequest`
+        if the payment cannot be encoded.
         """
-        request = _as_sent(request)
+        message = request.to_proto()  # also normalizes, for example a memo of None
+        request = PaymentRequest(*(getattr(message, field.name) for field in fields(PaymentRequest)))
         item = OutboxItem(user, request, OutboxState.NEVER_SENT, "", self._clock())
         with self._open() as connection:
-            # With the file locked, since another process may save the same payment at the same time.
-            for known in _read_items(connection, _ONE, (user, request.payment_id)):
+            for known in _select_items(connection, _ONE, (user, request.payment_id)):
                 if known.request != request:
                     raise IdempotencyConflict("this payment id is in the outbox for another payment; use a new id")
                 return known
             failpoint("client.outbox.before-save")
             connection.execute(
-                "INSERT INTO item VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, NULL)",
-                (
-                    user,
-                    request.payment_id,
-                    request.payer_account,
-                    request.payee_account,
-                    request.amount_minor,
-                    request.currency,
-                    request.memo,
-                    int(item.state),
-                    item.reason,
-                    item.saved_at,
-                ),
+                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
+                (user, int(item.state), item.reason, item.saved_at, *astuple(request)),
             )
             failpoint("client.outbox.after-save")
         return item
 
-    def mark_sent(self, item: OutboxItem) -> Earlier:
-        """Record that a send begins, after which the payment may have happened; return the earlier state.
+    def mark_sent(self, item: OutboxItem) -> PriorState:
+        """Record the start of an attempt, after which the payment may have happened; return the prior state.
 
-        An item that has ended (for example, was cancelled) or has expired is not changed and must not be sent.
-        If it expires only now, the returned state is `OutboxState.EXPIRED`, and the caller must settle it.
+        If that state is final, the item is unchanged and must not be sent. EXPIRED is also returned for an item
+        that has only now become too old, which the caller must then `settle`.
         """
         earlier = self._set(item, OutboxState.UNKNOWN, "", self._uptime())
         if earlier is None:
-            raise DatabaseError(
+            raise OutboxError(
                 f"payment {item.request.payment_id} is no longer in the outbox, and is not sent:"
                 f" {self.path} was removed, or replaced by an older one"
             )
         return earlier
 
-    def unmark_sent(self, item: OutboxItem, earlier: Earlier) -> None:
-        """Record that a send began nothing: restore the ``earlier`` state.
-
-        A send from before the last reboot is dated now: by the new uptime it might otherwise count
-        as in transit for days.
-        """
+    def unmark_sent(self, item: OutboxItem, earlier: PriorState) -> None:
+        """Restore the ``earlier`` state after an attempt that started nothing."""
+        # An uptime from before a reboot may lie days ahead, and the attempt would count as in flight until then.
         sent_at = None if earlier.sent_at is None else min(earlier.sent_at, self._uptime())
         self._set(item, earlier.state, "", sent_at)
 
-    def may_yet_arrive(self, earlier: Earlier) -> bool:
-        """Tell whether an unanswered send may still be on its way to the gateway."""
+    def may_be_in_flight(self, earlier: PriorState) -> bool:
+        """Return whether an unanswered attempt may still reach the gateway."""
         return earlier.sent_at is not None and self._uptime() - earlier.sent_at < IN_FLIGHT_MAX_S
 
-    def settle(self, item: OutboxItem, state: OutboxState, reason: str) -> Earlier | None:
-        """Record how an item ended; return its earlier state, None if it disappeared with its file.
-
-        An item that has already ended stays as it is.
-        """
+    def settle(self, item: OutboxItem, state: OutboxState, reason: str) -> PriorState | None:
+        """Record a final state, unless the item has one; return the prior state, or None if the item is gone."""
         return self._set(item, state, reason, None)
 
     def cancel(self, user: str, payment_id: str) -> OutboxItem:
-        """Cancel an item that was never sent; raises `CannotCancel` for any other."""
+        """Cancel an item that was never sent. Raises `CannotCancel` for any other."""
         with self._open() as connection:
             connection.execute(
                 "UPDATE item SET state = ?, reason = 'cancelled by the user'"
@@ -203,59 +178,63 @@ class Outbox:
         if item is None:
             raise CannotCancel(f"there is no payment {payment_id} of {user} in the outbox")
         if not is_done:
-            said = "was sent; ask for its outcome" if item.state is OutboxState.UNKNOWN else "has ended already"
-            raise CannotCancel(f"the payment {payment_id} {said}")
+            why = "is already final" if item.state.is_final else "was sent, and its outcome is not known yet"
+            raise CannotCancel(f"payment {payment_id} cannot be cancelled: it {why}")
         return item
 
     def find(self, user: str, payment_id: str) -> OutboxItem | None:
         """Return one item of a user, or None."""
-        items = self._select(_ONE, (user, payment_id))
-        return items[0] if items else None
+        return next(iter(self._select(_ONE, (user, payment_id))), None)
 
     def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
-        """Return a user's newest items and all older unfinished ones, oldest first."""
+        """Return a user's newest ``limit`` items and all older ones that are not final, oldest first."""
         # Scans the table from its end: the only index with all of a user's items is ordered by payment id.
         newest = "SELECT number FROM item NOT INDEXED WHERE user = ? ORDER BY number DESC LIMIT ?"
-        tail = f"WHERE number IN ({newest}) OR user = ? AND state <= 2 ORDER BY number"
-        return self._select(tail, (user, limit, user))
+        clauses = f"WHERE number IN ({newest}) OR user = ? AND state <= 2 ORDER BY number"
+        return self._select(clauses, (user, limit, user))
 
     def waiting(self, user: str) -> list[OutboxItem]:
-        """Return unfinished items in the order they were saved."""
+        """Return a user's items that are not final, oldest first."""
         return self._select("WHERE user = ? AND state <= 2 ORDER BY number", (user,))
 
+    def all_items(self) -> list[OutboxItem]:
+        """Return the items of all users, oldest first."""
+        return self._select("ORDER BY number", ())
+
     def is_expired(self, item: OutboxItem) -> bool:
-        """Tell whether an item has waited too long without being sent."""
+        """Return whether an item has waited too long without being sent."""
         return item.state is OutboxState.NEVER_SENT and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
     def is_overdue(self, item: OutboxItem) -> bool:
-        """Tell whether an item would have expired if it had not been sent; now only the gateway can tell."""
+        """Return whether an item would have expired had it not been sent."""
         return item.state is OutboxState.UNKNOWN and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
-    def all_items(self) -> list[OutboxItem]:
-        """Return every item of every user, in the order they were saved."""
-        return self._select("ORDER BY number", ())
-
     def copy_to(self, path: Path) -> None:
-        """Copy the file to ``path``, which must not exist."""
+        """Copy the outbox to ``path``, which must not exist. Raises OSError if that disk is full."""
         with self._open() as connection:
-            _read_items(connection, "", ())  # Reports damage for this file rather than for the copy.
-            copy_database(connection, path)
+            _select_items(connection, "", ())  # reports corruption now, and not when the copy is needed
+            path.touch(mode=0o600, exist_ok=False)
+            try:
+                with (
+                    closing(apsw.Connection(str(path))) as copy,
+                    copy.backup("main", connection, "main") as backup,
+                ):
+                    backup.step()
+            except apsw.FullError as error:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
 
-    def _set(self, item: OutboxItem, state: OutboxState, reason: str, sent_at: float | None) -> Earlier | None:
-        """Change an item that has not ended; return its earlier state, None if it disappeared with its file.
-
-        The file is locked throughout.
-        """
+    def _set(self, item: OutboxItem, state: OutboxState, reason: str, sent_at: float | None) -> PriorState | None:
+        """Update an item unless it is final; return its prior state, or None if the item is gone."""
         key = item.user, item.request.payment_id
         with self._open() as connection:
             failpoint("client.outbox.before-update")
             query = "SELECT state, sent_at FROM item WHERE user = ? AND payment_id = ?"
-            found: Any = connection.execute(query, key).fetchone()
-            if found is None:
+            row: Any = connection.execute(query, key).fetchone()
+            if row is None:
                 return None
-            earlier = Earlier(OutboxState(found[0]), found[1])
+            earlier = PriorState(OutboxState(row[0]), row[1])
             if state is OutboxState.UNKNOWN and self.is_expired(replace(item, state=earlier.state)):
-                return Earlier(OutboxState.EXPIRED, None)
+                return PriorState(OutboxState.EXPIRED, None)
             connection.execute(
                 "UPDATE item SET state = ?, reason = ?, sent_at = ?"
                 " WHERE user = ? AND payment_id = ? AND state <= 2",
@@ -264,58 +243,94 @@ class Outbox:
             failpoint("client.outbox.after-update")
         return earlier
 
-    def _select(self, tail: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
+    def _select(self, clauses: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
         if not self.path.exists():
             return []
         with self._open() as connection:
-            return _read_items(connection, tail, bindings)
+            return _select_items(connection, clauses, bindings)
 
     @contextmanager
     def _open(self) -> Iterator[apsw.Connection]:
-        """Open the file as soon as no other process has it open."""
-        gives_up = time.monotonic() + _BUSY_WAIT_S
-        while True:
-            try:
-                connection = open_database(self.path, _SCHEMA, _SCHEMA_VERSION, _UPGRADES)
-                break
-            except CorruptDatabase as error:
-                raise self._describe_damage() from error
-            except DatabaseInUse:
-                if time.monotonic() > gives_up:
-                    raise
-                time.sleep(0.01)
+        """Open the file and hold its lock for the duration of the block."""
         try:
-            yield connection
-        except apsw.CorruptError as error:
-            raise self._describe_damage() from error
+            with closing(_connect(self.path)) as connection:
+                yield connection
+        except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
+            raise OutboxError(
+                f"the outbox {self.path} is damaged: move it away, and check the history before you pay again"
+            ) from error
         except apsw.Error as error:
-            # It may have been saved anyway: the error can come after the commit.
-            said = f"the outbox {self.path} failed: {error}; check what is in it before you pay again"
-            raise DatabaseError(said) from error
-        finally:
+            # The error may have come after the commit.
+            raise OutboxError(
+                f"the outbox {self.path} failed: {error}; check what is in it before you pay again"
+            ) from error
+
+
+def _select_items(connection: apsw.Connection, clauses: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
+    rows: Any = connection.execute(f"SELECT {_COLUMNS} FROM item {clauses}", bindings)  # noqa: S608 - constants
+    return [
+        OutboxItem(user, PaymentRequest(*request), OutboxState(state), reason, saved_at)
+        for user, state, reason, saved_at, *request in rows
+    ]
+
+
+def _connect(path: Path) -> apsw.Connection:
+    """Open the database, creating it if necessary, as soon as no other connection has it open."""
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # An existing file is not opened: closing it would release the locks of this process's other threads.
+        with suppress(FileExistsError):
+            path.resolve().touch(mode=0o600, exist_ok=False)
+        if path.stat().st_mode & 0o077:
+            path.chmod(0o600)
+    except OSError as error:
+        raise OutboxError(f"cannot open the outbox {path}: {error.strerror}") from error
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    while True:
+        connection = apsw.Connection(str(path))
+        try:
+            _initialize(connection, path)
+            return connection
+        except BaseException as error:
+            # SQLite's busy handler is no alternative: connections that wait with a shared lock block each other.
             connection.close()
+            if not isinstance(error, apsw.BusyError) or time.monotonic() > deadline:
+                raise
+        time.sleep(0.01)
 
-    def _describe_damage(self) -> DatabaseError:
-        return DatabaseError(
-            f"the outbox {self.path} is damaged: move it away, and check the history before you pay again"
+
+def _initialize(connection: apsw.Connection, path: Path) -> None:
+    """Take the exclusive lock, make commits durable, and create the schema in a new file."""
+    connection.pragma("locking_mode", "EXCLUSIVE")
+    version = connection.pragma("user_version")
+    if version not in (0, _SCHEMA_VERSION):
+        raise OutboxError(
+            f"the outbox {path} has schema version {version}, and this program needs {_SCHEMA_VERSION}:"
+            " send its payments with the version that wrote it, then move it away"
         )
+    connection.pragma("journal_mode", "WAL")
+    connection.pragma("synchronous", "FULL")
+    connection.execute("BEGIN EXCLUSIVE")
+    _rewrite_wal(connection)
+    if connection.pragma("user_version") == 0:  # read again, now under the exclusive lock
+        connection.execute(_SCHEMA)
+        connection.pragma("user_version", _SCHEMA_VERSION)
+    connection.execute("COMMIT")
+    connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
-def _as_sent(request: PaymentRequest) -> PaymentRequest:
-    """Return the payment as its message will have it; raises `Malformed` if it cannot be sent."""
-    sent = write_payment(request)
-    return PaymentRequest(
-        sent.payment_id, sent.payer_account, sent.payee_account, sent.amount_minor, sent.currency, sent.memo
-    )
+def _rewrite_wal(connection: apsw.Connection) -> None:
+    """Write a leftover WAL over itself and sync it.
 
-
-def _read_items(connection: apsw.Connection, tail: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
-    rows = connection.execute(f"SELECT * FROM item {tail}", bindings).fetchall()  # noqa: S608 - our own text
-    return [_read(row) for row in rows]
-
-
-def _read(row: tuple[Any, ...]) -> OutboxItem:
-    _, user, payment_id, payer_account, payee_account, amount_minor, currency, memo, *rest = row
-    state, reason, saved_at, _ = rest
-    request = PaymentRequest(payment_id, payer_account, payee_account, amount_minor, currency, memo)
-    return OutboxItem(user, request, OutboxState(state), reason, saved_at)
+    After a failed fsync, Linux serves the data from its cache but never writes it. See
+    wiki.postgresql.org/wiki/Fsync_Errors.
+    """
+    wal = apsw.VFSFile("", connection.filename_wal, [apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_READWRITE, 0])
+    try:
+        size = wal.xFileSize()
+        for start in range(0, size, _VFS_WRITE_BYTES_MAX):
+            wal.xWrite(wal.xRead(min(_VFS_WRITE_BYTES_MAX, size - start), start), start)
+        if size:
+            wal.xSync(apsw.SQLITE_SYNC_NORMAL)
+    finally:
+        wal.xClose()

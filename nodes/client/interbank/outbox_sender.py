@@ -1,9 +1,7 @@
-"""Sends the payments waiting in an outbox: in order, one at a time, each until its outcome is known.
+"""Delivery of the payments in an outbox: in order, one at a time, each until its outcome is known.
 
-`judge` alone decides what an answer means for an item. Between attempts tenacity waits with
-exponential back-off and full jitter, up to a cap. An item whose answer is unknown is sent again
-under the same id, and the gateway replies with the outcome it recorded. The payment therefore
-happens once, however often it is sent.
+Every attempt uses the same idempotency key, so a payment happens once, however often it is sent. Attempts are
+separated by capped exponential back-off with full jitter. `classify` decides what a response means for an item.
 """
 
 import fcntl
@@ -12,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
 from typing import NamedTuple
@@ -40,67 +39,66 @@ from interbank.errors import (
     Unauthenticated,
     Unavailable,
 )
+from interbank.failpoints import failpoint
 from interbank.models import PaymentResult
-from interbank.outbox import Earlier, Outbox, OutboxItem, OutboxState
+from interbank.outbox import Outbox, OutboxError, OutboxItem, OutboxState, PriorState
 from interbank.threaded_client import ThreadedClient
-from nodes.common.failpoints import failpoint
-from nodes.storage.sqlite.database import DatabaseError
 
-_WAIT_FIRST_S = 0.2
-_WAIT_MAX_S = 5.0
+BACKOFF = wait_random_exponential(multiplier=0.2, max=5.0)
+
 _LOCK_POLL_S = 0.05
 _ENDED_UNSENT = "it ended before it was sent"
-_NOTHING_BEGUN = (NotStarted, Unauthenticated, TlsError, ClientClosed)
-"""Errors after which an item is as it was before the send: if it never arrived, it can be cancelled or expire."""
+_NOT_STARTED = (NotStarted, Unauthenticated, TlsError, ClientClosed)
+"""Errors after which an item returns to its prior state. If that is NEVER_SENT, it can be cancelled or expire."""
 
 
-class Verdict(NamedTuple):
-    """What to do with an item: settle it in ``state`` for ``reason``; if ``state`` is None, try again."""
+class Disposition(NamedTuple):
+    """The final ``state`` to record for an item, or None to retry it, and the reason."""
 
     state: OutboxState | None
     reason: str
 
 
 class DeliveryError(Exception):
-    """Nothing more can be sent now; ``__cause__`` says why."""
+    """Delivery has stopped on an error that no retry can fix. ``__cause__`` is that `ClientError`."""
 
 
-class _TryAgain(Exception):
-    """The item is unchanged; wait and send it again."""
+class _Retry(Exception):
+    """The attempt has not settled the item."""
 
 
-def judge(answer: PaymentResult | ClientError) -> Verdict:
-    """Decide what an answer means for the item that was sent.
+def classify(answer: PaymentResult | ClientError) -> Disposition:
+    """Decide what the result of an attempt means for its item. Raises `DeliveryError`.
 
-    Only an answer that proves the payment has ended, or will never happen, is final.
+    A state is final only if the result proves that the payment has ended or will never happen.
     """
     match answer:
         case PaymentResult(outcome="committed"):
-            return Verdict(OutboxState.COMMITTED, "")
+            return Disposition(OutboxState.COMMITTED, "")
         case PaymentResult(outcome="declined", reason=reason):
-            return Verdict(OutboxState.DECLINED, reason)
+            return Disposition(OutboxState.DECLINED, reason)
         case Rejected():
-            return Verdict(OutboxState.REJECTED, str(answer))
+            return Disposition(OutboxState.REJECTED, str(answer))
         case PaymentResult() | Unavailable() | OutcomeUnknown() | InternalError():
-            return Verdict(None, str(answer))
+            return Disposition(None, str(answer))
         case _:
-            raise DeliveryError(str(answer)) from (answer if isinstance(answer, Exception) else None)
+            raise DeliveryError(str(answer)) from answer
 
 
 def lock_path(outbox: Outbox, user: str) -> Path:
-    """Return the lock file for delivering a user's items; other users' items can be delivered in parallel."""
-    path = outbox.path.resolve()  # one file has one lock, whatever symlinks lead to it
+    """Return the lock file of a user's sender. Senders of different users run in parallel."""
+    path = outbox.path.resolve()  # every symlink to the outbox must lead to the same lock
     return path.with_name(f"{path.name}.{user}.delivering")
 
 
 class OutboxSender:
-    """Delivers one user's items through a client that is logged in as that user.
+    """Sends one user's items through a client that is logged in as that user.
 
-    Order is kept, since a payment may need the money that an earlier one brings. So while one item's bank is away,
-    later items wait. The exception is an item that the operator has to settle: it is returned as unknown, does not
-    hold up others, and is sent again by the next call. Each call names the item's user, so nothing more is sent
-    once another user logs in on the client. ``report`` is called for each item whose state changes, and for each
-    failed attempt.
+    A payment may need the funds of an earlier one, so later items wait while an item's bank is unavailable. Only
+    an item that needs an operator (`DataLoss`) is skipped: it is returned as UNKNOWN and retried by the next call.
+    Nothing is sent once another user logs in on the client.
+
+    ``report`` is called with the item and a reason after each failed attempt, and when the item becomes final.
     """
 
     def __init__(
@@ -116,15 +114,14 @@ class OutboxSender:
         self._report = report
 
     def deliver_all(self, *, until: Event, patience_s: float = math.inf) -> list[OutboxItem]:
-        """Send all waiting items in order; return what became of each.
+        """Send the waiting items in order, and return them with their new states.
 
-        Stops when ``until`` is set (after the answer to a send in flight), or when one item has failed for
-        ``patience_s``; the rest keeps waiting. Raises `DeliveryError` when no retry can help, and
-        `DatabaseError` as the outbox does.
+        Returns early, leaving the rest in the outbox, when ``until`` is set or when one item has been retried for
+        ``patience_s``. An attempt in flight is not interrupted. Raises `DeliveryError` and `OutboxError`.
         """
         ended: list[OutboxItem] = []
-        with self._alone(until, patience_s) as is_alone:
-            for item in self._outbox.waiting(self._user) if is_alone else ():
+        with self._sender_lock(until, patience_s) as is_locked:
+            for item in self._outbox.waiting(self._user) if is_locked else ():
                 settled = self._deliver(item, until, patience_s)
                 if settled is None:
                     break
@@ -132,33 +129,32 @@ class OutboxSender:
         return ended
 
     def _deliver(self, item: OutboxItem, until: Event, patience_s: float) -> OutboxItem | None:
-        """Send one item until its outcome is known; return None if that took too long or ``until`` is set."""
+        """Retry one item until its outcome is known; return None if the sender stops before that."""
         if until.is_set():
             return None
         if self._outbox.is_expired(item):
-            # Before it is marked as sent: after a crash here the item is unchanged.
             return self._expire(item)
         if self._outbox.is_overdue(item):
             failpoint("client.sender.overdue")
         retrying = Retrying(
-            wait=wait_random_exponential(multiplier=_WAIT_FIRST_S, max=_WAIT_MAX_S),
-            retry=retry_if_exception_type(_TryAgain),
+            wait=BACKOFF,
+            retry=retry_if_exception_type(_Retry),
             stop=stop_when_event_set(until) | stop_after_delay(patience_s),
             sleep=sleep_using_event(until),
             reraise=True,
         )
         try:
-            return retrying(self._try, item)
-        except _TryAgain:
+            return retrying(self._attempt, item)
+        except _Retry:
             return None
 
-    def _try(self, item: OutboxItem) -> OutboxItem:
+    def _attempt(self, item: OutboxItem) -> OutboxItem:
         failpoint("client.sender.before-mark-sent")
         earlier = self._outbox.mark_sent(item)
         if earlier.state is OutboxState.EXPIRED:
-            return self._expire(item)  # while earlier attempts failed
+            return self._expire(item)
         if earlier.state.is_final:
-            return self._as(item, earlier.state, _ENDED_UNSENT)
+            return replace(item, state=earlier.state, reason=_ENDED_UNSENT)
         failpoint("client.sender.after-mark-sent")
         answer: PaymentResult | ClientError
         try:
@@ -166,42 +162,40 @@ class OutboxSender:
         except ClientError as error:
             answer = error
         failpoint("client.sender.before-record-outcome")
-        stands = OutboxState.UNKNOWN
-        if isinstance(answer, _NOTHING_BEGUN):
+        current = OutboxState.UNKNOWN
+        if isinstance(answer, _NOT_STARTED):
             self._outbox.unmark_sent(item, earlier)
-            stands = earlier.state
-        state, reason = judge(answer)
+            current = earlier.state
+        state, reason = classify(answer)
         if state is OutboxState.REJECTED and earlier.state is OutboxState.UNKNOWN:
-            state, reason = self._look_back(item, earlier, reason)
+            state, reason = self._check_prior_attempt(item, earlier, reason)
             if state is None:
                 self._outbox.unmark_sent(item, earlier)
-        if state is None:
-            if isinstance(answer, DataLoss):
-                return self._as(item, stands, reason)
-            self._report(self._as(item, stands, reason), reason)
-            raise _TryAgain(reason)
-        return self._settle(item, state, reason)
+        if state is not None:
+            return self._settle(item, state, reason)
+        item = replace(item, state=current, reason=reason)
+        if isinstance(answer, DataLoss):
+            return item
+        self._report(item, reason)
+        raise _Retry(reason)
 
-    def _look_back(self, item: OutboxItem, earlier: Earlier, reason: str) -> Verdict:
-        """Decide on an item that is refused now but was sent before.
-
-        The earlier send may have been accepted, or may still arrive.
-        """
-        # Before asking: the answer is about the moment at which the gateway looked, however late it is read.
-        may_arrive = self._outbox.may_yet_arrive(earlier)
+    def _check_prior_attempt(self, item: OutboxItem, earlier: PriorState, reason: str) -> Disposition:
+        """Look up a rejected item whose earlier attempt may have been accepted, or may still arrive."""
+        # Evaluated first: the response describes the moment of the lookup, however late it is read.
+        may_arrive = self._outbox.may_be_in_flight(earlier)
         try:
-            # Only this payer's: anyone can have paid the user under the same id.
+            # Anyone can have paid this user under the same id, hence the payer.
             view = self._client.payment(item.request.payment_id, item.user, payer=item.user)
         except NotFound:
             if may_arrive:
-                return Verdict(None, f"{reason}; it was sent before, got no answer, and may still arrive")
-            return Verdict(OutboxState.REJECTED, reason)
+                return Disposition(None, f"{reason}; an earlier attempt is unanswered and may still arrive")
+            return Disposition(OutboxState.REJECTED, reason)
         except ClientError as error:
-            return judge(error) if not isinstance(error, PermissionDenied) else Verdict(None, str(error))
+            return classify(error) if not isinstance(error, PermissionDenied) else Disposition(None, str(error))
         if not view.fulfills(item.request):
-            # Another payment has this id. While it is in flight, it may still come to nothing.
-            return Verdict(None if view.outcome == "pending" else OutboxState.REJECTED, reason)
-        return judge(PaymentResult(view.payment_id, view.outcome, view.reason, replayed=True))
+            # Another payment has this id, but while it is pending it may still release it.
+            return Disposition(None if view.outcome == "pending" else OutboxState.REJECTED, reason)
+        return classify(PaymentResult(view.payment_id, view.outcome, view.reason, replayed=True))
 
     def _expire(self, item: OutboxItem) -> OutboxItem:
         failpoint("client.sender.expired")
@@ -209,43 +203,39 @@ class OutboxSender:
 
     def _settle(self, item: OutboxItem, state: OutboxState, reason: str) -> OutboxItem:
         earlier = self._outbox.settle(item, state, reason)
-        if earlier is not None and earlier.state.is_final:
-            return self._as(item, earlier.state, _ENDED_UNSENT)  # cancelled while another item was being sent
+        if earlier is not None and earlier.state.is_final:  # cancelled while another item was being sent
+            return replace(item, state=earlier.state, reason=_ENDED_UNSENT)
         failpoint("client.sender.after-record-outcome")
-        settled = self._as(item, state, reason)
+        settled = replace(item, state=state, reason=reason)
         self._report(settled, reason)
         return settled
 
-    @staticmethod
-    def _as(item: OutboxItem, state: OutboxState, reason: str) -> OutboxItem:
-        return OutboxItem(item.user, item.request, state, reason, item.saved_at)
-
     @contextmanager
-    def _alone(self, until: Event, patience_s: float) -> Iterator[bool]:
-        """Take the lock, since two deliveries at once would break the order; False if another keeps it."""
+    def _sender_lock(self, until: Event, patience_s: float) -> Iterator[bool]:
+        """Exclude the user's other senders, which would break the order. Yields whether the lock was acquired."""
         path = lock_path(self._outbox, self._user)
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise DatabaseError(f"cannot lock the outbox: {error}") from error
+            raise OutboxError(f"cannot lock the outbox: {error}") from error
         pid = os.getpid()
-        gives_up = time.monotonic() + patience_s
+        deadline = time.monotonic() + patience_s
         try:
-            while not (is_alone := _try_to_lock(descriptor)) and time.monotonic() < gives_up:
+            while not (is_locked := _try_lock(descriptor)) and time.monotonic() < deadline:
                 failpoint("client.sender.waiting-for-lock")
                 if until.wait(_LOCK_POLL_S):
                     break
             failpoint("client.sender.locked")
-            yield is_alone
+            yield is_locked
         finally:
-            # Closing releases the lock only after any process forked in the meantime has closed the file, too.
+            # Closing alone would leave the lock to any process that was forked in the meantime.
             if os.getpid() == pid:
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
             os.close(descriptor)
 
 
-def _try_to_lock(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

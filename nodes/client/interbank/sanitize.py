@@ -1,11 +1,11 @@
-"""Makes untrusted text safe for a terminal: escapes what would move the cursor, change colours or reverse text."""
+"""Escaping of untrusted text, which could otherwise move a terminal's cursor, change colors or reverse text."""
 
 JOINERS = "\u200c\u200d"
-"""Zero-width characters that control how adjacent letters join; Marathi, Persian and emoji need them."""
+"""Zero-width characters that control how adjacent letters join. Marathi, Persian and emoji need them."""
 
 
 def escape_unprintable(text: str) -> str:
-    """Return the text with unprintable characters escaped as in Python."""
+    """Return ``text`` with each unprintable character replaced by its Python escape sequence."""
     if text.isprintable():
         return text
     return "".join(

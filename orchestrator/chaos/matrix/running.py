@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
-from interbank import ClientError, PaymentRequest, new_payment_id
+from interbank import ClientError, OutboxError, PaymentRequest, new_payment_id
 from interbank.tls import CertificateError
 from nodes.common.failpoints import fired_at_s
 from nodes.storage.sqlite.database import DatabaseError
@@ -37,6 +37,7 @@ _FAILURES = (
     SupervisorTimeout,
     CertificateError,
     DatabaseError,
+    OutboxError,
 )
 """Errors that count against the cell: its row reports them, and the next cell is tried."""
 

@@ -27,9 +27,9 @@ from interbank import (
     ThreadedClient,
     new_payment_id,
 )
+from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import load_tls
-from nodes.rpc.context import REQUEST_ID_KEY
 from tests.support.forged_tokens import read_token, sign_token
 from tests.support.running_nodes import read_lines
 from tests.support.watching import until, wait_until
@@ -86,7 +86,7 @@ async def test_logins_that_keep_ending_under_load_lose_no_payment_and_repeat_non
     """Each login here lives for a second or two, while 40 callers make one payment after another."""
     key = load_pem_private_key(nodes.token_key.read_bytes(), password=None)
     async with dialled(nodes) as client:
-        renew, logins = client._renew, []
+        renew, logins = client._authenticate, []
 
         async def renew_for_a_moment():
             session = await renew()
@@ -97,7 +97,7 @@ async def test_logins_that_keep_ending_under_load_lose_no_payment_and_repeat_non
             client._metadata = [("authorization", f"Bearer {token}")]
             return session
 
-        client._renew = renew_for_a_moment
+        client._authenticate = renew_for_a_moment
         await client.log_in("bob", "bob123")
         before = await client.balances("ICICI")
         ends = time.monotonic() + 4
@@ -213,7 +213,7 @@ async def test_a_payee_can_tell_the_agreed_payment_from_anothers_under_the_same_
 async def test_an_ended_login_is_renewed_once_for_all_callers(nodes):
     with dialled(nodes, Client) as alone:
         alone.log_in("charlie", "charlie123")
-        before = len(alone.logins())
+        before = len(alone.sessions())
         async with dialled(nodes) as client:
             await client.log_in("charlie", "charlie123")
             other = dialled(nodes)
@@ -221,7 +221,7 @@ async def test_an_ended_login_is_renewed_once_for_all_callers(nodes):
             await other.log_out()
             await other.close()
             await asyncio.gather(*(client.balances() for _ in range(20)))
-        assert len(alone.logins()) == before + 1
+        assert len(alone.sessions()) == before + 1
 
 
 @pytest.mark.parametrize("keeps_client", [True, False])

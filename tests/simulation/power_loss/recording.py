@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import apsw
 
+from interbank import OutboxError
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.database import DatabaseError
 from tests.simulation.power_loss.filesystem import FileSystem, Operation
@@ -71,7 +72,7 @@ def record(
 def _fails(subject: Subject, random: Random, filesystem: FileSystem) -> bool:
     """Take a step whose first sync, if any, fails; return whether that ended it, as it would end a process."""
     filesystem.fails_next_sync = True
-    with suppress(apsw.IOError, DatabaseError):
+    with suppress(apsw.IOError, DatabaseError, OutboxError):
         subject.step(random)
         filesystem.fails_next_sync = False
         return False

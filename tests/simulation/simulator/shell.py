@@ -63,7 +63,7 @@ class LoneDelivery(OutboxSender):
     """The real delivery, without the lock between processes, since each user has only one shell here."""
 
     @contextmanager
-    def _alone(self, until: Event, patience_s: float | None) -> Iterator[bool]:
+    def _sender_lock(self, until: Event, patience_s: float | None) -> Iterator[bool]:
         yield True
 
 

@@ -22,10 +22,10 @@ from interbank import (
     async_client,
     new_payment_id,
 )
+from interbank.connection import REQUEST_ID_KEY
 from interbank.errors import ClientClosed, NotStarted, Overloaded
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
-from nodes.rpc.context import REQUEST_ID_KEY
 from tests.support.authority import Authority
 from tests.support.watching import until, wait_until
 
@@ -143,7 +143,7 @@ async def has_sent(gateway: Gateway, *amounts: int, stream: int = 0) -> Stream:
 
 
 async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client, gateway, monkeypatch):
-    monkeypatch.setattr(async_client, "_MESSAGE_ITEMS_MAX", 2)
+    monkeypatch.setattr(async_client, "_BATCH_MAX", 2)
     paying = [begin(client, request(number)) for number in range(1, 6)]
     stream = await has_sent(gateway, 1, 2, 3, 4, 5)
     assert max(map(len, stream.sent)) == 2
@@ -154,7 +154,7 @@ async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client
 @pytest.mark.parametrize("other", [{"amount_minor": 8}, {"amount_minor": 7, "payee": "eve@HDFC"}])
 async def test_a_late_answer_is_never_taken_for_that_of_another_payment(client, gateway, other):
     asked = request(7)
-    with pytest.raises(OutcomeUnknown, match="did not answer in time"):
+    with pytest.raises(OutcomeUnknown, match="did not respond in time"):
         await client.pay(asked, 0.01)
     with pytest.raises(NotStarted, match="in flight for another payment"):
         await client.pay(request(**other, payment_id=asked.payment_id))
@@ -203,12 +203,12 @@ async def test_a_short_timeout_of_one_caller_does_not_affect_the_others(client, 
 async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the_next(
     client, gateway, monkeypatch
 ):
-    monkeypatch.setattr(async_client, "_MESSAGE_ITEMS_MAX", 1)
+    monkeypatch.setattr(async_client, "_BATCH_MAX", 1)
     first = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     stream.is_ready.clear()
     on_its_way, waiting = begin(client, request(2)), begin(client, request(3))
-    await until(lambda: len(client._waiting) == 1)
+    await until(lambda: len(client._queue) == 1)
     stream.disconnect()
     for each in (first, on_its_way):
         with pytest.raises(OutcomeUnknown, match="the stream broke"):
@@ -286,7 +286,7 @@ async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_begu
 async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_requested_again(client, gateway):
     gateway.is_reachable = False
     given_up = request(1)
-    with pytest.raises(OutcomeUnknown, match="did not answer in time"):
+    with pytest.raises(OutcomeUnknown, match="did not respond in time"):
         await client.pay(given_up, 0.01)
     gateway.is_reachable = True
     later = begin(client, request(2))
@@ -318,7 +318,7 @@ async def test_a_payment_cancelled_by_its_only_caller_before_it_was_sent_is_neve
     gateway.is_reachable = True
     (await has_sent(gateway, 2)).answer()
     await other
-    assert client._asked == {}
+    assert client._pending == {}
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -452,7 +452,7 @@ def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
 
     with ThreadPoolExecutor(5) as threads:
         paying = [threads.submit(pay, number) for number in range(1, 6)]
-        wait_until(lambda: len(getattr(shared._client, "_asked", ())) == 5, "all payments")
+        wait_until(lambda: len(getattr(shared._client, "_pending", ())) == 5, "all payments")
         shared._loop.call_soon_threadsafe(
             gateway.streams[0].disconnect, grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses"
         )
@@ -690,7 +690,7 @@ async def test_closing_the_client_fails_a_pending_login_without_cancelling_its_t
 async def test_a_closed_client_says_so_whatever_is_called(client):
     await client.close()
     for ask in (lambda: client.pay(request(1)), lambda: client.log_in("alice", "pw"), client.log_out):
-        with pytest.raises(ClientClosed, match="make another"):
+        with pytest.raises(ClientClosed, match="create a new one"):
             await ask()
     await client.close()
 
@@ -751,7 +751,7 @@ def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_e
     """Even with a client made after the fork, gRPC used to crash or hang there."""
     shared = ThreadedClient("nowhere:1", TLS)
     shared.log_in("alice", "pw")
-    with shared._closing:  # as if another thread were making a call
+    with shared._close_lock:  # as if another thread were making a call
         pid = os.fork()
         if not pid:
             of_its_own = ThreadedClient("nowhere:1", TLS)

@@ -23,8 +23,7 @@ from interbank import (
     connection,
     new_payment_id,
 )
-from interbank import client as client_module
-from interbank.client import Login
+from interbank.client import _Credentials
 from interbank.errors import ClientClosed, Unauthenticated
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
@@ -38,14 +37,14 @@ class Renewed(Client):
     """A client whose certificate was replaced after it was made; its calls get the given answers, in order."""
 
     def __init__(self, *answers):
-        self._tls, self._whom, self._login = None, "the gateway", Login("alice")
+        self._tls, self._peer_name, self._credentials = None, "the gateway", _Credentials("alice")
         self.answers = list(answers)
         self._stub = SimpleNamespace(**dict.fromkeys(("GetBalance", "Login", "Logout", "Pay"), self._take))
 
-    def _leave_revoked(self):
+    def _apply_revocation(self):
         pass
 
-    def _renew(self, failed):
+    def _reload_certificate(self, failed):
         return True
 
     def _take(self, *_, **__):
@@ -116,8 +115,8 @@ def test_the_packages_are_marked_as_typed():
 def test_a_payment_of_one_user_is_not_sent_while_another_is_logged_in():
     client = Renewed(COMMITTED, COMMITTED)
     assert client.pay(request(), as_user="alice").outcome == "committed"
-    for other in (Login("bob"), Login()):
-        client._login = other
+    for other in (_Credentials("bob"), _Credentials()):
+        client._credentials = other
         with pytest.raises(Unauthenticated, match="alice is not logged in"):
             client.pay(request(), as_user="alice")
     assert client.answers == [COMMITTED]
@@ -130,18 +129,18 @@ def test_a_failed_login_or_logout_still_ends_the_earlier_login(end):
         end(client)
     with pytest.raises(Unauthenticated):
         client.pay(request(), as_user="alice")
-    assert client._login == Login()
+    assert client._credentials == _Credentials()
 
 
 def test_a_payment_is_sent_as_its_user_even_if_another_thread_logs_in_meanwhile(monkeypatch):
     client, sent = Renewed(COMMITTED), []
-    client._login = Login("alice", (("authorization", "Bearer of alice"),))
+    client._credentials = _Credentials("alice", (("authorization", "Bearer of alice"),))
 
     def log_bob_in(payment):
-        client._login = Login("bob", (("authorization", "Bearer of bob"),))
+        client._credentials = _Credentials("bob", (("authorization", "Bearer of bob"),))
         return pb.PayRequest(payment_id=payment.payment_id)
 
-    monkeypatch.setattr(client_module, "write_payment", log_bob_in)
+    monkeypatch.setattr(PaymentRequest, "to_proto", log_bob_in)
     answer = client._stub.Pay
     client._stub.Pay = lambda request, **options: sent.append(options["metadata"]) or answer(request)
     client.pay(request(), as_user="alice")
@@ -149,14 +148,14 @@ def test_a_payment_is_sent_as_its_user_even_if_another_thread_logs_in_meanwhile(
 
 
 def test_a_logout_does_not_end_the_login_that_another_thread_makes_meanwhile():
-    client, of_bob = Renewed(), Login("bob", (("authorization", "Bearer of bob"),))
+    client, of_bob = Renewed(), _Credentials("bob", (("authorization", "Bearer of bob"),))
 
     def log_bob_in(*_, **__):
-        client._login = of_bob
+        client._credentials = of_bob
 
     client._stub.Logout = log_bob_in
     client.log_out()
-    assert client._login == of_bob
+    assert client._credentials == of_bob
 
 
 def test_a_password_change_that_may_have_succeeded_is_not_repeated():

@@ -20,7 +20,7 @@ from interbank.errors import (
     TlsError,
     Unauthenticated,
     Unavailable,
-    explain,
+    from_rpc_error,
 )
 from nodes.rpc.errors import CERTIFICATE, RpcError
 from tests.unit.client.failed import Failed
@@ -38,19 +38,19 @@ CONNECT = "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0
     ],
 )
 def test_a_call_dropped_by_the_gateway_is_told_from_one_cancelled_here(details, said):
-    assert str(explain(Failed(CODE.CANCELLED, details))) == said
+    assert str(from_rpc_error(Failed(CODE.CANCELLED, details))) == said
 
 
 @pytest.mark.parametrize(
     ("code", "said"),
     [
-        (CODE.UNAVAILABLE, "HDFC is away"),
-        (CODE.DEADLINE_EXCEEDED, "HDFC did not answer in time"),
+        (CODE.UNAVAILABLE, "HDFC is unavailable"),
+        (CODE.DEADLINE_EXCEEDED, "HDFC did not respond in time"),
         (CODE.CANCELLED, "HDFC dropped the call"),
     ],
 )
 def test_an_error_names_the_node_that_was_called(code, said):
-    assert str(explain(Failed(code), "HDFC")) == said
+    assert str(from_rpc_error(Failed(code), "HDFC")) == said
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_an_error_names_the_node_that_was_called(code, said):
     ],
 )
 def test_every_status_code_has_its_error(code, kind):
-    assert type(explain(Failed(code, "why"))) is kind
+    assert type(from_rpc_error(Failed(code, "why"))) is kind
 
 
 def test_only_errors_that_end_a_payment_for_good_are_refusals():
@@ -97,27 +97,27 @@ def test_only_errors_that_end_a_payment_for_good_are_refusals():
     ],
 )
 def test_a_gateway_that_is_away_or_hangs_is_not_taken_for_one_that_does_not_trust_us(details, kind):
-    assert type(explain(Failed(CODE.UNAVAILABLE, details))) is kind
+    assert type(from_rpc_error(Failed(CODE.UNAVAILABLE, details))) is kind
 
 
 def test_a_host_without_an_address_is_named_and_nothing_was_begun():
     """A misspelt host was reported as a gateway that is away, and its payments as unknown."""
     details = "errors resolving pay.exmaple.org:50052: [field:hostname lookup error:... Domain name not found]"
-    error = explain(Failed(CODE.UNAVAILABLE, details))
+    error = from_rpc_error(Failed(CODE.UNAVAILABLE, details))
     assert (type(error), str(error)) == (NotStarted, f"the gateway cannot be found: {details}")
 
 
 def test_an_error_keeps_its_violations_and_its_retry_hint():
     refused = RpcError(CODE.INVALID_ARGUMENT, "amount", [("amount_minor", "must be more than 0")], None)
-    error = explain(Failed(refused.code, refused.message, refused.trailing_metadata()))
+    error = from_rpc_error(Failed(refused.code, refused.message, refused.trailing_metadata()))
     assert error.violations == [("amount_minor", "must be more than 0")]
     busy = RpcError(CODE.RESOURCE_EXHAUSTED, "later", (), 0.5)
-    assert explain(Failed(busy.code, busy.message, busy.trailing_metadata())).retry_after_s == 0.5
+    assert from_rpc_error(Failed(busy.code, busy.message, busy.trailing_metadata())).retry_after_s == 0.5
 
 
 def test_a_refused_certificate_is_not_a_refused_payment():
     revoked = RpcError(CODE.PERMISSION_DENIED, "it was revoked", [(CERTIFICATE, "it was revoked")])
-    error = explain(Failed(revoked.code, revoked.message, revoked.trailing_metadata()))
+    error = from_rpc_error(Failed(revoked.code, revoked.message, revoked.trailing_metadata()))
     assert (type(error), str(error)) == (TlsError, "it was revoked")
 
 
@@ -134,9 +134,12 @@ def test_every_error_of_the_library_can_be_pickled():
 
 
 def test_what_a_bank_says_cannot_pass_for_the_words_of_this_program():
-    assert str(explain(Failed(CODE.PERMISSION_DENIED, "you are revoked"), "SBI")) == "SBI says: you are revoked"
+    assert (
+        str(from_rpc_error(Failed(CODE.PERMISSION_DENIED, "you are revoked"), "SBI"))
+        == "SBI reports: you are revoked"
+    )
 
 
 def test_unreadable_details_of_an_error_are_ignored():
-    error = explain(Failed(CODE.INTERNAL, "x", (("grpc-status-details-bin", b"\xff\xff"),)))
+    error = from_rpc_error(Failed(CODE.INTERNAL, "x", (("grpc-status-details-bin", b"\xff\xff"),)))
     assert (type(error), str(error)) == (InternalError, "INTERNAL: x")

@@ -10,11 +10,11 @@ from dataclasses import replace
 import apsw
 import pytest
 
-from interbank import CannotCancel, Outbox, OutboxState, PaymentRequest, new_payment_id
+from interbank import CannotCancel, Outbox, OutboxError, OutboxState, PaymentRequest, new_payment_id
 from interbank import outbox as outbox_module
 from interbank.errors import IdempotencyConflict, InvalidRequest
-from nodes.common.failpoints import Trigger, arm_failpoint, enable_failpoints
-from nodes.storage.sqlite.database import DatabaseError
+from interbank.failpoints import set_failpoint_hook
+from nodes.common.failpoints import Trigger, arm_failpoint, enable_failpoints, failpoint
 
 
 def request(payment_id=""):
@@ -60,7 +60,7 @@ def test_the_last_unanswered_send_decides_what_may_still_arrive(tmp_path):
     now[0] += 1.0
     earlier = outbox.mark_sent(item)
     assert earlier.sent_at == 2.0 * outbox_module.IN_FLIGHT_MAX_S
-    assert outbox.may_yet_arrive(earlier)
+    assert outbox.may_be_in_flight(earlier)
 
 
 def test_a_send_from_before_a_reboot_may_not_arrive_later_than_any_other(tmp_path):
@@ -71,10 +71,10 @@ def test_a_send_from_before_a_reboot_may_not_arrive_later_than_any_other(tmp_pat
     outbox.mark_sent(item)
     now[0] = 0.0
     earlier = outbox.mark_sent(item)
-    assert outbox.may_yet_arrive(earlier)
+    assert outbox.may_be_in_flight(earlier)
     outbox.unmark_sent(item, earlier)
     now[0] = outbox_module.IN_FLIGHT_MAX_S + 1.0
-    assert not outbox.may_yet_arrive(outbox.mark_sent(item))
+    assert not outbox.may_be_in_flight(outbox.mark_sent(item))
 
 
 def test_items_of_two_users_under_one_id_are_independent(outbox):
@@ -97,7 +97,7 @@ def test_a_cancelled_item_is_not_marked_as_sent(outbox):
 def test_an_item_that_is_gone_from_the_outbox_is_not_sent_but_may_still_be_settled(outbox):
     item = outbox.save("alice", request())
     outbox.path.unlink()
-    with pytest.raises(DatabaseError, match="is no longer in the outbox"):
+    with pytest.raises(OutboxError, match="is no longer in the outbox"):
         outbox.mark_sent(item)
     outbox.settle(item, OutboxState.COMMITTED, "")
     assert outbox.all_items() == []
@@ -113,9 +113,9 @@ def test_an_expired_item_is_not_marked_as_sent(outbox):
 @pytest.mark.parametrize(
     ("state", "said"),
     [
-        (OutboxState.UNKNOWN, "was sent; ask for its outcome"),
-        (OutboxState.COMMITTED, "has ended already"),
-        (OutboxState.CANCELLED, "has ended already"),
+        (OutboxState.UNKNOWN, "was sent, and its outcome is not known"),
+        (OutboxState.COMMITTED, "is already final"),
+        (OutboxState.CANCELLED, "is already final"),
     ],
 )
 def test_only_an_item_that_was_never_sent_can_be_cancelled(outbox, state, said):
@@ -176,7 +176,7 @@ def test_concurrent_writers_of_an_outbox_wait_for_each_other(outbox):
 def test_a_file_that_is_not_an_outbox_is_named(outbox):
     outbox.path.parent.mkdir()
     outbox.path.write_text("not a database, but long enough to be taken for one" * 100)
-    with pytest.raises(DatabaseError, match=r"outbox\.db is damaged: move it away, and check the history"):
+    with pytest.raises(OutboxError, match=r"outbox\.db is damaged: move it away, and check the history"):
         outbox.items("alice")
 
 
@@ -187,7 +187,7 @@ def test_a_truncated_outbox_is_reported_and_shows_nothing(outbox):
     for left in (0.9, 0.6, 0.3):
         os.truncate(outbox.path, int(size * left))
         for read in (outbox.waiting, outbox.items):
-            with pytest.raises(DatabaseError, match=r"outbox\.db .* move it away"):
+            with pytest.raises(OutboxError, match=r"outbox\.db .* move it away"):
                 read("alice")
 
 
@@ -196,58 +196,66 @@ def test_a_damaged_outbox_is_reported_by_its_own_name_also_when_it_is_copied(out
     with outbox.path.open("r+b") as file:
         file.seek(4096)  # after the first page, which has the schema
         file.write(bytes(4096))
-    with pytest.raises(DatabaseError, match="move it away, and check the history before you pay again"):
+    with pytest.raises(OutboxError, match="move it away, and check the history before you pay again"):
         outbox.items("alice")
-    with pytest.raises(DatabaseError, match=str(outbox.path)):
+    with pytest.raises(OutboxError, match=str(outbox.path)):
         outbox.copy_to(tmp_path / "copy.db")
 
 
 @pytest.fixture
-def strike(tmp_path):
-    """Make the outbox's disk fail once, at a crash point."""
+def inject(tmp_path):
+    """Make the outbox's disk fail once, at a failpoint."""
     path = tmp_path / "shell.order"
     enable_failpoints(path)
+    set_failpoint_hook(failpoint)
 
-    def strike(point, action):
+    def inject(point, action):
         arm_failpoint(path, Trigger(number=point, point=point, action=action, hit=1, until_s=2**40))
 
-    yield strike
+    yield inject
     enable_failpoints(None)
+    set_failpoint_hook(None)
 
 
-def test_a_full_disk_saves_no_payment_and_says_so(outbox, strike):
-    strike("client.outbox.before-save", "full")
-    with pytest.raises(DatabaseError, match=r"the outbox .* failed: database or disk is full"):
+def test_a_full_disk_saves_no_payment_and_says_so(outbox, inject):
+    inject("client.outbox.before-save", "full")
+    with pytest.raises(OutboxError, match=r"the outbox .* failed: database or disk is full"):
         outbox.save("alice", request())
     assert outbox.waiting("alice") == []
 
 
-def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, strike):
-    strike("client.outbox.after-save", "commit-then-error")
-    with pytest.raises(DatabaseError, match="check what is in it before you pay again"):
+def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, inject):
+    inject("client.outbox.after-save", "commit-then-error")
+    with pytest.raises(OutboxError, match="check what is in it before you pay again"):
         outbox.save("alice", request())
     assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT]
 
 
-def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, strike):
+def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, inject):
     item = outbox.save("alice", request())
     outbox.mark_sent(item)
-    strike("client.outbox.before-update", "full")
-    with pytest.raises(DatabaseError, match="disk is full"):
+    inject("client.outbox.before-update", "full")
+    with pytest.raises(OutboxError, match="disk is full"):
         outbox.settle(item, OutboxState.COMMITTED, "")
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 
 
-def test_an_outbox_of_the_first_version_is_upgraded(tmp_path):
-    outbox = Outbox(tmp_path / "outbox.db")
-    kept, sent = (outbox.save("alice", request()) for _ in range(2))
-    outbox.mark_sent(sent)
+@pytest.mark.parametrize("version", [1, 3])
+def test_an_outbox_of_another_version_is_refused_and_left_untouched(outbox, version):
+    outbox.save("alice", request())
     connection = apsw.Connection(str(outbox.path))
-    connection.execute("ALTER TABLE item DROP COLUMN sent_at; PRAGMA user_version = 1")
+    connection.pragma("user_version", version)
     connection.close()
-    assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT, OutboxState.UNKNOWN]
-    assert not outbox.may_yet_arrive(outbox.mark_sent(kept))
-    assert outbox.may_yet_arrive(outbox.mark_sent(sent))
+    before = outbox.path.read_bytes()
+    with pytest.raises(OutboxError, match=f"has schema version {version}"):
+        outbox.save("alice", request())
+    assert outbox.path.read_bytes() == before
+
+
+def test_the_outbox_is_private_and_syncs_every_commit(outbox):
+    with outbox._open() as connection:
+        assert (connection.pragma("journal_mode"), connection.pragma("synchronous")) == ("wal", 2)
+    assert [path.stat().st_mode & 0o077 for path in (outbox.path, outbox.path.parent)] == [0, 0]
 
 
 def test_saving_a_payment_again_changes_nothing(outbox):

@@ -48,7 +48,7 @@ class FakeGateway:
         self.passwords[self._user] = new_password
         return session
 
-    def logins(self):
+    def sessions(self):
         self._require_login()
         now = datetime.now(UTC)
         return (ActiveSession(now, now + timedelta(hours=1), "client/shell", is_current=True),)

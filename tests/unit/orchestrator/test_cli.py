@@ -95,7 +95,7 @@ def test_an_unknown_command_is_a_usage_error(run):
         (click.ClickException("not now"), ["not now"]),
         (apsw.FullError("not an error"), ["the disk is full or failing: not an error"]),
         (UnicodeEncodeError("utf-8", "\udcff", 0, 1, ""), ["an argument or CLUSTER_PASSWORD is not valid UTF-8"]),
-        (Unavailable("the gateway is away"), ["the gateway is away: `cluster status` shows why"]),
+        (Unavailable("the gateway is unavailable"), ["the gateway is unavailable: `cluster status` shows why"]),
     ],
 )
 def test_a_users_mistakes_are_one_line_each_and_one_json_object(call, error, lines):

@@ -14,6 +14,7 @@ from interbank import (
     DataLoss,
     InvalidRequest,
     Outbox,
+    OutboxError,
     OutboxItem,
     OutboxState,
     OutcomeUnknown,
@@ -21,7 +22,6 @@ from interbank import (
     Unavailable,
     new_payment_id,
 )
-from nodes.storage.sqlite.database import DatabaseError
 from orchestrator.output.errors import CommandError
 from orchestrator.shell import outbox_worker as courier
 from orchestrator.shell import session as shell_session
@@ -128,7 +128,7 @@ def test_a_payment_is_on_disk_before_it_is_sent(alice):
 
 def test_a_saved_payment_is_shown_as_unknown_when_the_outbox_cannot_be_read(desk, monkeypatch):
     def fail(*_):
-        raise DatabaseError("disk I/O error")
+        raise OutboxError("disk I/O error")
 
     def save(*item):
         for look in ("find", "waiting"):

@@ -12,9 +12,8 @@ from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 from prompt_toolkit.utils import get_cwidth
 
-from interbank import Outbox, OutcomeUnknown, PaymentRequest, new_payment_id
+from interbank import Outbox, OutboxError, OutcomeUnknown, PaymentRequest, new_payment_id
 from nodes.core.validation import MEMO_MAX
-from nodes.storage.sqlite.database import DatabaseError
 from orchestrator.cli.shell import _ask_password as ask_password
 from orchestrator.shell import session, terminal
 from orchestrator.shell.passwords import Passwords
@@ -268,7 +267,7 @@ def test_an_unusable_outbox_is_reported_in_one_line(room, capsys, monkeypatch):
     room.run("login alice")
 
     def refuse(*_):
-        raise DatabaseError("state/outbox.db is not a database: move it away")
+        raise OutboxError("state/outbox.db is not a database: move it away")
 
     monkeypatch.setattr(room.session._outbox, "save", refuse)
     assert room.run(PAY) == 1

@@ -17,6 +17,7 @@ from interbank import (
     InvalidRequest,
     NotFound,
     Outbox,
+    OutboxError,
     OutboxSender,
     OutboxState,
     OutcomeUnknown,
@@ -29,11 +30,10 @@ from interbank import (
     Unavailable,
     new_payment_id,
 )
-from interbank import outbox_sender as delivery_module
+from interbank import outbox_sender as sender_module
 from interbank.errors import IdempotencyConflict, InternalError, NotStarted, Overloaded
 from interbank.outbox import EXPIRES_AFTER_S, IN_FLIGHT_MAX_S
-from interbank.outbox_sender import judge, lock_path
-from nodes.storage.sqlite.database import DatabaseError
+from interbank.outbox_sender import classify, lock_path
 
 COMMITTED = PaymentResult("id", "committed", "", replayed=False)
 DECLINED = PaymentResult("id", "declined", "insufficient_funds", replayed=False)
@@ -76,7 +76,7 @@ def _give(answer):
 
 @pytest.fixture
 def outbox(tmp_path, monkeypatch):
-    monkeypatch.setattr(delivery_module, "sleep_using_event", lambda _: lambda _: None)
+    monkeypatch.setattr(sender_module, "sleep_using_event", lambda _: lambda _: None)
     return Outbox(tmp_path / "outbox.db")
 
 
@@ -91,18 +91,21 @@ def deliver(outbox, gateway, **options):
 
 def test_an_item_whose_sends_began_nothing_can_still_be_cancelled(outbox):
     [item] = save(outbox)
-    told = []
+    reported = []
     delivery = OutboxSender(
-        outbox, Gateway(*[NotStarted("SBI is away")] * 9), "alice", lambda each, _: told.append(each.state)
+        outbox,
+        Gateway(*[NotStarted("SBI is unavailable")] * 9),
+        "alice",
+        lambda each, _: reported.append(each.state),
     )
     assert delivery.deliver_all(until=Event(), patience_s=0.0) == []
-    assert told == [OutboxState.NEVER_SENT]
+    assert reported == [OutboxState.NEVER_SENT]
     assert outbox.cancel("alice", item.request.payment_id).state is OutboxState.CANCELLED
 
 
 def test_an_item_stays_unknown_even_if_the_next_send_begins_nothing(outbox):
     [item] = save(outbox)
-    for error in (OutcomeUnknown("late"), NotStarted("SBI is away")):
+    for error in (OutcomeUnknown("late"), NotStarted("SBI is unavailable")):
         deliver(outbox, Gateway(error, error), patience_s=0.0)
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 
@@ -128,14 +131,14 @@ def test_users_do_not_wait_for_the_items_of_others(outbox):
         (NotFound("no bank"), OutboxState.REJECTED),
         (IdempotencyConflict("used"), OutboxState.REJECTED),
         (PENDING, None),
-        (Unavailable("away"), None),
+        (Unavailable("unavailable"), None),
         (Overloaded("busy"), None),
         (OutcomeUnknown("late"), None),
         (InternalError("INTERNAL"), None),
     ],
 )
 def test_only_a_certain_outcome_is_final(answer, state):
-    assert judge(answer).state is state
+    assert classify(answer).state is state
 
 
 @pytest.mark.parametrize("error", [Unauthenticated("over"), TlsError("another CA")])
@@ -155,7 +158,7 @@ def test_an_item_that_a_closed_client_did_not_send_can_be_cancelled(outbox):
 
 def test_an_unknown_item_is_repeated_under_its_id_before_the_next_is_sent(outbox):
     first, second = save(outbox, 2)
-    gateway = Gateway(OutcomeUnknown("late"), Unavailable("away"), COMMITTED, DECLINED)
+    gateway = Gateway(OutcomeUnknown("late"), Unavailable("unavailable"), COMMITTED, DECLINED)
     ended = deliver(outbox, gateway)
     assert gateway.sent == [first.request.payment_id] * 3 + [second.request.payment_id]
     assert [item.state for item in ended] == [OutboxState.COMMITTED, OutboxState.DECLINED]
@@ -275,18 +278,18 @@ def test_an_item_cancelled_while_another_is_sent_is_never_sent(outbox):
 
 def test_an_item_cancelled_while_another_was_sent_is_not_reported_as_expired(outbox, monkeypatch):
     _, second = save(outbox, 2)
-    gateway, told = Gateway(COMMITTED), []
+    gateway, reported = Gateway(COMMITTED), []
 
     def cancel_and_wait():
         outbox.cancel("alice", second.request.payment_id)
         monkeypatch.setattr(outbox, "_clock", lambda: time.time() + EXPIRES_AFTER_S + 1)
 
     gateway.meanwhile = cancel_and_wait
-    ended = OutboxSender(outbox, gateway, "alice", lambda item, _: told.append(item.state)).deliver_all(
+    ended = OutboxSender(outbox, gateway, "alice", lambda item, _: reported.append(item.state)).deliver_all(
         until=Event()
     )
     assert [item.state for item in ended] == [OutboxState.COMMITTED, OutboxState.CANCELLED]
-    assert told == [OutboxState.COMMITTED]
+    assert reported == [OutboxState.COMMITTED]
 
 
 def test_an_expired_item_is_never_sent(outbox, monkeypatch):
@@ -309,10 +312,10 @@ def test_when_the_clock_is_set_back_no_item_is_sent_without_being_marked(outbox)
 
 @pytest.mark.parametrize(
     ("first_answer", "state"),
-    [(NotStarted("SBI is away"), OutboxState.EXPIRED), (OutcomeUnknown("late"), OutboxState.COMMITTED)],
+    [(NotStarted("SBI is unavailable"), OutboxState.EXPIRED), (OutcomeUnknown("late"), OutboxState.COMMITTED)],
 )
 def test_only_an_item_that_was_never_sent_expires_while_it_is_retried(outbox, monkeypatch, first_answer, state):
-    """A shell may be left open over a weekend while the bank is away."""
+    """A shell may be left open over a weekend while the bank is unavailable."""
     [item] = save(outbox)
     gateway = Gateway(first_answer, COMMITTED)
     a_day_later = item.saved_at + EXPIRES_AFTER_S + 1
@@ -323,7 +326,7 @@ def test_only_an_item_that_was_never_sent_expires_while_it_is_retried(outbox, mo
 
 def test_when_patience_ends_the_items_keep_waiting(outbox):
     save(outbox, 2)
-    assert deliver(outbox, Gateway(*[Unavailable("away")] * 50), patience_s=0.0) == []
+    assert deliver(outbox, Gateway(*[Unavailable("unavailable")] * 50), patience_s=0.0) == []
     assert [item.state for item in outbox.waiting("alice")] == [OutboxState.UNKNOWN, OutboxState.NEVER_SENT]
 
 
@@ -355,14 +358,14 @@ def test_a_process_forked_during_a_delivery_does_not_block_the_next(outbox):
 def test_a_process_forked_during_a_delivery_does_not_release_the_lock_by_ending(outbox):
     delivery = OutboxSender(outbox, Gateway(), "alice")
     with ExitStack() as alone:
-        alone.enter_context(delivery._alone(Event(), math.inf))
+        alone.enter_context(delivery._sender_lock(Event(), math.inf))
         pid = os.fork()
         if not pid:
             alone.close()
             os._exit(0)
         os.waitpid(pid, 0)
-        with OutboxSender(outbox, Gateway(), "alice")._alone(Event(), 0.0) as is_alone:
-            assert not is_alone
+        with OutboxSender(outbox, Gateway(), "alice")._sender_lock(Event(), 0.0) as is_locked:
+            assert not is_locked
 
 
 def _fork_a_waiting_process():
@@ -378,10 +381,10 @@ def _fork_a_waiting_process():
 
 
 def test_an_outbox_that_cannot_be_locked_is_reported_like_one_that_cannot_be_written(outbox):
-    """Otherwise it would end the shell's courier, and payments would wait for a delivery that does not exist."""
+    """Any other error would end the shell's outbox worker, and nothing would send the payments."""
     save(outbox)
     lock_path(outbox, "alice").mkdir()
-    with pytest.raises(DatabaseError, match=r"cannot lock the outbox: .*alice\.delivering"):
+    with pytest.raises(OutboxError, match=r"cannot lock the outbox: .*alice\.delivering"):
         deliver(outbox, Gateway(), patience_s=0.0)
 
 
@@ -391,7 +394,7 @@ def test_two_deliveries_never_send_at_the_same_time_even_through_a_link_to_the_o
     (tmp_path / "link").mkdir()
     linked = Outbox(tmp_path / "link" / "outbox.db")
     linked.path.symlink_to(outbox.path)
-    gateway, other = Gateway(NotStarted("away")), Gateway(OutcomeUnknown("late"))
+    gateway, other = Gateway(NotStarted("unavailable")), Gateway(OutcomeUnknown("late"))
     gateway.meanwhile = lambda: deliver(linked, other, patience_s=0.0)
     deliver(outbox, gateway, patience_s=0.0)
     assert other.sent == []
@@ -400,8 +403,8 @@ def test_two_deliveries_never_send_at_the_same_time_even_through_a_link_to_the_o
 def test_two_deliveries_never_send_at_the_same_time(outbox):
     save(outbox)
     other = OutboxSender(outbox, Gateway(), "alice")
-    with other._alone(Event(), math.inf) as is_alone:
-        assert is_alone
+    with other._sender_lock(Event(), math.inf) as is_locked:
+        assert is_locked
         gateway = Gateway(COMMITTED)
         assert deliver(outbox, gateway, patience_s=0.0) == []
         assert gateway.sent == []
