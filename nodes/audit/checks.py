@@ -30,12 +30,21 @@ from typing import NamedTuple
 from nodes.audit.matching import Matching, find_repeated_decisions
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.verify_chain import ChainCheck
-from nodes.core.hash_chain import Head, Heard, begin_chain, explain_head
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint, check_checkpoint, genesis_head
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Entry, compare_accounts, paid_in_account
+from nodes.core.ledger import Entry, check_accounts, paid_in_account
 from nodes.core.models import Outcome, PaymentKey
-from nodes.core.records import BankRecords, Chain, GatewayRecords, Page, Pages, Told, read_entry
-from nodes.core.recovery import Recovery, find_last
+from nodes.core.records import (
+    BankRecords,
+    Chain,
+    ClientReceipt,
+    GatewayRecords,
+    Page,
+    Pages,
+    Recovery,
+    entry_from_row,
+    last_gateway_recovery,
+)
 
 _IDS_AT_ONCE = 1_000_000
 """How many hashes of payment ids are compared at once to find payments that were decided twice."""
@@ -80,16 +89,18 @@ class AuditReport(NamedTuple):
         return [*self.findings, *self.alarms]
 
 
-def audit(gateway: GatewayRecords, banks: Sequence[BankRecords], told: Iterable[Told] = ()) -> AuditReport:
+def audit(
+    gateway: GatewayRecords, banks: Sequence[BankRecords], told: Iterable[ClientReceipt] = ()
+) -> AuditReport:
     """Compare all records of one moment, each node's with themselves and with the others'."""
     resolved = {each.transaction for each in gateway.resolutions}
     settled = {transaction[:2] for transaction in resolved}
     alarms = [
-        Finding("alarm", "gateway", f"{found.said}; on record: {found.recorded}", found[:2])
+        Finding("alarm", "gateway", f"{found.received}; on record: {found.recorded}", found[:2])
         for found in gateway.contradictions
         if found[:3] not in resolved
     ]
-    findings = [Finding("file", "gateway", said) for said in gateway.faults]
+    findings = [Finding("file", "gateway", said) for said in gateway.file_errors]
     decided = ChainCheck("gateway", gateway.chain)
     journals = {bank.name: _Journal(bank) for bank in banks}
     matching = Matching(journals)
@@ -122,7 +133,7 @@ def _look_closer(
     suspects: set[PaymentKey],
     gateway: GatewayRecords,
     banks: Sequence[BankRecords],
-    told: Mapping[PaymentKey, Told],
+    told: Mapping[PaymentKey, ClientReceipt],
 ) -> tuple[list[Finding], dict[str, int]]:
     """Examine the suspects and all payments that are held or were told; return also the money on its way."""
     suspects.update(hold.key for bank in banks for hold in bank.holds)
@@ -197,7 +208,7 @@ class _Journal:
         if None in payment_ids:
             for row in zip(*page, strict=True):
                 if row[1] is None:
-                    said = self._open(read_entry(row))
+                    said = self._open(entry_from_row(row))
                     if said:
                         yield Finding("double entry", self._bank.name, f"entry {row[0]} {said}")
 
@@ -214,9 +225,9 @@ class _Journal:
     def end(self) -> Iterator[Finding]:
         """Compare the balances that the journal adds up to with the accounts."""
         name, accounts, holds, *_ = self._bank
-        yield from (Finding("file", name, said) for said in self._bank.faults)
+        yield from (Finding("file", name, said) for said in self._bank.file_errors)
         yield from (Finding("chain", name, said) for said in self._chain.end())
-        for said in compare_accounts(accounts, holds, self._folded):
+        for said in check_accounts(accounts, holds, self._folded):
             yield Finding("double entry", name, said)
         for account in accounts:
             if account.is_customer and account.available < 0:
@@ -229,8 +240,8 @@ def _check_heads(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Itera
     Heads given up at a recovery are left out: those that banks had heard of the gateway's chain until then, and
     those that the gateway had heard of a recovered bank's.
     """
-    recovery = find_last(gateway.recoveries)
-    given_up = recovery.given_up() if recovery else {}
+    recovery = last_gateway_recovery(gateway.recoveries)
+    given_up = recovery.superseded() if recovery else {}
     unseen = _find_unseen(gateway, banks)
     chains = {"gateway": gateway.chain, **{bank.name: bank.chain for bank in banks}} if unseen else {}
     for node, chain in chains.items():
@@ -242,23 +253,23 @@ def _check_heads(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Itera
             for listener, last in given_up.items():
                 heard[listener] = [told for told in heard.get(listener, ()) if told.number > last.number]
         wanted = {told.number for all_told in heard.values() for told in all_told}
-        links = {link.number: link for link in (begin_chain(node), *chain.links()) if link.number in wanted}
+        links = {link.number: link for link in (genesis_head(node), *chain.links()) if link.number in wanted}
         for listener, all_told in heard.items():
-            differences = (explain_head(told, links.get(told.number), listener) for told in all_told)
+            differences = (check_checkpoint(told, links.get(told.number), listener) for told in all_told)
             said = next(filter(None, differences), "")
             if said:
                 yield Finding("heads", node, said)
 
 
-def _find_unseen(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> dict[str, list[Heard]]:
+def _find_unseen(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> dict[str, list[PeerCheckpoint]]:
     """Return, by listener, the heads it heard that one pass over all chains did not match.
 
     In a sound cluster these are few: heads that arrived late while a connection was renewed.
     """
-    unseen: dict[str, list[Heard]] = {}
+    unseen: dict[str, list[PeerCheckpoint]] = {}
     since = {each.node: each.link for each in gateway.recoveries}
     walks = {bank.name: _Walk(bank.name, bank.chain) for bank in banks}
-    for link, told in gateway.chain.heard():
+    for link, told in gateway.chain.checkpoints():
         if link >= since.get(told.node, 0) and not (told.node in walks and walks[told.node].meets(told)):
             unseen.setdefault("gateway", []).append(told)
     walk = _Walk("gateway", gateway.chain)
@@ -269,8 +280,8 @@ def _find_unseen(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> dict[
     return unseen
 
 
-def _told_by(bank: BankRecords) -> Iterator[tuple[int, str, Heard]]:
-    return ((told.number, bank.name, told) for _, told in bank.chain.heard())
+def _told_by(bank: BankRecords) -> Iterator[tuple[int, str, PeerCheckpoint]]:
+    return ((told.number, bank.name, told) for _, told in bank.chain.checkpoints())
 
 
 class _Walk:
@@ -278,9 +289,9 @@ class _Walk:
 
     def __init__(self, node: str, chain: Chain) -> None:
         self._links = chain.links()
-        self._link: Head | None = begin_chain(node)
+        self._link: ChainHead | None = genesis_head(node)
 
-    def meets(self, told: Heard) -> bool:
+    def meets(self, told: PeerCheckpoint) -> bool:
         """Advance to the link that was heard of; tell whether it exists and has the same hash."""
         while self._link is not None and self._link.number < told.number:
             self._link = next(self._links, None)

@@ -7,8 +7,14 @@ from typing import NamedTuple
 from interbank.sanitize import escape_unprintable
 from nodes.core.ledger import Entry, Hold, clearing_account
 from nodes.core.models import UNKNOWN_USER, Decision, Outcome, Payment, PaymentKey, TransactionKey
-from nodes.core.records import BankRecords, GatewayRecords, Told, read_decision, read_entry
-from nodes.core.recovery import find_last
+from nodes.core.records import (
+    BankRecords,
+    ClientReceipt,
+    GatewayRecords,
+    decision_from_row,
+    entry_from_row,
+    last_gateway_recovery,
+)
 from nodes.core.validation import format_payment_id
 
 
@@ -47,14 +53,14 @@ class Reconciliation:
         self.findings: list[Finding] = []
         self.in_transit: dict[str, int] = {}
         self._epoch = gateway.epoch
-        self._is_rebuilt = find_last(gateway.recoveries) is not None
+        self._is_rebuilt = last_gateway_recovery(gateway.recoveries) is not None
         self._resolved = {each.transaction: each.commit for each in gateway.resolutions}
         self._keys = keys
         self._decided: dict[PaymentKey, _Decided] = {}
         for page in gateway.decisions():
             is_wanted = map(keys.__contains__, zip(page[2], page[3], strict=True))
             for row in compress(zip(*page, strict=True), is_wanted):
-                self._add_decision(read_decision(row))
+                self._add_decision(decision_from_row(row))
 
     def _add_decision(self, decision: Decision) -> None:
         key = decision.payment.key
@@ -84,7 +90,7 @@ class Reconciliation:
     def _entries(self, bank: BankRecords) -> Iterator[Entry]:
         for page in bank.entries():
             is_wanted = map(self._keys.__contains__, zip(page[1], page[2], strict=True))
-            yield from map(read_entry, compress(zip(*page, strict=True), is_wanted))
+            yield from map(entry_from_row, compress(zip(*page, strict=True), is_wanted))
 
     def _check_entry(self, bank: str, entry: Entry, key: PaymentKey, posted: set[PaymentKey]) -> None:
         decided = self._decided.get(key)
@@ -153,7 +159,7 @@ class Reconciliation:
         amount_minor = self.in_transit.get(payment.currency, 0) + sign * payment.amount_minor
         self.in_transit[payment.currency] = amount_minor
 
-    def look_at_clients(self, told: Mapping[PaymentKey, Told]) -> None:
+    def look_at_clients(self, told: Mapping[PaymentKey, ClientReceipt]) -> None:
         """Compare what clients were told with the decisions."""
         for key, each in told.items():
             if key not in self._keys:
@@ -175,7 +181,7 @@ def _name(outcome: int) -> str:
     return Outcome(outcome).name.lower() if outcome in set(Outcome) else f"outcome {outcome}"
 
 
-def _is_asked(payment: Payment, told: Told) -> bool:
+def _is_asked(payment: Payment, told: ClientReceipt) -> bool:
     """Tell whether a payment is what its client asked for; of some, only the id may be left."""
     _, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = payment
     asked = f"{payer}@{payer_bank}", f"{payee}@{payee_bank}", amount_minor, currency

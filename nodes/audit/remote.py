@@ -17,12 +17,11 @@ from interbank.errors import InternalError, NotFound, SnapshotExpired
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page
-from nodes.core.recovery import GATEWAY, Recovery
+from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page, Recovery
 from nodes.wire.codec import columns_from_proto, hold_from_proto, key_from_proto
 
 Response = TypeVar("Response", bound=Message)
@@ -174,7 +173,7 @@ class _RemoteReader:
             if each.chain_entry <= self._head.number  # The gateway also returns those made after the snapshot.
         ]
         recoveries = self._recoveries()
-        chain = self._hash_chain().with_acts(resolutions, recoveries)
+        chain = self._hash_chain().with_actions(resolutions, recoveries)
         resolved = [resolution for _, resolution in resolutions]
         return GatewayRecords(epoch, self._decisions, contradictions, resolved, chain, recoveries)
 
@@ -219,10 +218,12 @@ class _RemoteReader:
     def _hash_chain(self) -> Chain:
         return Chain(
             lambda: (
-                Head(each.number, each.last_sequence, each.hash) for page in self._chain for each in page.entries
+                ChainHead(each.number, each.last_sequence, each.hash)
+                for page in self._chain
+                for each in page.entries
             ),
             lambda: (
-                (each.chain_entry, Heard(each.node, each.number, each.hash))
+                (each.chain_entry, PeerCheckpoint(each.node, each.number, each.hash))
                 for page in self._chain
                 for each in page.peer_checkpoints
             ),

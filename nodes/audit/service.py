@@ -15,9 +15,8 @@ from nodes.common.newest import keep_newest
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE
-from nodes.core.recovery import Recovery
-from nodes.core.soundness import EPOCH_MAX
+from nodes.core.records import RECORDS_PAGE, Recovery
+from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError
 from nodes.storage.sqlite.chain_table import ChainTable
@@ -115,7 +114,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         after, until = _page(request)
         heard = [
             pb.PeerCheckpoint(chain_entry=link, node=told.node, number=told.number, hash=told.hash)
-            for link, told in self._chain.heard_with(after, until)
+            for link, told in self._chain.checkpoints_between(after, until)
         ]
         return pb.ReadChainResponse(
             entries=map(head_to_proto, self._chain.links(after, until)), peer_checkpoints=heard

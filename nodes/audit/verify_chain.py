@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeVar
 
-from nodes.core.hash_chain import Found, Head, Heard, begin_chain, find_break
+from nodes.core.hash_chain import ChainHead, LinkContent, PeerCheckpoint, check_link, genesis_head
 from nodes.core.records import Chain, Page
 
 Item = TypeVar("Item")
@@ -20,15 +20,15 @@ class ChainCheck:
         self.count = 0
         """How many records were read."""
         self._chained_until = 0
-        self._before = begin_chain(node)
+        self._before = genesis_head(node)
         self._links = chain.links()
         self._next = next(self._links, None)
         self._skips = skips
         self._rest: Page = ()
         """Records not covered by a link yet; the next link may need more of them."""
-        self._heard = chain.heard()
+        self._heard = chain.checkpoints()
         self._next_heard = next(self._heard, None)
-        self._acts = _group(chain.acts)
+        self._acts = _group(chain.actions)
         self._jumps = chain.jumps
 
     def take(self, page: Page) -> Iterator[str]:
@@ -64,12 +64,12 @@ class ChainCheck:
             self._chained_until = sequences[at - 1]
             self._rest = [column[at:] for column in self._rest]
 
-    def _check(self, before: Head, link: Head, start: int, end: int) -> str:
+    def _check(self, before: ChainHead, link: ChainHead, start: int, end: int) -> str:
         columns = (column[start:end] for column in self._rest[self._skips :]) if start < end else ()
         covered = self._take_heard(link.number), self._acts.pop(link.number, ()), self._jumps.get(link.number)
-        return find_break(before, link, Found(columns, end - start, *covered))
+        return check_link(before, link, LinkContent(columns, end - start, *covered)) or ""
 
-    def _take_heard(self, link: int) -> list[Heard]:
+    def _take_heard(self, link: int) -> list[PeerCheckpoint]:
         taken = []
         while self._next_heard is not None and self._next_heard[0] <= link:
             covered_by, heard = self._next_heard

@@ -15,7 +15,7 @@ import click
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
 from nodes.audit.service import AuditService
-from nodes.bank.authorization import Grants
+from nodes.bank.authorization import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.provisioning import AccountsDiffer, Opener, parse_part, split_accounts
@@ -106,7 +106,9 @@ async def _serve(flags: BankOptions, told: asyncio.Event) -> None:
     # Such differences are reported while the bank runs: it can serve without the new accounts.
     with suppress(AccountsDiffer):
         opened = sum(opener.open_new(parts))
-    loop = BankEngine(flags.name, store, Grants(tls.identity.cluster), lambda found: log_contradiction(log, found))
+    loop = BankEngine(
+        flags.name, store, TokenVerifier(tls.identity.cluster), lambda found: log_contradiction(log, found)
+    )
     log.info("started", in_doubt=len(loop.ledger.holds), accounts_opened=opened)
     audit = AuditLog(flags.audit)
     server = NodeServer(flags.listen, tls, log, denied=audit.deny)
@@ -127,7 +129,7 @@ async def _serve(flags: BankOptions, told: asyncio.Event) -> None:
     server.watch.outputs = (audit,)
     guard_database(server.watch, flags.database, store.copy_to)
     server.add(bank_pb2_grpc.add_BankServiceServicer_to_server, service)
-    auditing = AuditService(store.chain, loop.standings.find, service.read_records, store.resume_checkpoints)
+    auditing = AuditService(store.chain, loop.snapshots.find, service.read_records, store.resume_checkpoints)
     server.add(audit_pb2_grpc.add_AuditServiceServicer_to_server, auditing)
     node = NodeService(
         name=flags.name, role="bank", instance=flags.instance, describe=status.describe, server=server

@@ -1,8 +1,9 @@
-"""Verifies the logins that the gateway names behind payments; each is verified once, then cached.
+"""The bank's check that the payer authorized a payment. It fails closed.
 
-A bank does not rely on the gateway's own check: it verifies the gateway's signature itself. A payment
-therefore needs a login for which somebody gave a password, and no mistake in the gateway's handling of
-payments can invent one. The keys come with the payments, on the stream that only the gateway can open.
+A bank does not rely on the gateway's access control. It verifies the signature of the payer's token itself,
+and compares the prepare with what the payer requested (`nodes.core.authorization`). A payment therefore
+needs a token that somebody obtained with a password, and no bug in the gateway's payment path can produce
+one. The public keys arrive on the Transact stream, which only the gateway can open.
 """
 
 from collections.abc import Sequence
@@ -11,48 +12,53 @@ from functools import lru_cache
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from nodes.core.authorization import Grant
-from nodes.core.soundness import Unsound
+from nodes.core.authorization import TokenClaims, is_authorized
+from nodes.core.models import Prepare
+from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import key_id, public_key_from_pem
 from nodes.security.tokens import LEEWAY_S, decode_token
 from nodes.security.users import Role
 
-_REMEMBERED_MAX = 10_000
-_LOGIN_MAX = 4096
-"""In characters; the gateway's own logins have some 600."""
-_MICROSECONDS = 1_000_000
+_CACHED_TOKENS_MAX = 10_000
+_TOKEN_LENGTH_MAX = 4096
+"""In characters. The gateway's tokens have about 600."""
+_US_PER_S = 1_000_000
 
 
-class Grants:
-    """What a bank knows about logins at the gateway of ``cluster``."""
+class TokenVerifier:
+    """Authorizes prepares with the tokens of ``cluster``. It verifies each token once, and caches the result."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
         self._pems: tuple[str, ...] = ()
         self._keys: dict[str, ec.EllipticCurvePublicKey] = {}
-        self._remember = lru_cache(_REMEMBERED_MAX)(self._read)
+        self._verify = lru_cache(_CACHED_TOKENS_MAX)(self._decode)
 
     def use_keys(self, pems: Sequence[str]) -> None:
-        """Replace the known keys; raises `Unsound` if one is invalid."""
+        """Replace the gateway's public keys. Raises `ProtocolError` if one is invalid."""
         if tuple(pems) == self._pems:
             return
         try:
             self._keys = {key_id(key): key for key in map(public_key_from_pem, pems)}
         except ValueError as error:
-            raise Unsound("token_keys: must be public keys on the curve P-256") from error
+            raise ProtocolError("token_keys: must be public keys on the curve P-256") from error
         self._pems = tuple(pems)
-        self._remember.cache_clear()
+        self._verify.cache_clear()
 
-    def find(self, login: str) -> Grant | None:
-        """Return the content of a login; None if it is not genuine, or its user may not pay."""
-        return self._remember(login) if len(login) <= _LOGIN_MAX else None
+    def authorize(self, prepare: Prepare) -> bool:
+        """Return whether the payer ordered exactly this payment, with a valid customer's token."""
+        authorization = prepare.authorization
+        if authorization is None or len(authorization.token) > _TOKEN_LENGTH_MAX:
+            return False
+        return is_authorized(prepare.payment_fields, authorization, self._verify(authorization.token))
 
-    def _read(self, login: str) -> Grant | None:
+    def _decode(self, token: str) -> TokenClaims | None:
+        """Return the claims of a token, or None if it is not genuine or its user may not pay."""
         try:
-            claims = decode_token(login, self._cluster, self._keys)
+            claims = decode_token(token, self._cluster, self._keys)
         except jwt.PyJWTError:
             return None
         if claims.role != Role.CUSTOMER:
             return None
-        begins, ends = claims.not_before - LEEWAY_S, claims.expires_at + LEEWAY_S
-        return Grant(claims.user, begins * _MICROSECONDS, ends * _MICROSECONDS)
+        not_before_s, expires_at_s = claims.not_before - LEEWAY_S, claims.expires_at + LEEWAY_S
+        return TokenClaims(claims.user, not_before_s * _US_PER_S, expires_at_s * _US_PER_S)

@@ -1,150 +1,166 @@
-"""One turn of a bank: look up, apply the rules, make durable, return what may be sent.
+"""One batch of a bank: load the records, apply the rules, and commit once (group commit).
 
-Implements duties 1 and 2 of `nodes.core` without any networking: the bank's loop and the
-simulator both call it.
+This module has no networking, so `nodes.bank.engine` and the simulator run the same code.
 """
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
-from nodes.bank.snapshot import AccountsAtCut
+from interbank.v1 import bank_pb2 as pb
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import Head
+from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Entry, Hold, Ledger
-from nodes.core.models import Contradiction, Decide, Outcome, PaymentKey, Prepare, TransactionKey, Vote
+from nodes.core.models import Contradiction, DecisionMessage, Outcome, PaymentKey, Prepare, TransactionKey, Vote
 from nodes.core.participant import Participant
+from nodes.core.records import GATEWAY
 from nodes.core.settlement import Clearing
-from nodes.core.soundness import IN_DOUBT_MAX
+from nodes.core.validation import IN_DOUBT_MAX
 from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
-Stream = Any
-"""Identifies where a message came from; returned with the answer and never inspected."""
+StreamWriter = Callable[[pb.TransactResponse], None]
+"""Sends a response on the stream that a message came from. Only the engine calls it, after the commit."""
 
 
-class Opened(NamedTuple):
-    """The gateway has opened a stream; it is told what is in doubt."""
+class StreamOpened(NamedTuple):
+    """The gateway opened a stream. The response lists the in-doubt transactions."""
 
-    stream: Stream
+    stream: StreamWriter
 
 
 class Received(NamedTuple):
-    """A message of the gateway, or (without a stream) its answer to an inquiry."""
+    """Message ``number`` of the gateway's stream, or the answer to an inquiry if ``stream`` is None."""
 
     prepares: list[Prepare]
-    decides: list[Decide]
-    stream: Stream
+    authorized: list[bool]
+    """For each prepare, the result of `nodes.bank.authorization`."""
+    decisions: list[DecisionMessage]
+    stream: StreamWriter | None
     number: int = 0
-    cut: int = 0
-    keeps_books: bool = False
-    freezes_file: bool = False
-    head: Head | None = None
-    """The newest link of the gateway's chain."""
+    snapshot_number: int = 0
+    """If it is not 0, the message ends with the barrier of this snapshot."""
+    retain_state: bool = False
+    pause_checkpoints: bool = False
+    head: ChainHead | None = None
+    """The gateway's chain head."""
 
 
-Event = Opened | Received
+Event = StreamOpened | Received
 
 
-class Cut(NamedTuple):
-    """The state of the books after a message that asked for it; ``accounts`` and ``holds`` only on request."""
+class LedgerSnapshot(NamedTuple):
+    """The ledger at a snapshot barrier. ``accounts`` and ``holds`` are filled only for ``retain_state``."""
 
     number: int
-    head: Head
+    head: ChainHead
     clearing: dict[str, Clearing]
     in_doubt: int
-    accounts: AccountsAtCut | None
+    accounts: AccountsSnapshot | None
     holds: list[Hold]
 
 
-class Said(NamedTuple):
-    """The durable answer to one event. ``number`` is that of the message answered."""
+class Response(NamedTuple):
+    """The durable response to one event. ``number`` is that of the message that it acknowledges."""
 
-    stream: Stream
+    stream: StreamWriter | None
     number: int
     votes: list[Vote]
     contradictions: list[Contradiction]
     in_doubt: list[TransactionKey]
-    cut: Cut | None = None
+    snapshot: LedgerSnapshot | None = None
+
+
+def process_batch(participant: Participant, store: BankStore, events: list[Event], now_us: int) -> list[Response]:
+    """Process ``events`` and return one response for each, which is durable and may be sent.
+
+    After an exception the process must exit without sending anything.
+    """
+    responses: list[Response] = []
+    for segment in _split_at_barriers(events):
+        participant.start_batch(_load(participant, store, segment), now_us)
+        responses += [_apply(participant, event) for event in segment]
+        _commit(participant, store, segment, now_us)
+        last = segment[-1]
+        if isinstance(last, Received) and last.snapshot_number:
+            responses[-1] = responses[-1]._replace(snapshot=_take_snapshot(participant, store, last))
+    return responses
 
 
 def knows_committed(ledger: Ledger, store: BankStore, transaction: TransactionKey) -> bool:
-    """Tell whether a transaction that the gateway has committed is posted or held here, as it must be."""
+    """Return whether a transaction that the gateway committed is posted or held here, as it must be."""
     key, epoch = transaction[:2], transaction[2]
     hold = ledger.holds.get(key)
     if hold is not None:
         return hold.epoch == epoch
-    entry = store.find_entries([key]).get(key)
+    entry = store.load_entries([key]).get(key)
     return entry is not None and entry.outcome is Outcome.COMMITTED
 
 
-def process_batch(participant: Participant, store: BankStore, events: list[Event], now_us: int) -> list[Said]:
-    """Process all queued events. After an exception the process must end without sending anything."""
-    said: list[Said] = []
-    for part in _split_at_cuts(events):
-        said += _take_part(participant, store, part, now_us)
-    return said
-
-
-def _split_at_cuts(events: list[Event]) -> Iterator[list[Event]]:
-    """Yield the events up to each one that asks for a cut, then the rest; a cut is read between writes."""
+def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
+    """Split the events after each snapshot barrier, because a snapshot is read between two commits."""
     start = 0
     for end, event in enumerate(events, 1):
-        if isinstance(event, Received) and event.cut:
+        if isinstance(event, Received) and event.snapshot_number:
             yield events[start:end]
             start = end
     if start < len(events):
         yield events[start:]
 
 
-def _take_part(participant: Participant, store: BankStore, events: list[Event], now_us: int) -> list[Said]:
-    for event in events:
-        # Within its part: the books of a cut must not include links heard after it.
-        if isinstance(event, Received) and event.head:
-            store.chain.hear("gateway", event.head)
-    participant.start_turn(_look_up(participant, store, events), now_us)
-    said = [_answer(participant, event) for event in events]
-    changes = participant.ledger.take_changes()
-    if any(changes):
-        store.write(changes, now_us)
-    last = events[-1]
-    if isinstance(last, Received) and last.cut:
-        said[-1] = said[-1]._replace(cut=_take_cut(last, participant, store))
-        if last.freezes_file:
-            store.pause_checkpoints()
-    return said
-
-
-def _take_cut(asked: Received, participant: Participant, store: BankStore) -> Cut:
-    holds = list(participant.ledger.holds.values())
-    accounts = store.keep_accounts() if asked.keeps_books else None
-    return Cut(asked.cut, store.chain.head, store.clearing(), len(holds), accounts, holds if accounts else [])
-
-
-def _look_up(participant: Participant, store: BankStore, events: list[Event]) -> dict[PaymentKey, Entry]:
-    """Fetch the journal entries on this turn's payments; a decision on a held payment needs none."""
+def _load(participant: Participant, store: BankStore, events: list[Event]) -> dict[PaymentKey, Entry]:
+    """Return the stored journal entries for the events' payments. A decision on a held payment needs none."""
     holds = participant.ledger.holds
-    asked: list[PaymentKey] = []
+    keys: list[PaymentKey] = []
     for event in events:
         if isinstance(event, Received):
-            asked += [prepare[:2] for prepare in event.prepares]
-            late = [key for decide in event.decides if (key := decide[:2]) not in holds]
-            if late:
+            keys += [prepare[:2] for prepare in event.prepares]
+            not_held = [key for decision in event.decisions if (key := decision[:2]) not in holds]
+            if not_held:
                 failpoint("bank.decision.without-hold")
-            asked += late
-    recorded = store.find_entries(asked)
+            keys += not_held
+    recorded = store.load_entries(keys)
     if recorded:
         failpoint("bank.message.duplicate")
     return recorded
 
 
-def _answer(participant: Participant, event: Event) -> Said:
-    if isinstance(event, Opened):
-        return Said(event.stream, 0, [], [], participant.in_doubt()[:IN_DOUBT_MAX])
-    # Decisions first, so that a later payment in the same message can spend the money.
-    contradictions = [found for found in map(participant.decide, event.decides) if found is not None]
+def _apply(participant: Participant, event: Event) -> Response:
+    if isinstance(event, StreamOpened):
+        return Response(event.stream, 0, [], [], participant.in_doubt()[:IN_DOUBT_MAX])
+    # Decisions first, so that a prepare in the same message can spend the money that they bring.
+    contradictions = [found for found in map(participant.decide, event.decisions) if found is not None]
     votes: list[Vote] = []
-    for said in map(participant.prepare, event.prepares):
-        if isinstance(said, Vote):
-            votes.append(said)
-        elif said is not None:
-            contradictions.append(said)
-    return Said(event.stream, event.number, votes, contradictions, [])
+    for prepare, is_authorized in zip(event.prepares, event.authorized, strict=True):
+        result = participant.prepare(prepare, is_authorized=is_authorized)
+        if isinstance(result, Vote):
+            votes.append(result)
+        elif result is not None:
+            contradictions.append(result)
+    return Response(event.stream, event.number, votes, contradictions, [])
+
+
+def _commit(participant: Participant, store: BankStore, events: list[Event], now_us: int) -> None:
+    """Write the changes of all events with one fsync."""
+    # Only the heads up to the barrier: a backup must not checkpoint an entry that its gateway's copy lacks.
+    for event in events:
+        if isinstance(event, Received) and event.head:
+            store.chain.add_checkpoint(GATEWAY, event.head)
+    changes = participant.ledger.take_changes()
+    if any(changes):
+        store.commit(changes, now_us)
+
+
+def _take_snapshot(participant: Participant, store: BankStore, barrier: Received) -> LedgerSnapshot:
+    holds = list(participant.ledger.holds.values())
+    accounts = store.snapshot_accounts() if barrier.retain_state else None
+    snapshot = LedgerSnapshot(
+        barrier.snapshot_number,
+        store.chain.head,
+        store.clearing(),
+        len(holds),
+        accounts,
+        holds if accounts else [],
+    )
+    if barrier.pause_checkpoints:
+        store.pause_checkpoints()
+    return snapshot

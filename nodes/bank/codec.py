@@ -1,50 +1,50 @@
 """Converts between protobuf messages and the tuples of the rules; reads each field only once."""
 
-from collections.abc import Callable, Iterable
-
 from interbank.v1 import bank_pb2 as pb
-from nodes.bank.batch import Cut
-from nodes.core.authorization import Fields, Grant, is_rightful
+from nodes.bank.batch import LedgerSnapshot
+from nodes.core.authorization import PayerAuthorization
 from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decide, Outcome, Prepare, Reason, make_all
-from nodes.core.soundness import Unsound, require_sound_keys
+from nodes.core.models import DecisionMessage, Outcome, Prepare, Reason, make_all
+from nodes.core.validation import ProtocolError, validate_keys
 from nodes.wire.codec import columns_from_proto, head_to_proto, key_to_proto
 
 
-def prepares_from_proto(request: pb.TransactRequest, find_grant: Callable[[str], Grant | None]) -> list[Prepare]:
-    """Return the prepares of a message, each with whether it is rightful; all have the message's epoch.
+def prepares_from_proto(request: pb.TransactRequest) -> list[Prepare]:
+    """Return the prepares of a message, which all have its epoch. `nodes.bank.authorization` authorizes them.
 
-    ``find_grant`` returns the content of a login. Raises `nodes.core.soundness.Unsound` if a login is missing, and
-    ValueError if the columns differ in length.
+    Raises `ProtocolError` if a token is missing, and ValueError if the columns differ in length.
     """
-    said = request.prepares
-    # Copied to lists, since protobuf creates each value anew on every access.
-    ids, payers, payer_banks = said.payment_ids[:], said.payers[:], said.payer_banks[:]
-    others = said.payees[:], said.payee_banks[:], said.amounts_minor[:], said.currencies[:]
-    judged = [None] * len(ids), _judge(said, zip(ids, payers, payer_banks, *others, strict=True), find_grant)
-    return make_all(Prepare, ids, payers, [request.epoch] * len(ids), payer_banks, *others, *judged)
+    columns = request.prepares
+    # Copy each column to a list, because protobuf creates a new object on every access.
+    tokens, token_indexes = columns.tokens[:], columns.token_indexes[:]
+    if token_indexes and max(token_indexes) >= len(tokens):
+        raise ProtocolError("token_indexes: must each refer to a token in the message")
+    authorizations = make_all(
+        PayerAuthorization, map(tokens.__getitem__, token_indexes), columns.fingerprints, columns.accepted_at_us
+    )
+    ids = columns.payment_ids[:]
+    return make_all(
+        Prepare,
+        ids,
+        columns.payers[:],
+        [request.epoch] * len(ids),
+        columns.payer_banks[:],
+        columns.payees[:],
+        columns.payee_banks[:],
+        columns.amounts_minor[:],
+        columns.currencies[:],
+        authorizations,
+    )
 
 
-def _judge(said: pb.Prepares, fields: Iterable[Fields], find_grant: Callable[[str], Grant | None]) -> list[bool]:
-    """Tell for each payment, given by its fields, whether its payer ordered it."""
-    grants = list(map(find_grant, said.tokens))
-    if said.token_indexes and max(said.token_indexes) >= len(grants):
-        raise Unsound("token_indexes: must each refer to a login in the message")
-    noted = zip(said.fingerprints, said.accepted_at_us, said.token_indexes, strict=True)
-    return [
-        is_rightful(each, fingerprint, accepted_at_us, grants[number])
-        for each, (fingerprint, accepted_at_us, number) in zip(fields, noted, strict=True)
-    ]
-
-
-def decisions_from_proto(decides: pb.Decisions) -> list[Decide]:
-    """Return the decisions of a message; raises `nodes.core.soundness.Unsound`."""
-    read = make_all(Decide, *columns_from_proto(decides))
-    require_sound_keys(read)
+def decisions_from_proto(decides: pb.Decisions) -> list[DecisionMessage]:
+    """Return the decisions of a message; raises `nodes.core.validation.ProtocolError`."""
+    read = make_all(DecisionMessage, *columns_from_proto(decides))
+    validate_keys(read)
     return read
 
 
-def snapshot_to_proto(cut: Cut, bank: str) -> pb.BankSnapshot:
+def snapshot_to_proto(cut: LedgerSnapshot, bank: str) -> pb.BankSnapshot:
     """Write the state of the books of ``bank``."""
     totals = [
         pb.SnapshotTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)

@@ -22,7 +22,7 @@ from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
 from nodes.common.retrying import double_wait
 from nodes.core.ledger import Hold
-from nodes.core.soundness import INQUIRY_MAX
+from nodes.core.validation import INQUIRY_MAX
 from nodes.rpc.client_calls import log_calls
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import EventLog

@@ -182,7 +182,7 @@ class Opener:
             if paid_in_minor is None:
                 currency, opening_minor = parse_part(self._path, part)
                 require_kept(currency, self._store.clearing())
-                if self._store.find_unopened(opening_minor):
+                if self._store.missing_accounts(opening_minor):
                     lacking.append(part)
                 paid_in_minor = sum(opening_minor.values())
             opened[key] = paid_in_minor

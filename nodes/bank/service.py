@@ -13,7 +13,7 @@ from nodes.bank.engine import BankEngine
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Account
-from nodes.core.soundness import EPOCH_MAX, Unsound
+from nodes.core.validation import EPOCH_MAX, ProtocolError
 from nodes.rpc.context import Context
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.sqlite.bank import BankStore
@@ -92,7 +92,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             async for request in requests:
                 self._loop.receive(request, answers.put)
                 taken += 1
-        except Unsound as error:
+        except ProtocolError as error:
             raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
         except ValueError as error:
             said = "the columns differ in length"
@@ -106,7 +106,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         """Return what the gateway needs to compare each side's chain with what the other has heard of it."""
         chain = self._store.chain
         link = chain.head_at(min(request.number, EPOCH_MAX))
-        heard = chain.last_heard("gateway")
+        heard = chain.last_checkpoint("gateway")
         posted = self._store.newest_posted()
         return pb.CompareHeadsResponse(
             entry=head_to_proto(link) if link else None,
@@ -172,7 +172,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             )
             for currency, sums in sorted(self._store.sum_accounts().items())
         ]
-        faults = self._store.find_faults()
+        faults = self._store.check_ledger()
         return pb.GetTotalsResponse(
             bank=self.bank, totals=totals, in_doubt=len(self._loop.ledger.holds), discrepancies=faults
         )

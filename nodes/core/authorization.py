@@ -1,43 +1,42 @@
-"""Checks that the payer ordered a debit: exactly this payment, under a login valid when it was accepted.
+"""Payer authorization: the evidence that the payer ordered exactly this payment.
 
-The gateway holds the payers' logins, so a bug in it could ask banks for a payment that nobody
-ordered. Each prepare therefore carries the payer's authority, recorded on arrival before anything
-else touches the payment: the login (a token that the gateway signs only after a password check), a
-fingerprint of the requested fields, and the time. A bank compares it with what it is asked to hold.
+A bug in the gateway could make it ask a bank for a payment that nobody ordered. The gateway therefore
+records three things when a request arrives, before any other code handles it: the payer's token, a
+fingerprint of the requested fields, and the time. Every prepare carries them, and the bank checks them
+in `nodes.bank.authorization`.
 
-The login must be valid when the payment is accepted, not when a bank votes: a login that ends in
-between does not break a payment that has begun.
+The token must be valid when the payment is accepted, not when the bank votes, so a session that expires
+in between does not decline a payment in flight.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
+PaymentFields = tuple[bytes, str, str, str, str, int, str]
+"""(payment id, payer, payer's bank, payee, payee's bank, amount in minor units, currency)."""
 
-class Authority(NamedTuple):
-    """What a payer called with. ``login`` is opaque here; ``accepted_at_us`` is in microseconds since 1970."""
 
-    login: Any
+class PayerAuthorization(NamedTuple):
+    """The evidence that accompanies a prepare. ``accepted_at_us`` is in microseconds since 1970."""
+
+    token: str
     fingerprint: int
     accepted_at_us: int
 
 
-class Grant(NamedTuple):
-    """The content of a genuine login: its user and its validity, in microseconds since 1970."""
+class TokenClaims(NamedTuple):
+    """The user and the validity period of a verified token, in microseconds since 1970."""
 
     user: str
-    from_us: int
-    until_us: int
+    not_before_us: int
+    expires_at_us: int
 
 
-Fields = tuple[bytes, str, str, str, str, int, str]
-"""Payment id, payer, payer's bank, payee, payee's bank, amount in minor units, currency."""
-
-
-def fingerprint(fields: Fields) -> int:
+def fingerprint(fields: PaymentFields) -> int:
     """Return a 32-bit checksum of a payment's fields.
 
-    It guards against mistakes, not forgery: it is unsigned, and anyone who could forge the
-    transmitted one could recompute it. A checksum is enough, at a third of a hash's cost.
+    It detects bugs, not forgery: it is unsigned, so whoever could alter it in transit could also
+    recompute it. A checksum is enough for that, at a third of the cost of a hash.
     """
     payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency = fields
     # No field contains a newline.
@@ -45,14 +44,14 @@ def fingerprint(fields: Fields) -> int:
     return crc32(text.encode(), crc32(payment_id))
 
 
-def is_rightful(fields: Fields, said: int, accepted_at_us: int, grant: Grant | None) -> bool:
-    """Tell whether the payer ordered this payment, under a login that was valid then.
+def is_authorized(fields: PaymentFields, authorization: PayerAuthorization, claims: TokenClaims | None) -> bool:
+    """Return whether the payer ordered this payment with a token that was valid at the time.
 
-    ``said`` is the fingerprint recorded when the payment was accepted, ``grant`` the content of the login.
+    ``claims`` are those of ``authorization.token``, or None if it failed verification.
     """
     return (
-        grant is not None
-        and grant.user == fields[1]
-        and grant.from_us <= accepted_at_us <= grant.until_us
-        and said == fingerprint(fields)
+        claims is not None
+        and claims.user == fields[1]
+        and claims.not_before_us <= authorization.accepted_at_us <= claims.expires_at_us
+        and authorization.fingerprint == fingerprint(fields)
     )

@@ -1,15 +1,18 @@
-"""Tamper evidence: each node's records form a hash chain, with one link per turn that adds records.
+"""Tamper evidence: each node's records form a hash chain, with one chain entry for each committed batch.
 
-A link's hash covers the previous hash and every field of the turn's records. A record that is changed,
-removed, added or moved later shows when the hashes are recomputed. Anyone who can write the file can also
-recompute the whole chain, so nodes tell each other their *heads* now and then, and each records what it
-heard in a link of its own chain. A chain that was truncated or recomputed does not contain the hash that
-others heard: hiding a change takes changing every node. What operators did by hand (an *act*, a line of
-text) gets a link of its own in the same chain. One act, the recovery of the gateway's records
-(`nodes.core.recovery`), skips the numbers of the lost links.
+Identifiers call a chain entry a *link*, to distinguish it from a journal entry. Its hash covers the previous
+hash and every field of the batch's records, so recomputing the hashes reveals any record that was changed,
+removed, inserted or moved.
 
-Hashes are taken over columns, not rows. That is five times cheaper (0.2 us a payment). Newlines separate
-texts here, so no text may contain one; `nodes.core.validation` rejects those on arrival.
+Whoever can write the database can also recompute the whole chain. Nodes therefore exchange their *chain
+heads*, and each stores the other's head in its own chain as a *peer checkpoint*. A truncated or rewritten
+chain no longer matches the checkpoints, so hiding a change requires altering every node.
+
+Each *operator action* is a line of text with its own chain entry. One action, the recovery of the gateway's
+database (`nodes.core.records.Recovery`), skips the numbers of the lost entries.
+
+Records are hashed by column, which is five times cheaper than by row (0.2 us per payment). Newlines separate
+text values, and `nodes.core.validation` rejects text that contains one.
 
 Source: Haber and Stornetta, How to Time-Stamp a Digital Document (1991).
 """
@@ -19,66 +22,106 @@ from hashlib import sha256
 from struct import pack
 from typing import Any, NamedTuple
 
-Record = tuple[Any, ...]
-"""Integers, single-line texts, 16-byte ids; None only if the whole column is None."""
+from nodes.core.models import PAYMENT_ID_BYTES
 
 HASH_BYTES = 32
-_ID_BYTES = 16
+
+Record = tuple[Any, ...]
+"""Integers, single-line strings and payment ids. A value may be None only if its whole column is."""
 
 
-class Head(NamedTuple):
-    """The newest link of a chain: ``hash`` (32 bytes) covers all records up to ``last_sequence``."""
+class ChainEncodingError(Exception):
+    """The records cannot be encoded for hashing, so they were altered after they were written."""
+
+
+class ChainHead(NamedTuple):
+    """A chain entry, and the head of the chain up to it. ``hash`` covers all records up to ``last_sequence``."""
 
     number: int
     last_sequence: int
     hash: bytes
 
 
-class Heard(NamedTuple):
-    """The head that another node reported."""
+class PeerCheckpoint(NamedTuple):
+    """The chain head that another node reported."""
 
     node: str
     number: int
     hash: bytes
 
 
-class Unchainable(Exception):
-    """These records cannot have been chained: somebody changed them."""
+class LinkContent(NamedTuple):
+    """The stored data that a chain entry should cover: ``records`` rows in columns, checkpoints and actions.
+
+    ``follows`` is the number of the preceding entry if a recovery skipped some, otherwise None.
+    """
+
+    columns: Iterable[Sequence[Any]]
+    records: int
+    checkpoints: Sequence[PeerCheckpoint] = ()
+    actions: Sequence[str] = ()
+    follows: int | None = None
 
 
-def begin_chain(node: str) -> Head:
-    """Return the starting point of the chain of ``node`` (a bank's name, or ``gateway``)."""
-    return Head(0, 0, sha256(node.encode()).digest())
+def genesis_head(node: str) -> ChainHead:
+    """Return the head of the empty chain of ``node``, which is a bank's name or ``gateway``."""
+    return ChainHead(0, 0, sha256(node.encode()).digest())
 
 
 def extend_chain(
-    head: Head, records: Sequence[Record], heard: Sequence[Heard] = (), acts: Sequence[str] = ()
-) -> Head:
-    """Return the head after one more link. Raises `Unchainable`."""
-    return extend_by_columns(head, zip(*records, strict=True), len(records), heard, acts)
+    head: ChainHead,
+    records: Sequence[Record],
+    checkpoints: Sequence[PeerCheckpoint] = (),
+    actions: Sequence[str] = (),
+) -> ChainHead:
+    """Return the head after appending one chain entry. Raises `ChainEncodingError`."""
+    return _hash_link(head, LinkContent(zip(*records, strict=True), len(records), checkpoints, actions))
 
 
-def extend_by_columns(
-    head: Head,
-    columns: Iterable[Sequence[Any]],
-    count: int,
-    heard: Sequence[Heard] = (),
-    acts: Sequence[str] = (),
-) -> Head:
-    """Do the same for ``count`` records given as columns."""
+def check_link(previous: ChainHead, link: ChainHead, content: LinkContent) -> str | None:
+    """Recompute the hash of ``link``, which follows ``previous``. Return the mismatch, or None if it is intact."""
+    expected = link.last_sequence - previous.last_sequence
+    covered = f"records {previous.last_sequence + 1} to {link.last_sequence}"
+    if not expected:
+        covered = f"operator actions after record {link.last_sequence}"
+    if previous.number != (link.number - 1 if content.follows is None else content.follows):
+        return f"chain entries {previous.number + 1} to {link.number - 1} are missing"
+    if content.records != expected:
+        return f"{covered}: {content.records} found, {expected} expected (chain entry {link.number})"
+    try:
+        is_intact = _hash_link(previous._replace(number=link.number - 1), content) == link
+    except ChainEncodingError:
+        is_intact = False
+    return None if is_intact else f"{covered} were altered (chain entry {link.number})"
+
+
+def check_checkpoint(checkpoint: PeerCheckpoint, link: ChainHead | None, peer: str) -> str | None:
+    """Compare the checkpoint that ``peer`` has of a chain with that chain's entry of the same number.
+
+    ``link`` is None if the chain has no such entry. Return the mismatch, or None if they agree.
+    """
+    if link is None:
+        return f"its chain was truncated: {peer} has a checkpoint of entry {checkpoint.number}, which is missing"
+    if link.hash != checkpoint.hash:
+        return f"its chain was rewritten: entry {checkpoint.number} does not match the checkpoint at {peer}"
+    return None
+
+
+def _hash_link(head: ChainHead, content: LinkContent) -> ChainHead:
+    columns, count, checkpoints, actions, _ = content
     number, last_sequence = head.number + 1, head.last_sequence + count
     digest = sha256(head.hash)
     try:
-        digest.update(pack("<3q", number, last_sequence, len(heard)))
-        for node, heard_number, heard_hash in heard:
-            digest.update(f"{node}\n{heard_number}\n{heard_hash.hex()}\n".encode())
-        if acts:
-            digest.update(pack("<q", len(acts)) + "".join(f"{act}\n" for act in acts).encode())
+        digest.update(pack("<3q", number, last_sequence, len(checkpoints)))
+        for node, peer_number, peer_hash in checkpoints:
+            digest.update(f"{node}\n{peer_number}\n{peer_hash.hex()}\n".encode())
+        if actions:
+            digest.update(pack("<q", len(actions)) + "".join(f"{action}\n" for action in actions).encode())
         for column in columns:
             digest.update(_encode(column))
-    except Exception as error:
-        raise Unchainable(str(error)) from error
-    return Head(number, last_sequence, digest.digest())
+    except Exception as error:  # A tampered row can hold values of any type.
+        raise ChainEncodingError(str(error)) from error
+    return ChainHead(number, last_sequence, digest.digest())
 
 
 def _encode(column: Sequence[Any]) -> bytes:
@@ -89,45 +132,6 @@ def _encode(column: Sequence[Any]) -> bytes:
         return ("\n".join(column) + "\n").encode()
     if first is None and set(column) == {None}:
         return b""
-    if set(map(len, column)) != {_ID_BYTES}:
-        raise ValueError("an id is not 16 bytes long")
+    if set(map(len, column)) != {PAYMENT_ID_BYTES}:
+        raise ValueError(f"a payment id is not {PAYMENT_ID_BYTES} bytes long")
     return b"".join(column)
-
-
-class Found(NamedTuple):
-    """What a link should cover, as found: a number of ``records`` in columns, heads heard, and acts.
-
-    ``follows`` is the number of the link that it should follow, None for the previous one.
-    """
-
-    columns: Iterable[Sequence[Any]]
-    records: int
-    heard: Sequence[Heard] = ()
-    acts: Sequence[str] = ()
-    follows: int | None = None
-
-
-def find_break(before: Head, link: Head, found: Found) -> str:
-    """Recompute the hash of ``link``, which follows ``before``; describe the difference, empty if none."""
-    wanted = link.last_sequence - before.last_sequence
-    what = f"records {before.last_sequence + 1} to {link.last_sequence}"
-    if not wanted:
-        what = f"operator actions after record {link.last_sequence}"
-    if before.number != (link.number - 1 if found.follows is None else found.follows):
-        return f"links {before.number + 1} to {link.number - 1} of the chain are missing"
-    if found.records != wanted:
-        return f"{what}: {found.records} found, {wanted} expected (link {link.number})"
-    try:
-        is_intact = extend_by_columns(before._replace(number=link.number - 1), *found[:-1]) == link
-    except Unchainable:
-        is_intact = False
-    return "" if is_intact else f"{what} were altered (link {link.number})"
-
-
-def explain_head(heard: Heard, link: Head | None, listener: str) -> str:
-    """Describe how the head that ``listener`` heard differs from the ``link`` of that number; empty if equal."""
-    if link is None:
-        return f"its chain was truncated: {listener} has heard of link {heard.number}, which is missing"
-    if link.hash != heard.hash:
-        return f"its chain was rewritten: link {heard.number} is not the one that {listener} has heard of"
-    return ""

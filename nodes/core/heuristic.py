@@ -1,11 +1,13 @@
-"""What an operator may do about a transaction in doubt: nothing that contradicts the evidence.
+"""Heuristic decisions: an operator resolves an in-doubt transaction, without contradicting any record.
 
-A bank that voted yes waits for the gateway. The gateway has an answer in all cases but one: its records
-are older than the bank's, because they were restored from a copy (the transaction's epoch has not begun
-there) or lost (`nodes.recovery.rebuilding`). Then only people can tell. The gateway records their
-resolution once in its hash chain, with who gave it and why, and with it the decision that it implies
-for the payment. From then on banks and the payer are answered as for any other payment. If the payment
-has another decision already, none is added, and the bank is answered with the resolution itself.
+A bank that voted yes waits for the gateway. The gateway can always answer, unless its database is older
+than the bank's because it was restored from a backup or lost (`nodes.recovery`). Then only an operator can
+decide. The gateway records the *resolution* once in its hash chain, with its author and justification,
+together with the decision that it implies for the payment. Banks and the payer are then answered as for any
+other payment. If the payment already has a decision from another epoch, none is added, and the bank is
+answered from the resolution itself.
+
+Source: X/Open, The XA Specification (1991), for the term.
 """
 
 import json
@@ -13,19 +15,30 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import NamedTuple
 
-from nodes.core.models import Decision, TransactionKey
+from nodes.core.ledger import Entry, Hold, counterparty_bank
+from nodes.core.models import (
+    LOST_MEMO,
+    UNKNOWN_USER,
+    Decision,
+    Outcome,
+    Payment,
+    PaymentKey,
+    Reason,
+    TransactionKey,
+)
 
 WHY_MAX = 200
-HOW = "`cluster indoubt resolve` settles it"
+"""The maximum length of an operator's justification, in characters."""
+
+RESOLVE_HINT = "resolve it with `cluster indoubt resolve`"
 
 
-def is_reason(why: str) -> bool:
-    """Tell whether ``why`` may be recorded: one line, not too long."""
-    return 0 < len(why) <= WHY_MAX and why.isprintable()
+class ResolutionError(Exception):
+    """The transaction cannot be resolved as requested. The message gives the reason."""
 
 
 class Resolution(NamedTuple):
-    """An operator's decision on a transaction: ``who`` made it and ``why``."""
+    """An operator's heuristic decision on a transaction, with ``who`` made it and ``why``."""
 
     payment_id: bytes
     payer: str
@@ -37,67 +50,100 @@ class Resolution(NamedTuple):
 
     @property
     def transaction(self) -> TransactionKey:
-        """The transaction that it settles."""
+        """The transaction that it resolves."""
         return self.payment_id, self.payer, self.epoch
 
     @property
-    def act(self) -> str:
-        """The text that the gateway's chain covers."""
+    def action(self) -> str:
+        """The operator action that the gateway's hash chain covers, as one line of JSON."""
         return json.dumps(["resolve", self.payment_id.hex(), *self[1:3], bool(self.commit), *self[4:]])
 
 
-class State(IntEnum):
-    """The state of a transaction at a bank; the values are those of interbank.v1.TransactionState."""
+class TransactionState(IntEnum):
+    """The state of a transaction at a bank. The values are those of interbank.v1.TransactionState."""
 
     PREPARED = 1
     COMMITTED = 2
     ABORTED = 3
 
 
-class Judgment(NamedTuple):
-    """What the gateway knows about a transaction: ``commit`` is its answer, None if it has none."""
+class InDoubtStatus(NamedTuple):
+    """What the gateway knows about an in-doubt transaction. ``commit`` is None if it has no decision to give."""
 
     commit: bool | None
-    is_open: bool
-    said: str
+    is_in_flight: bool
+    explanation: str
 
 
-def judge(
-    epoch: int, recorded: Decision | None, resolved: bool | None, *, is_open: bool, gateway_epoch: int
-) -> Judgment:
-    """Return what the gateway answers for a transaction of ``epoch``, and on what grounds."""
+def is_valid_justification(why: str) -> bool:
+    """Return whether ``why`` is one printable line of 1 to `WHY_MAX` characters."""
+    return 0 < len(why) <= WHY_MAX and why.isprintable()
+
+
+def in_doubt_status(
+    epoch: int, recorded: Decision | None, resolved: bool | None, *, is_in_flight: bool, gateway_epoch: int
+) -> InDoubtStatus:
+    """Return the status of a transaction of ``epoch``, given its payment's decision and its own resolution."""
     if recorded is not None and recorded.epoch == epoch:
-        return Judgment(recorded.is_committed, False, f"the gateway's decision: {recorded.outcome.name.lower()}")
+        explanation = f"the gateway's decision: {recorded.outcome.name.lower()}"
+        return InDoubtStatus(recorded.is_committed, False, explanation)
     if resolved is not None:
-        return Judgment(resolved, False, f"resolved by an operator: {'commit' if resolved else 'abort'}")
-    if is_open and epoch >= gateway_epoch:
-        return Judgment(None, True, "in flight")
+        return InDoubtStatus(resolved, False, f"resolved by an operator: {'commit' if resolved else 'abort'}")
+    if is_in_flight and epoch >= gateway_epoch:
+        return InDoubtStatus(None, True, "in flight")
     if epoch > gateway_epoch:
-        return Judgment(None, False, f"epoch {epoch} has not begun at the gateway, whose records are older; {HOW}")
-    return Judgment(False, False, f"aborted: epoch {epoch} ended without a decision on it")
+        explanation = f"the gateway has not reached epoch {epoch}, so its database is stale; {RESOLVE_HINT}"
+        return InDoubtStatus(None, False, explanation)
+    return InDoubtStatus(False, False, f"aborted: epoch {epoch} ended without a decision on it")
 
 
-def find_objection(
-    commit: bool, judgment: Judgment, banks: Mapping[str, State | None], recorded: Decision | None = None
-) -> str:
-    """Say why a transaction may not be resolved this way; empty if it may.
+def check_resolution(
+    commit: bool,
+    status: InDoubtStatus,
+    banks: Mapping[str, TransactionState | None],
+    recorded: Decision | None = None,
+) -> None:
+    """Raise `ResolutionError` unless the transaction may be committed, or aborted, by an operator.
 
-    ``banks`` are all banks involved, each with its state of exactly this attempt. If the payment has another
-    decision ``recorded``, the payer was told that one, and it stands unless money has moved already.
+    ``banks`` holds the state of exactly this transaction at each participant. A decision ``recorded`` in
+    another epoch was reported to the payer, so it forbids a commit unless money has already moved.
     """
-    if judgment.is_open:
-        return "it is in flight: the gateway will decide it by itself"
-    if judgment.commit is not None:
-        if judgment.commit is not commit:
-            return f"that contradicts the record ({judgment.said})"
-        return f"there is nothing to resolve ({judgment.said}); `cluster indoubt retry` makes the bank ask again"
+    if status.is_in_flight:
+        raise ResolutionError("it is in flight: the gateway will decide it")
+    if status.commit is not None:
+        if status.commit is not commit:
+            raise ResolutionError(f"that contradicts the record ({status.explanation})")
+        raise ResolutionError(
+            f"there is nothing to resolve ({status.explanation}); `cluster indoubt retry` makes the bank ask again"
+        )
     for bank, state in banks.items():
-        if state is (State.ABORTED if commit else State.COMMITTED):
-            return f"that contradicts the record: {bank} has {state.name.lower()} it"
+        if state is (TransactionState.ABORTED if commit else TransactionState.COMMITTED):
+            raise ResolutionError(f"that contradicts the record: {bank} has {state.name.lower()} it")
         if commit and state is None:
-            return f"{bank} has not voted yes: it cannot be committed there"
-    return (
-        f"that contradicts the record: the payment was {recorded.outcome.name.lower()} in epoch {recorded.epoch}"
-        if commit and recorded is not None and State.COMMITTED not in banks.values()
-        else ""
-    )
+            raise ResolutionError(f"{bank} has not voted yes: it cannot be committed there")
+    if commit and recorded is not None and TransactionState.COMMITTED not in banks.values():
+        outcome = recorded.outcome.name.lower()
+        raise ResolutionError(f"that contradicts the record: the payment was {outcome} in epoch {recorded.epoch}")
+
+
+def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Decision:
+    """Return the decision that a resolution implies. The coordinator assigns its sequence.
+
+    ``holds`` has what one or both banks have held or posted for exactly that transaction, by bank.
+    """
+    payment = infer_payment(resolution.transaction[:2], holds)
+    outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
+    created_at_us = min(resolution.at_us, *(hold.at_us for hold in holds.values()))
+    return Decision(0, resolution.epoch, payment, *outcome, created_at_us, resolution.at_us)
+
+
+def infer_payment(key: PaymentKey, records: Mapping[str, Entry | Hold]) -> Payment:
+    """Reconstruct a payment from its banks' records, by bank.
+
+    The memo is `LOST_MEMO`. The payee is `UNKNOWN_USER` without a record from the payee's bank.
+    """
+    bank, first = next(iter(records.items()))
+    payer_bank = counterparty_bank(first.debit_account) or bank
+    payee_bank = counterparty_bank(first.credit_account) or bank
+    payee = records[payee_bank].credit_account if payee_bank in records else UNKNOWN_USER
+    return Payment(*key, payer_bank, payee, payee_bank, first.amount_minor, first.currency, LOST_MEMO)

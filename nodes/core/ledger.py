@@ -1,22 +1,23 @@
-"""A bank's books: accounts, holds on them, and the journal that the balances add up from.
+"""A bank's ledger: accounts, holds, and the double-entry journal from which the balances derive.
 
-Double entry: a journal entry debits one account and credits another by the same amount, so
-all accounts of a bank always sum to zero. Besides its customers' accounts (``alice``) a
-bank keeps one clearing account per other bank and currency (``@ICICI/INR``: what it owes
-that bank; negative if that bank owes it), and one for money paid in from outside
-(``@paid-in/INR``). Across all banks the clearing accounts sum to zero once nothing is in
-flight; settlement pays out their balances.
+A journal entry debits one account and credits another by the same amount, so a bank's accounts always sum
+to zero. There are three kinds of account:
 
-A balance is credits minus debits. A *hold* reserves an amount for a transaction: neither account
-can use it until the decision. Two sums per account guard the limits:
+    alice           a customer's account
+    @ICICI/INR      a clearing account: what this bank owes ICICI, negative if ICICI owes it
+    @paid-in/INR    the source of money paid in from outside the cluster
 
-    available = posted - held            never below zero for a customer, or -`BALANCE_MAX` for others
-    ceiling   = posted + incoming        never above `BALANCE_MAX`
+Across all banks, the clearing accounts sum to zero when nothing is in flight.
 
-Posting a hold therefore cannot fail. Holds are sums, not locks: any number of transactions may
-hold money of one account, and only a lack of funds can stop them.
+A balance is credits minus debits. A *hold* reserves an amount for a transaction, and neither account can
+spend it until the decision. Placing a hold checks two limits, so posting it cannot fail:
 
-Source: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
+    posted - held       at least zero for a customer, and at least -`BALANCE_MAX` otherwise
+    posted + incoming   at most `BALANCE_MAX`
+
+Holds are sums, not locks: any number of transactions can hold money of one account at the same time.
+
+Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -27,11 +28,11 @@ from typing import NamedTuple
 from nodes.core.models import Outcome, PaymentKey, Reason
 
 BALANCE_MAX = 2**63 - 1
-"""The largest balance, in minor units, that a database can store."""
+"""The largest balance that a database can store, in minor units."""
 
 
 class Account:
-    """One account's sums in minor units. ``is_customer``: it belongs to a user and may not go below zero."""
+    """One account's sums, in minor units. A customer's account cannot be overdrawn."""
 
     __slots__ = ("currency", "held", "incoming", "is_customer", "name", "posted")
 
@@ -45,7 +46,7 @@ class Account:
 
     @property
     def available(self) -> int:
-        """What can be spent."""
+        """The amount that can be spent."""
         return self.posted - self.held
 
 
@@ -68,10 +69,10 @@ class Hold(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """How a transaction ended at this bank; written once.
+    """A journal entry: the outcome of a transaction at this bank, written once.
 
-    If committed, it is a journal entry in the sense of double entry. If declined, it moved
-    nothing; ``reason`` is set if this bank refused.
+    A committed entry moves the amount. A declined entry moves nothing, and has a ``reason`` if this bank
+    voted no.
     """
 
     payment_id: bytes
@@ -86,8 +87,8 @@ class Entry(NamedTuple):
     at_us: int
 
 
-class Changes(NamedTuple):
-    """A turn's changes to the books, to be written in one transaction."""
+class LedgerChanges(NamedTuple):
+    """The changes of one batch, to be committed in one database transaction."""
 
     accounts: list[Account]
     holds: list[Hold]
@@ -96,58 +97,71 @@ class Changes(NamedTuple):
 
 
 class Ledger:
-    """The part of a bank's books that is in memory: all holds, some accounts.
+    """The in-memory part of a ledger: all holds, a cache of accounts, and the changes of the current batch.
 
-    Other accounts are loaded when a turn needs them, through ``find_account``, which returns the
-    account on disk, or None.
+    On a cache miss, ``load_account`` returns the stored account, or None if it does not exist.
     """
 
     _CACHED_ACCOUNTS_MAX = 100_000
 
-    def __init__(self, find_account: Callable[[str], Account | None], holds: Iterable[Hold] = ()) -> None:
+    def __init__(self, load_account: Callable[[str], Account | None], holds: Iterable[Hold] = ()) -> None:
         self.holds: dict[PaymentKey, Hold] = {hold.key: hold for hold in holds}
-        self._find_account = find_account
+        self._load_account = load_account
         self._accounts: dict[str, Account] = {}
         self._changed: dict[str, Account] = {}
-        self._held: dict[PaymentKey, Hold] = {}
+        self._placed: dict[PaymentKey, Hold] = {}
         self._released: list[PaymentKey] = []
         self._entries: list[Entry] = []
 
     def account(self, name: str) -> Account | None:
-        """Return the account, or None if there is none of this name."""
+        """Return the account, or None if it does not exist."""
         account = self._accounts.get(name) or self._changed.get(name)
         if account is None:
-            account = self._find_account(name)
+            account = self._load_account(name)
             if account is not None:
                 self._accounts[name] = account
         return account
 
-    def find_side(self, name: str, currency: str) -> Account | None:
-        """Return an account that a payment touches; a missing clearing account is created by its first hold."""
+    def payment_account(self, name: str, currency: str) -> Account | None:
+        """Return an account for a new hold. A missing clearing account is created by its first hold."""
         account = self._accounts.get(name) or self.account(name)
         return Account(name, currency) if account is None and name.startswith("@") else account
 
-    def promise(self, hold: Hold, debit: Account, credit: Account) -> None:
-        """Place a hold; the caller has checked the funds."""
+    def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
+        """Reserve the amount. The caller has checked the limits of both accounts."""
         payment_id, payer, _, debit_name, credit_name, amount_minor, _, _ = hold
         debit.held += amount_minor
         credit.incoming += amount_minor
         self._changed[debit_name] = debit
         self._changed[credit_name] = credit
         key = payment_id, payer
-        self.holds[key] = self._held[key] = hold
+        self.holds[key] = self._placed[key] = hold
 
     def release(self, hold: Hold) -> None:
-        """Release a hold without moving money."""
-        self._end(hold, 0)
+        """Remove a hold without moving money."""
+        self._end_hold(hold, 0)
 
     def post(self, hold: Hold) -> None:
-        """Turn a hold into posted amounts."""
-        self._end(hold, hold.amount_minor)
+        """Remove a hold and move its amount."""
+        self._end_hold(hold, hold.amount_minor)
 
-    def _end(self, hold: Hold, posted_minor: int) -> None:
+    def record(self, entry: Entry) -> None:
+        """Append an entry to the journal."""
+        self._entries.append(entry)
+
+    def take_changes(self) -> LedgerChanges:
+        """End the batch and return its changes. Commit them before sending any message that depends on them."""
+        accounts, holds = list(self._changed.values()), list(self._placed.values())
+        changes = LedgerChanges(accounts, holds, self._released, self._entries)
+        self._accounts |= self._changed
+        self._changed, self._placed, self._released, self._entries = {}, {}, [], []
+        if len(self._accounts) > self._CACHED_ACCOUNTS_MAX:
+            self._accounts = {}
+        return changes
+
+    def _end_hold(self, hold: Hold, posted_minor: int) -> None:
         payment_id, payer, _, debit_name, credit_name, amount_minor, _, _ = hold
-        debit, credit = self._held_account(debit_name), self._held_account(credit_name)
+        debit, credit = self._require_account(debit_name), self._require_account(credit_name)
         debit.held -= amount_minor
         debit.posted -= posted_minor
         credit.incoming -= amount_minor
@@ -156,23 +170,11 @@ class Ledger:
         self._changed[credit_name] = credit
         key = payment_id, payer
         del self.holds[key]
-        if self._held.pop(key, None) is None:
+        # A hold that was placed in this batch never reaches the database.
+        if self._placed.pop(key, None) is None:
             self._released.append(key)
 
-    def record(self, entry: Entry) -> None:
-        """Add to the journal."""
-        self._entries.append(entry)
-
-    def take_changes(self) -> Changes:
-        """End the turn; return what must be durable before any message that depends on it is sent."""
-        changes = Changes(list(self._changed.values()), list(self._held.values()), self._released, self._entries)
-        self._accounts |= self._changed
-        self._changed, self._held, self._released, self._entries = {}, {}, [], []
-        if len(self._accounts) > self._CACHED_ACCOUNTS_MAX:
-            self._accounts = {}
-        return changes
-
-    def _held_account(self, name: str) -> Account:
+    def _require_account(self, name: str) -> Account:
         account = self._accounts.get(name) or self.account(name)
         assert account is not None, f"a hold names the account {name}, which does not exist"
         return account
@@ -180,60 +182,61 @@ class Ledger:
 
 @lru_cache(maxsize=4096)
 def clearing_account(bank: str, currency: str) -> str:
-    """Name the account that tracks what is owed to ``bank``."""
+    """Return the name of the account that tracks what is owed to ``bank``."""
     return f"@{bank}/{currency}"
 
 
-def find_other_bank(account: str) -> str:
-    """Return the bank that a clearing account is for; empty for any other account."""
-    return account[1:].partition("/")[0] if account.startswith("@") and not account.startswith("@paid-in/") else ""
-
-
 def paid_in_account(currency: str) -> str:
-    """Name the account that is debited for money from outside."""
+    """Return the name of the account that is debited for money from outside the cluster."""
     return f"@paid-in/{currency}"
 
 
-def compare_accounts(
+def counterparty_bank(account: str) -> str:
+    """Return the bank that a clearing account refers to, or an empty string for any other account."""
+    return account[1:].partition("/")[0] if account.startswith("@") and not account.startswith("@paid-in/") else ""
+
+
+def check_accounts(
     accounts: Iterable[Account],
     holds: Iterable[Hold],
-    folded: Mapping[str, int] | None,
-    others: Mapping[str, int] = MappingProxyType({}),
+    journal_balances: Mapping[str, int] | None,
+    omitted_totals: Mapping[str, int] = MappingProxyType({}),
 ) -> Iterator[str]:
-    """Compare a bank's accounts with its holds, with each other, and with the balances that its journal gives.
+    """Yield each discrepancy between a bank's accounts, its holds and its journal.
 
-    Yields one line per difference. ``folded`` is None to leave the journal out. ``others`` has, by currency,
-    the sum of accounts that are left out because they have no holds.
+    ``journal_balances`` holds each account's balance according to the journal, or is None to skip that
+    comparison. Accounts without holds may be omitted if ``omitted_totals`` holds their sum, by currency.
     """
-    promised = _fold_holds(holds)
-    missing = {*promised, *(folded or ())}
-    sums = dict(others)
+    reserved = _sum_holds(holds)
+    missing = {*reserved, *(journal_balances or ())}
+    totals = dict(omitted_totals)
     for account in accounts:
         name = account.name
         missing.discard(name)
-        sums[account.currency] = sums.get(account.currency, 0) + account.posted
+        totals[account.currency] = totals.get(account.currency, 0) + account.posted
         if not account.is_customer and not name.endswith(f"/{account.currency}"):
             yield f"account {name} is in {account.currency}"
-        found = account.posted, account.held, account.incoming
-        wanted = account.posted if folded is None else folded.get(name, 0), *promised.get(name, (0, 0))
-        if found != wanted:
+        actual = account.posted, account.held, account.incoming
+        balance = account.posted if journal_balances is None else journal_balances.get(name, 0)
+        expected = balance, *reserved.get(name, (0, 0))
+        if actual != expected:
             yield (
-                f"account {name} has posted, held, incoming {found[0]}, {found[1]}, {found[2]};"
-                f" journal and holds give {wanted[0]}, {wanted[1]}, {wanted[2]}"
+                f"account {name} has posted, held, incoming {actual[0]}, {actual[1]}, {actual[2]};"
+                f" journal and holds give {expected[0]}, {expected[1]}, {expected[2]}"
             )
     for name in sorted(missing):
         yield f"account {name} is missing, but the journal or a hold names it"
-    for currency, posted in sums.items():
+    for currency, posted in totals.items():
         if posted:
             yield f"the accounts in {currency} sum to {posted}, not to 0"
 
 
-def _fold_holds(holds: Iterable[Hold]) -> dict[str, tuple[int, int]]:
-    """Return what each account has reserved, outgoing and incoming: (held, incoming)."""
-    promised: dict[str, tuple[int, int]] = {}
+def _sum_holds(holds: Iterable[Hold]) -> dict[str, tuple[int, int]]:
+    """Return (held, incoming) for each account."""
+    reserved: dict[str, tuple[int, int]] = {}
     for hold in holds:
-        held, incoming = promised.get(hold.debit_account, (0, 0))
-        promised[hold.debit_account] = held + hold.amount_minor, incoming
-        held, incoming = promised.get(hold.credit_account, (0, 0))
-        promised[hold.credit_account] = held, incoming + hold.amount_minor
-    return promised
+        held, incoming = reserved.get(hold.debit_account, (0, 0))
+        reserved[hold.debit_account] = held + hold.amount_minor, incoming
+        held, incoming = reserved.get(hold.credit_account, (0, 0))
+        reserved[hold.credit_account] = held, incoming + hold.amount_minor
+    return reserved

@@ -1,8 +1,8 @@
-"""What the gateway and the banks send each other and record, as plain tuples.
+"""The messages and records that the gateway and the banks exchange.
 
-A *payment* is what a client asked for. A *transaction* is one attempt of the gateway to carry it
-out: (payment id, payer, epoch). Clients choose payment ids, which are unique only per user. The
-payer is therefore part of every key, and one user's ids never collide with another's.
+A *payment* is what a client requested. A *transaction* is one attempt of the gateway to execute it,
+identified by (payment id, payer, epoch). The payment id is the client's idempotency key. It is unique
+only per user, so the payer is part of every key.
 """
 
 from collections.abc import Iterable
@@ -10,35 +10,35 @@ from enum import IntEnum
 from itertools import repeat
 from typing import Any, NamedTuple, TypeVar
 
-from nodes.core.authorization import Authority
+from nodes.core.authorization import PayerAuthorization, PaymentFields
 
-Row = TypeVar("Row", bound=tuple[Any, ...])
+RecordType = TypeVar("RecordType", bound=tuple[Any, ...])
+
+PAYMENT_ID_BYTES = 16
 
 PaymentKey = tuple[bytes, str]
-"""(payment id of 16 bytes, paying user)."""
+"""(payment id, payer)."""
 
 TransactionKey = tuple[bytes, str, int]
-"""(payment id, payer, epoch of the gateway that makes the attempt)."""
+"""(payment id, payer, epoch of the gateway that made the attempt)."""
 
+LOST_MEMO = "\x7f"
+"""The memo of a payment recovered from the banks' ledgers, which store no memos. It is not a valid memo."""
+
+UNKNOWN_USER = "?"
+"""The payee of a recovered decline whose payee no ledger names. It is not a valid user name."""
 
 make = tuple.__new__
-"""Builds one of the named tuples below from its fields, like `_make` at half the cost; runs for each payment."""
+"""``make(Record, fields)`` builds a named tuple at half the cost of its constructor, for the payment path."""
 
 
-def make_all(kind: type[Row], *columns: Iterable[Any]) -> list[Row]:
-    """Make one ``kind`` per row of a table given by its columns; raises ValueError if their lengths differ."""
+def make_all(kind: type[RecordType], *columns: Iterable[Any]) -> list[RecordType]:
+    """Build one ``kind`` for each row of ``columns``. Raises ValueError if the columns differ in length."""
     return list(map(make, repeat(kind), zip(*columns, strict=True)))
 
 
-LOST_MEMO = "\x7f"
-"""The memo of a payment rebuilt from its banks' books, which keep no memos; no real memo has this value."""
-
-UNKNOWN_USER = "?"
-"""The payee of a declined payment rebuilt from books that do not name one; no user has this name."""
-
-
 class Outcome(IntEnum):
-    """The state of a payment; the values are those of interbank.v1.Outcome."""
+    """The state of a payment. The values are those of interbank.v1.Outcome."""
 
     PENDING = 1
     COMMITTED = 2
@@ -46,7 +46,7 @@ class Outcome(IntEnum):
 
 
 class Reason(IntEnum):
-    """Why a payment was declined; the values are those of interbank.v1.DeclineReason."""
+    """Why a payment was declined. The values are those of interbank.v1.DeclineReason."""
 
     NONE = 0
     INSUFFICIENT_FUNDS = 1
@@ -60,7 +60,7 @@ class Reason(IntEnum):
 
 
 class VoteKind(IntEnum):
-    """A bank's answer to a prepare; the values are those of interbank.v1.VoteKind."""
+    """A bank's response to a prepare. The values are those of interbank.v1.VoteKind."""
 
     YES = 1
     NO = 2
@@ -69,7 +69,7 @@ class VoteKind(IntEnum):
 
 
 class Payment(NamedTuple):
-    """What a client asked for, parsed and well-formed. Two payments are the same if all fields are equal."""
+    """A validated payment request. A retry is the same payment only if all fields are equal."""
 
     payment_id: bytes
     payer: str
@@ -82,23 +82,23 @@ class Payment(NamedTuple):
 
     @property
     def key(self) -> PaymentKey:
-        """The key that identifies the payment."""
+        """The idempotency key, scoped to the payer."""
         return self.payment_id, self.payer
 
     @property
     def banks(self) -> tuple[str, ...]:
-        """The participants: both banks, or the one that has both accounts."""
+        """The participants: two banks, or one if it has both accounts."""
         if self.payer_bank == self.payee_bank:
             return (self.payer_bank,)
         return self.payer_bank, self.payee_bank
 
     def may_involve(self, bank: str) -> bool:
-        """Tell whether a bank may hold money for it; the record of a rebuilt decline may lack one of its banks."""
+        """Return whether ``bank`` may have a hold for this payment. A recovered decline may omit a bank."""
         return bank in self.banks or self.payee == UNKNOWN_USER
 
 
 class Decision(NamedTuple):
-    """The gateway's record of how a payment ended; written once. ``sequence`` increases without gaps."""
+    """The gateway's record of a payment's outcome, written once. ``sequence`` increases without gaps."""
 
     sequence: int
     epoch: int
@@ -115,11 +115,7 @@ class Decision(NamedTuple):
 
 
 class Prepare(NamedTuple):
-    """Gateway to bank: promise your part of this transaction, or refuse.
-
-    At the gateway it carries the payer's ``authority``. A bank checks that
-    (`nodes.core.authorization`) and stores the result in ``is_rightful``.
-    """
+    """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``authorization`` is missing."""
 
     payment_id: bytes
     payer: str
@@ -129,21 +125,17 @@ class Prepare(NamedTuple):
     payee_bank: str
     amount_minor: int
     currency: str
-    authority: Authority | None = None
-    is_rightful: bool = True
+    authorization: PayerAuthorization | None = None
 
-
-class Decide(NamedTuple):
-    """Gateway to bank: the decision."""
-
-    payment_id: bytes
-    payer: str
-    epoch: int
-    commit: bool
+    @property
+    def payment_fields(self) -> PaymentFields:
+        """The fields that the payer's authorization must cover."""
+        payment_id, payer, _, payer_bank, payee, payee_bank, amount_minor, currency, _ = self
+        return payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency
 
 
 class Vote(NamedTuple):
-    """Bank to gateway: the durable answer to a prepare."""
+    """Bank to gateway: the durable response to a prepare."""
 
     payment_id: bytes
     payer: str
@@ -152,11 +144,20 @@ class Vote(NamedTuple):
     reason: Reason
 
 
-class Contradiction(NamedTuple):
-    """Two records that cannot both be true; an alarm for the operator. Nothing was changed."""
+class DecisionMessage(NamedTuple):
+    """Phase two, gateway to bank: commit or abort the transaction."""
 
     payment_id: bytes
     payer: str
     epoch: int
-    said: str
+    commit: bool
+
+
+class Contradiction(NamedTuple):
+    """An alarm for the operator: what was ``received`` from a peer conflicts with what is ``recorded``."""
+
+    payment_id: bytes
+    payer: str
+    epoch: int
+    received: str
     recorded: str

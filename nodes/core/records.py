@@ -1,58 +1,138 @@
-"""What an auditor reads from each node, from its file or over the network: plain values, and streams of records.
+"""A node's records in the form that audit and recovery use, whether read from a file or over the network.
 
-Streams are read several times, so they are functions that start over on each call. They yield records in
-pages of columns: a node has millions of records, and comparing, hashing and scanning whole columns costs
-a fraction of what rows cost. Records altered by hand may hold anything, so numbers are kept as found,
-not converted to enums.
+Records are read several times, so each stream is a function that starts again when called. It yields pages
+of columns: a node has millions of records, and comparing and hashing columns costs a fraction of what rows
+cost. Tampered records can hold any value, so numbers are not converted to enums.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import json
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Self
 
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, Outcome, Payment, PaymentKey
-from nodes.core.recovery import Recovery
 
-Row = tuple[Any, ...]
-"""A record as stored in the node's table; its sequence comes first."""
+GATEWAY = "gateway"
+"""The node name of the gateway. It is not a valid bank name."""
 
-Page = Sequence[Sequence[Any]]
-"""One to a few thousand records, ordered by sequence: the columns of the node's table."""
+RECORDS_LOST = "nothing: the gateway's records of it were lost"
+"""The ``recorded`` text of a `Contradiction` that marks a transaction as needing a heuristic decision."""
 
 RECORDS_PAGE = 4000
-"""How many records a node returns at once; both requests and replies use this number."""
+"""The number of records that an auditor requests, and a node returns, at a time."""
+
+Row = tuple[Any, ...]
+"""A record as stored in the node's table, starting with its sequence."""
+
+Page = Sequence[Sequence[Any]]
+"""The columns of one to a few thousand records, ordered by sequence."""
 
 Pages = Callable[[], Iterator[Page]]
-"""Starts over and yields all records."""
+"""Yields all records, from the beginning on each call."""
+
+
+# -- recovery -------------------------------------------------------------------
+
+
+class Recovery(NamedTuple):
+    """The operator action that lets ``node`` serve again after its database was rebuilt (`nodes.recovery`).
+
+    It is entry ``link`` of the gateway's hash chain, and follows entry ``follows``. It supersedes the peer
+    checkpoints of the node's old chain, which ``heads`` lists by bank in the form of `encode_checkpoints`.
+
+    For the gateway, ``link`` is above every checkpoint that a bank has. For a bank, the same chain entry
+    checkpoints its new chain: the gateway trusts a rebuilt ledger on an operator's word, never on the bank's.
+    """
+
+    link: int
+    follows: int
+    who: str
+    why: str
+    at_us: int
+    heads: str
+    node: str = GATEWAY
+
+    @property
+    def action(self) -> str:
+        """The operator action that the gateway's hash chain covers, as one line of JSON."""
+        return json.dumps(["recover", *self])
+
+    @property
+    def summary(self) -> str:
+        """What was rebuilt, and from what."""
+        if self.node == GATEWAY:
+            return "the gateway's database was rebuilt from the banks' ledgers"
+        return f"{self.node}'s ledger was rebuilt from the gateway's decisions"
+
+    def superseded(self) -> dict[str, PeerCheckpoint]:
+        """Return the superseded checkpoints, by bank."""
+        heads = json.loads(self.heads)
+        return {node: PeerCheckpoint(node, number, bytes.fromhex(hash_)) for node, number, hash_ in heads}
+
+    def check_checkpoint(self, bank: str, checkpoint: PeerCheckpoint) -> str | None:
+        """Return an error if this recovery did not supersede a checkpoint that ``bank`` has of the old chain."""
+        newest = self.superseded().get(bank)
+        if newest is not None and (checkpoint.number < newest.number or checkpoint.hash == newest.hash):
+            return None
+        return (
+            f"{bank} has a checkpoint of entry {checkpoint.number},"
+            f" which the recovery by {self.who} did not supersede"
+        )
+
+
+class RebuiltRecords(NamedTuple):
+    """The gateway's lost records, as reconstructed from the banks' ledgers."""
+
+    decisions: Iterable[Decision]
+    """Oldest first, with sequences that continue the gateway's. It can be iterated once."""
+    ended: Counter[Outcome]
+    """The number of decisions by outcome. It is complete once ``decisions`` is exhausted."""
+    unknown: Sequence[Contradiction]
+    """The transactions that need a heuristic decision."""
+    epoch: int
+    """The newest epoch that any bank has seen."""
+
+
+def last_gateway_recovery(recoveries: Sequence[Recovery]) -> Recovery | None:
+    """Return the newest recovery of the gateway's database, or None. ``recoveries`` are oldest first."""
+    return next((recovery for recovery in reversed(recoveries) if recovery.node == GATEWAY), None)
+
+
+def encode_checkpoints(checkpoints: Iterable[PeerCheckpoint]) -> str:
+    """Encode checkpoints as one line of JSON, for `Recovery.heads`."""
+    return json.dumps([[node, number, hash_.hex()] for node, number, hash_ in sorted(checkpoints)])
+
+
+# -- the records of each node ---------------------------------------------------
 
 
 class Chain(NamedTuple):
-    """A node's chain: its links, oldest first, and what they cover besides records, each with its link number."""
+    """A node's hash chain, oldest entry first. Each checkpoint and action comes with its entry's number."""
 
-    links: Callable[[], Iterator[Head]]
-    heard: Callable[[], Iterator[tuple[int, Heard]]]
-    """Ordered by link. There is one per node every five seconds, too many in a year to hold in memory."""
-    acts: Sequence[tuple[int, str]] = ()
+    links: Callable[[], Iterator[ChainHead]]
+    checkpoints: Callable[[], Iterator[tuple[int, PeerCheckpoint]]]
+    """A stream, because a node stores one for each peer every five seconds."""
+    actions: Sequence[tuple[int, str]] = ()
     jumps: Mapping[int, int] = MappingProxyType({})
-    """For each link of a recovery, the link that it follows."""
+    """For the chain entry of each recovery, the number of the entry that it follows."""
 
-    def newest(self) -> Head | None:
-        """Return the newest link, None if there is none. Reads the whole chain."""
+    def newest(self) -> ChainHead | None:
+        """Return the chain head, or None if the chain is empty. This reads the whole chain."""
         return next(iter(deque(self.links(), maxlen=1)), None)
 
-    def with_acts(self, resolutions: Sequence[tuple[int, Resolution]], recoveries: Sequence[Recovery]) -> Self:
-        """Return the chain with the operators' acts, each in its link."""
-        acts = [(link, resolution.act) for link, resolution in resolutions]
-        acts += [(recovery.link, recovery.act) for recovery in recoveries]
-        return self._replace(acts=acts, jumps={recovery.link: recovery.follows for recovery in recoveries})
+    def with_actions(self, resolutions: Sequence[tuple[int, Resolution]], recoveries: Sequence[Recovery]) -> Self:
+        """Return the chain with the gateway's operator actions added."""
+        actions = [(link, resolution.action) for link, resolution in resolutions]
+        actions += [(recovery.link, recovery.action) for recovery in recoveries]
+        return self._replace(actions=actions, jumps={recovery.link: recovery.follows for recovery in recoveries})
 
 
 class GatewayRecords(NamedTuple):
-    """The gateway's records: its decisions (`read_decision` parses a row), and more."""
+    """The contents of the gateway's database. `decision_from_row` parses the rows of ``decisions``."""
 
     epoch: int
     decisions: Pages
@@ -60,24 +140,24 @@ class GatewayRecords(NamedTuple):
     resolutions: Sequence[Resolution]
     chain: Chain
     recoveries: Sequence[Recovery] = ()
-    faults: Sequence[str] = ()
-    """What is wrong with the file that the records were read from."""
+    file_errors: Sequence[str] = ()
+    """Damage found in the file that the records were read from."""
 
 
 class BankRecords(NamedTuple):
-    """A bank's records: its journal (`read_entry` parses a row), accounts and holds."""
+    """The contents of a bank's ledger. `entry_from_row` parses the rows of ``entries``."""
 
     name: str
     accounts: Sequence[Account]
     holds: Sequence[Hold]
     entries: Pages
     chain: Chain
-    faults: Sequence[str] = ()
-    """What is wrong with the file that the records were read from."""
+    file_errors: Sequence[str] = ()
+    """Damage found in the file that the records were read from."""
 
 
-class Told(NamedTuple):
-    """What a client was told about a payment: an outcome, or None if it was never sent or never accepted."""
+class ClientReceipt(NamedTuple):
+    """The outcome that a client received. It is None if the payment was never sent or never accepted."""
 
     key: PaymentKey
     payer_account: str
@@ -87,17 +167,17 @@ class Told(NamedTuple):
     outcome: Outcome | None
 
 
-def read_decision(row: Row) -> Decision:
-    """Parse a row of the gateway's table."""
+def decision_from_row(row: Row) -> Decision:
+    """Parse a row of the gateway's decision table."""
     sequence, epoch, *payment, outcome, reason, created_at_us, decided_at_us = row
     return Decision(sequence, epoch, Payment(*payment), outcome, reason, created_at_us, decided_at_us)
 
 
-def read_entry(row: Row) -> Entry:
-    """Parse a row of a bank's table."""
+def entry_from_row(row: Row) -> Entry:
+    """Parse a row of a bank's journal."""
     return Entry(*row[1:])
 
 
-def read_payments(page: Page) -> list[Entry]:
-    """Parse a page of a bank's table, without the openings of accounts."""
-    return [read_entry(row) for row in zip(*page, strict=True) if row[1] is not None]
+def payment_entries(page: Page) -> list[Entry]:
+    """Parse a page of a bank's journal, skipping opening balances."""
+    return [entry_from_row(row) for row in zip(*page, strict=True) if row[1] is not None]

@@ -1,8 +1,7 @@
-"""Net positions between banks: what they owe each other, read from their own clearing accounts.
+"""Settlement: the net positions between banks, read from their clearing accounts.
 
-Once all banks have carried out the same decisions, what one bank says it owes another equals
-what the other says it is owed, so all positions sum to zero. If they do not, a payment was
-posted at one bank and not at the other.
+Once all banks have applied the same decisions, what one bank owes another equals what the other is owed,
+so the positions sum to zero. Otherwise a payment was posted at only one of its banks.
 """
 
 from collections import Counter
@@ -11,7 +10,7 @@ from typing import NamedTuple
 
 
 class Clearing(NamedTuple):
-    """One bank's own accounts in one currency: money paid in, and what it owes each other bank."""
+    """One bank's position in one currency, in minor units: money paid in, and what it owes each other bank."""
 
     paid_in: int
     due_to: Mapping[str, int]
@@ -21,8 +20,8 @@ Positions = Mapping[str, Mapping[str, Clearing]]
 """By bank, then by currency."""
 
 
-def find_imbalances(positions: Positions) -> list[str]:
-    """Report each pair of banks whose clearing accounts do not mirror each other, and the difference."""
+def check_positions(positions: Positions) -> list[str]:
+    """Return an error for each pair of banks whose clearing accounts do not mirror each other."""
     owed: dict[tuple[str, str, str], int] = {}
     for bank, currencies in positions.items():
         for currency, clearing in currencies.items():
@@ -37,16 +36,16 @@ def find_imbalances(positions: Positions) -> list[str]:
 
 
 def subtract(later: Positions, earlier: Positions) -> dict[str, dict[str, Clearing]]:
-    """Return the change between two moments; whatever is missing at one of them was zero then.
+    """Return the change between two snapshots. A position that one of them lacks counts as zero.
 
-    The later one may have less than the earlier one: a backup restored in between knows only older payments.
+    ``later`` can lack positions too, if a backup was restored in between.
     """
-    nothing = Clearing(0, {})
+    zero = Clearing(0, {})
     change: dict[str, dict[str, Clearing]] = {}
     for bank in {**later, **earlier}:
         after, before = later.get(bank, {}), earlier.get(bank, {})
         change[bank] = {
-            currency: _subtract(after.get(currency, nothing), before.get(currency, nothing))
+            currency: _subtract(after.get(currency, zero), before.get(currency, zero))
             for currency in {**after, **before}
         }
     return change

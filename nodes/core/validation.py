@@ -1,110 +1,181 @@
-"""What is wrong with a request's fields, checked before the request is processed.
+"""Input validation, which runs before any rule sees a client's request or a peer's message.
 
-A violation is (field, description) as in google.rpc.BadRequest. Users' texts are checked
-against an allowlist, not sanitized: a text rejected here is never stored.
+The rules assume valid names, 16-byte payment ids and positive amounts. Text is checked against an allowlist
+and never sanitized, so rejected text is never stored.
 """
 
 import re
 import unicodedata
 from binascii import unhexlify
+from collections.abc import Iterable, Sequence
+from operator import eq
 
-from interbank.money import EXPONENTS, PAYMENT_MAX
-from interbank.names import split_account
+from interbank.money import AMOUNT_MAX, EXPONENTS, PAYMENT_MAX
+from interbank.names import BANK_NAME_RULE, USER_NAME_RULE, is_bank_name, is_user_name, split_account
 from interbank.sanitize import JOINERS
-from nodes.core.models import Payment, make
-
-Violation = tuple[str, str]
-"""(field as named in the request, what is wrong and what is expected)."""
+from nodes.core.models import PAYMENT_ID_BYTES, DecisionMessage, Payment, Prepare, TransactionKey, make
 
 MEMO_MAX = 140
+"""The maximum length of a memo, in characters."""
 
-_NOT_IN_ONE_LINE = frozenset({"Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp"})
+EPOCH_MAX = 2**63 - 1
+"""The largest epoch that a database can store."""
+
+IN_DOUBT_MAX = 20_000
+"""The most in-doubt transactions that a bank lists when its stream opens. It inquires about the rest later."""
+
+INQUIRY_MAX = 1000
+"""The most transactions in one inquiry."""
+
+FieldViolation = tuple[str, str]
+"""(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
+
+_CONTROL_CATEGORIES = frozenset({"Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp"})
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-_NIL = "00000000-0000-0000-0000-000000000000"
+_NIL_UUID = "00000000-0000-0000-0000-000000000000"
+_PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
+
+_CACHED_USERS_MAX = 100_000
+_valid_users: set[str] = set()
+"""A cache of names that passed `is_user_name`. One set difference checks a whole column against it."""
 
 
-class Malformed(Exception):
-    """The request is rejected; ``violations`` lists everything that is wrong."""
+class ValidationError(Exception):
+    """A client's request is invalid. ``violations`` lists every invalid field."""
 
-    def __init__(self, violations: list[Violation]) -> None:
+    def __init__(self, violations: list[FieldViolation]) -> None:
         super().__init__("; ".join(f"{field}: {description}" for field, description in violations))
         self.violations = violations
+
+
+class ProtocolError(ValueError):
+    """A faulty or compromised peer sent an invalid message. None of it is applied."""
+
+
+# -- client requests ------------------------------------------------------------
 
 
 def parse_payment(
     payment_id: str, accounts: tuple[str, str], amount_minor: int, currency: str, memo: str
 ) -> Payment:
-    """Return the payment in a request's fields; ``accounts`` are the payer's and the payee's.
+    """Return the payment that a request describes. ``accounts`` are the payer's and the payee's, as user@BANK.
 
-    Raises `Malformed` with everything that is wrong with them.
+    Raises `ValidationError`.
     """
     payer = split_account(accounts[0])
     payee = split_account(accounts[1])
-    is_sound = (
-        payer is not None
-        and payee is not None
-        and payer != payee
+    # The fast path for valid requests. `_check_payment` applies the same rules, and explains them.
+    is_valid = (
+        payer != payee
         and 0 < amount_minor <= PAYMENT_MAX
         and currency in EXPONENTS
         and _UUID.fullmatch(payment_id) is not None
-        and payment_id != _NIL
-        and not (memo and _describe_memo(memo))
+        and payment_id != _NIL_UUID
+        and not (memo and _check_memo(memo))
     )
-    if payer is None or payee is None or not is_sound:
-        raise Malformed(_find_violations(payment_id, accounts, amount_minor, currency, memo))
+    if payer is None or payee is None or not is_valid:
+        raise ValidationError(_check_payment(payment_id, accounts, amount_minor, currency, memo))
     packed_id = unhexlify(payment_id.replace("-", ""))
     return make(Payment, (packed_id, payer[0], payer[1], payee[0], payee[1], amount_minor, currency, memo))
 
 
 def parse_payment_id(text: str) -> bytes:
-    """Return the 16 bytes of a payment id; raises `Malformed`."""
+    """Return the 16 bytes of a payment id. Raises `ValidationError`."""
     if not _is_payment_id(text):
-        raise Malformed([("payment_id", _PAYMENT_ID_RULE)])
+        raise ValidationError([("payment_id", _PAYMENT_ID_RULE)])
     return unhexlify(text.replace("-", ""))
 
 
 def format_payment_id(payment_id: bytes) -> str:
-    """Write 16 bytes as a UUID."""
+    """Format 16 bytes as a UUID."""
     text = payment_id.hex()
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
-_PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
-
-
 def _is_payment_id(text: str) -> bool:
-    return _UUID.fullmatch(text) is not None and text != _NIL
+    return _UUID.fullmatch(text) is not None and text != _NIL_UUID
 
 
-def _find_violations(
+def _check_payment(
     payment_id: str, accounts: tuple[str, str], amount_minor: int, currency: str, memo: str
-) -> list[Violation]:
-    found: list[Violation] = []
+) -> list[FieldViolation]:
+    violations: list[FieldViolation] = []
     if not _is_payment_id(payment_id):
-        found.append(("payment_id", _PAYMENT_ID_RULE))
+        violations.append(("payment_id", _PAYMENT_ID_RULE))
     for field, account in zip(("payer_account", "payee_account"), accounts, strict=True):
         if split_account(account) is None:
-            found.append((field, "must be an account written user@BANK, such as bob@HDFC"))
+            violations.append((field, "must be an account written user@BANK, such as bob@HDFC"))
     if accounts[0] == accounts[1]:
-        found.append(("payee_account", "must not be the payer's account"))
+        violations.append(("payee_account", "must not be the payer's account"))
     if amount_minor <= 0:
-        found.append(("amount_minor", "must be more than 0"))
+        violations.append(("amount_minor", "must be more than 0"))
     if amount_minor > PAYMENT_MAX:
-        found.append(("amount_minor", f"must be at most {PAYMENT_MAX}"))
+        violations.append(("amount_minor", f"must be at most {PAYMENT_MAX}"))
     if currency not in EXPONENTS:
-        found.append(("currency", "must be an ISO 4217 code in upper case, such as INR"))
-    memo_fault = _describe_memo(memo)
-    if memo_fault:
-        found.append(("memo", memo_fault))
-    return found
+        violations.append(("currency", "must be an ISO 4217 code in upper case, such as INR"))
+    return violations + _check_memo(memo)
 
 
-def _describe_memo(memo: str) -> str:
-    """Say what is wrong with a memo; empty if nothing is."""
+def _check_memo(memo: str) -> list[FieldViolation]:
     if len(memo) > MEMO_MAX:
-        return f"must have at most {MEMO_MAX} characters, has {len(memo)}"
+        return [("memo", f"must have at most {MEMO_MAX} characters, has {len(memo)}")]
     if memo.isascii() and memo.isprintable():
-        return ""
-    if any(unicodedata.category(letter) in _NOT_IN_ONE_LINE and letter not in JOINERS for letter in memo):
-        return "must be one line of text without control characters"
-    return ""
+        return []
+    if any(unicodedata.category(char) in _CONTROL_CATEGORIES and char not in JOINERS for char in memo):
+        return [("memo", "must be one line of text without control characters")]
+    return []
+
+
+# -- messages between the gateway and a bank, checked by column for speed --------
+
+
+def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
+    """Raise `ProtocolError` unless every prepare is well-formed and involves ``bank``."""
+    if not prepares:
+        return
+    ids, payers, epochs, payer_banks, payees, payee_banks, amounts_minor, currencies, _ = zip(
+        *prepares, strict=True
+    )
+    _validate_key_columns(ids, payers, epochs)
+    _validate_users("payee", payees)
+    _validate_banks(bank, set(zip(payer_banks, payee_banks, strict=True)))
+    if min(amounts_minor) <= 0 or max(amounts_minor) > AMOUNT_MAX:
+        raise ProtocolError(f"amount_minor: must be more than 0 and at most {AMOUNT_MAX}")
+    if not EXPONENTS.keys() >= set(currencies):
+        raise ProtocolError("currency: must be an ISO 4217 code in upper case")
+    if any(map(eq, zip(payers, payer_banks, strict=True), zip(payees, payee_banks, strict=True))):
+        raise ProtocolError("payee: must not be the payer's account")
+
+
+def validate_keys(keys: Sequence[TransactionKey] | Sequence[DecisionMessage]) -> None:
+    """Raise `ProtocolError` unless every item is, or starts with, a valid transaction key."""
+    if keys:
+        ids, payers, epochs, *_ = zip(*keys, strict=True)
+        _validate_key_columns(ids, payers, epochs)
+
+
+def _validate_key_columns(ids: Iterable[bytes], payers: Iterable[str], epochs: Iterable[int]) -> None:
+    if set(map(len, ids)) != {PAYMENT_ID_BYTES}:
+        raise ProtocolError(f"payment_id: must have {PAYMENT_ID_BYTES} bytes")
+    _validate_users("payer", payers)
+    distinct = set(epochs)
+    if min(distinct) < 1 or max(distinct) > EPOCH_MAX:
+        raise ProtocolError(f"epoch: must be 1 to {EPOCH_MAX}")
+
+
+def _validate_users(field: str, names: Iterable[str]) -> None:
+    new = set(names) - _valid_users
+    for name in new:
+        if not is_user_name(name):
+            raise ProtocolError(f"{field}: must be {USER_NAME_RULE}")
+    if len(_valid_users) > _CACHED_USERS_MAX:
+        _valid_users.clear()
+    _valid_users.update(new)
+
+
+def _validate_banks(bank: str, pairs: Iterable[tuple[str, str]]) -> None:
+    for pair in pairs:
+        if bank not in pair:
+            raise ProtocolError(f"payer_bank, payee_bank: neither is {bank}")
+        if not all(map(is_bank_name, pair)):
+            raise ProtocolError(f"payer_bank, payee_bank: must each be {BANK_NAME_RULE}")

@@ -126,7 +126,7 @@ async def _serve(flags: GatewayOptions, told: asyncio.Event) -> None:
     registry = RegistryService(loop, store, audit, banks.dial)
     server.add(registry_pb2_grpc.add_RegistryServiceServicer_to_server, registry)
     _offer_to_operators(server, loop, store, audit)
-    money = BalanceMonitor(loop.cuts, log)
+    money = BalanceMonitor(loop.snapshots, log)
     status = Status(loop, store, money, issuer, AccountHolders(flags.users))
     status.holders.use_users(users)
     _watch_files(flags, server.watch, (logins.use_users, status.holders.use_users), users_read, issuer, log)
@@ -150,7 +150,7 @@ async def _serve(flags: GatewayOptions, told: asyncio.Event) -> None:
     server.set_ready(True)
     await told.wait()
     failpoint("gateway.stop.requested")
-    log.info("stopping", in_flight=len(coordinator.open))
+    log.info("stopping", in_flight=len(coordinator.in_flight))
     await _stop(server, payments, banks, tasks)
     for used in (logins, transactions, audit, store):
         used.close()
@@ -177,8 +177,8 @@ def _expect_banks(
     if path is None:
         return store.banks()
     banks = load_bank_list(path)
-    loop.expect(banks)
-    watch.add(lambda: loop.expect(load_bank_list(path)), path)
+    loop.allow_banks(banks)
+    watch.add(lambda: loop.allow_banks(load_bank_list(path)), path)
     for name in store.forget_banks(banks):
         log.info("bank_forgotten", bank=name)
     return {name: address for name, address in store.banks().items() if banks.get(name, address) == address}
@@ -233,7 +233,7 @@ class Banks:
 
     def dial(self, name: str, address: str) -> None:
         """Reach a bank, known or new, at ``address`` from now on."""
-        link = self._loop.links.get(name)
+        link = self._loop.connections.get(name)
         if link is None:
             keys = self._issuer.public_keys
             link = BankConnection(name, self._open_channel, self._loop, self._log, token_keys=keys)
@@ -244,7 +244,7 @@ class Banks:
 
     def renew(self, before: Tls, tls: Tls) -> None:
         """Replace all links, using the current certificate; links to a revoked one are cut after a moment."""
-        for link in self._loop.links.values():
+        for link in self._loop.connections.values():
             bank = Identity(tls.identity.cluster, PeerKind.BANK, link.name)
             is_revoked = expected_server_name(bank, tls.revoked) != expected_server_name(bank, before.revoked)
             link.renew(within_s=_REVOKED_WITHIN_S if is_revoked else None)
@@ -253,14 +253,14 @@ class Banks:
         """Return once each known bank has been reached, or has proved unreachable for now."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_SETTLE_WITHIN_S):
-                for link in [*self._loop.links.values()]:
+                for link in [*self._loop.connections.values()]:
                     await link.is_tried.wait()
 
     async def leave(self) -> None:
         """Close all links, once the banks have carried out the decisions made so far."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_DECISIONS_WITHIN_S):
-                await asyncio.gather(*(link.settle() for link in self._loop.links.values()))
+                await asyncio.gather(*(link.settle() for link in self._loop.connections.values()))
         await cancel_all(*self._tasks)
 
     def _open_channel(self, name: str, address: str) -> grpc.aio.Channel:
@@ -293,12 +293,12 @@ class Status:
         status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
         status.commits = self._store.commits
         status.certificate.token_key = self._issuer.key_id
-        links = self._loop.links.values()
+        links = self._loop.connections.values()
         status.certificate.has_stale_streams = not all(link.is_renewed for link in links)
         gateway = status.gateway
         gateway.epoch = self._loop.coordinator.epoch
-        gateway.committed, gateway.declined = self._store.tally()
-        gateway.in_flight = len(self._loop.coordinator.open)
+        gateway.committed, gateway.declined = self._store.counters()
+        gateway.in_flight = len(self._loop.coordinator.in_flight)
         gateway.durations.extend(self._loop.durations.counts)
         gateway.durations_sum_us = self._loop.durations.sum_us
         verdict = self._money.verdict
@@ -323,7 +323,7 @@ class Status:
 
 def _describe_contradicted(coordinator: Coordinator) -> Iterator[str]:
     """Report banks whose payers need the operator; what `cluster indoubt` settles is reported elsewhere."""
-    settled_by_hand = {transaction[:2] for transaction in coordinator.unknown}
+    settled_by_hand = {transaction[:2] for transaction in coordinator.unresolved}
     banks = Counter(bank for key, bank in coordinator.contradicted.items() if key not in settled_by_hand)
     for bank, count in sorted(banks.items()):
         yield (

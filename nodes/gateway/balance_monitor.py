@@ -11,7 +11,7 @@ import time
 from typing import NamedTuple
 
 from interbank.money import format_amount
-from nodes.core.settlement import find_imbalances, sum_paid_in
+from nodes.core.settlement import check_positions, sum_paid_in
 from nodes.gateway.snapshots import SnapshotManager, SnapshotUnavailable
 from nodes.telemetry.logs import EventLog
 
@@ -59,7 +59,7 @@ class BalanceMonitor:
             if look:
                 await asyncio.sleep(_BETWEEN_LOOKS_S)
             positions = (await self._cuts.take()).positions
-            imbalances = find_imbalances(positions)
+            imbalances = check_positions(positions)
             if not imbalances:
                 paid_in = sum_paid_in(positions).items()
                 amounts = ", ".join(f"{format_amount(minor, currency)} {currency}" for currency, minor in paid_in)

@@ -1,17 +1,16 @@
-"""One turn of the gateway: look up, apply the rules, make durable, return what may be sent.
+"""One batch of the gateway: load the records, apply the rules, and commit once (group commit).
 
-Implements duties 1 and 2 of `nodes.core` without any networking: the gateway's loop and the
-simulator both call it.
+This module has no networking, so `nodes.gateway.engine` and the simulator run the same code.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from nodes.core.authorization import Authority
-from nodes.core.coordinator import Caller, Coordinator, Effects
-from nodes.core.heuristic import Resolution, State
-from nodes.core.models import Contradiction, Decide, Decision, Payment, PaymentKey, TransactionKey, Vote
-from nodes.core.recovery import RECORDS_LOST
+from nodes.core.authorization import PayerAuthorization
+from nodes.core.coordinator import Coordinator, Effects, Reply
+from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
+from nodes.core.models import Contradiction, Decision, DecisionMessage, Payment, PaymentKey, TransactionKey, Vote
+from nodes.core.records import RECORDS_LOST
 from nodes.storage.sqlite.gateway import GatewayStore
 
 
@@ -19,12 +18,12 @@ class Begin(NamedTuple):
     """A client requests a payment."""
 
     payment: Payment
-    caller: Caller
-    authority: Authority | None = None
+    reply: Reply
+    authorization: PayerAuthorization | None = None
 
 
 class Voted(NamedTuple):
-    """A bank has answered prepares, and reported contradictions with its records."""
+    """A bank sent its votes, and any contradictions with its ledger."""
 
     bank: str
     votes: list[Vote]
@@ -32,105 +31,76 @@ class Voted(NamedTuple):
 
 
 class Connected(NamedTuple):
-    """A bank has opened its stream."""
+    """A stream to a bank opened, and the bank listed its in-doubt transactions."""
 
     bank: str
     in_doubt: list[TransactionKey]
 
 
 class Disconnected(NamedTuple):
-    """A bank's stream is gone."""
+    """The stream to a bank closed."""
 
     bank: str
 
 
 class Inquiry(NamedTuple):
-    """A bank asks about transactions that it holds in doubt."""
+    """A bank asks for the decisions on its in-doubt transactions."""
 
     bank: str
     transactions: list[TransactionKey]
-    caller: Callable[[list[Decide]], None]
+    reply: Callable[[list[DecisionMessage]], None]
 
 
 class Resolve(NamedTuple):
-    """An operator settles what no record settles; ``banks`` has each bank's state of the transaction.
-
-    ``decision`` is what that implies for the payment (`nodes.recovery.rebuilding.decide_by_hand`).
-    """
+    """An operator makes a heuristic decision. The fields are the arguments of `Coordinator.resolve`."""
 
     resolution: Resolution
     decision: Decision
-    banks: dict[str, State | None]
-    caller: Callable[[str], None]
+    banks: dict[str, TransactionState | None]
+    reply: Callable[[ResolutionError | None], None]
 
 
-class TurnDue(NamedTuple):
-    """A turn without an event: for a deadline, a cut, or a caller that waits for all earlier events."""
+class Tick(NamedTuple):
+    """Forces a batch: for a deadline, a snapshot barrier, or a caller that waits for all earlier events."""
 
 
-Event = Begin | Voted | Connected | Disconnected | Inquiry | Resolve | TurnDue
+Event = Begin | Voted | Connected | Disconnected | Inquiry | Resolve | Tick
 
 
 class Now(NamedTuple):
-    """The time, as data: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
+    """The time of a batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
 
     monotonic_ms: int
     wall_us: int
 
 
-class Spoken(NamedTuple):
-    """What may be sent after a turn, since it is durable."""
+class BatchResult(NamedTuple):
+    """Everything that a batch has to send. A resolution's error is None if it was accepted."""
 
     effects: Effects
-    inquiries: list[tuple[Inquiry, list[Decide]]]
-    contradictions: list[Contradiction]
-    objections: list[tuple[Resolve, str]]
-    """For each requested resolution the objection to it; empty if it was accepted."""
+    inquiries: list[tuple[Inquiry, list[DecisionMessage]]]
+    resolutions: list[tuple[Resolve, ResolutionError | None]]
 
 
-def recall(coordinator: Coordinator, store: GatewayStore) -> None:
-    """Load, before the first turn, what operators have settled by hand, and what they still have to."""
+def restore_resolutions(coordinator: Coordinator, store: GatewayStore) -> None:
+    """Load the heuristic decisions, and the transactions that still need one. Call it before the first batch."""
     coordinator.resolved.update((each.transaction, each.commit) for _, each in store.resolutions())
-    coordinator.recall_unknown(each for each in store.contradictions() if each.recorded == RECORDS_LOST)
+    coordinator.restore_unresolved(each for each in store.contradictions() if each.recorded == RECORDS_LOST)
 
 
-def process_batch(coordinator: Coordinator, store: GatewayStore, events: list[Event], now: Now) -> Spoken:
-    """Process all queued events. After an exception the process must end without sending anything."""
-    coordinator.tell_time(*now)
-    recorded = store.find_decisions(_keys(events))
-    inquiries: list[tuple[Inquiry, list[Decide]]] = []
-    objections: list[tuple[Resolve, str]] = []
-    for event in events:
-        # Nearly all are of this kind, and matching a pattern takes ten times as long.
-        if isinstance(event, Begin):
-            payment, caller, authority = event
-            coordinator.begin(payment, caller, recorded.get(payment[:2]) if recorded else None, authority)
-            continue
-        match event:
-            case Voted(bank, votes, contradictions):
-                for found in contradictions:
-                    coordinator.contradict(bank, found)
-                for vote in votes:
-                    coordinator.count_vote(bank, vote)
-            case Inquiry(bank, transactions):
-                inquiries.append((event, coordinator.answer_inquiry(bank, transactions, recorded)))
-            case Connected(bank, in_doubt):
-                coordinator.connect(bank, in_doubt, recorded)
-            case Disconnected(bank):
-                coordinator.disconnect(bank)
-            case Resolve(resolution, decision, banks):
-                known = recorded.get(resolution.transaction[:2])
-                objections.append((event, coordinator.resolve(resolution, decision, banks, known)))
-    coordinator.expire()
-    effects = coordinator.take_effects()
-    contradictions = effects.contradictions
-    if effects.decisions or contradictions or effects.resolutions:
-        store.write(effects.decisions.values(), contradictions, now.wall_us, effects.resolutions)
-    return Spoken(effects, inquiries, contradictions, objections)
+def process_batch(coordinator: Coordinator, store: GatewayStore, events: list[Event], now: Now) -> BatchResult:
+    """Process ``events`` and return the result, which is durable and may be sent.
+
+    After an exception the process must exit without sending anything.
+    """
+    recorded = _load(store, events)
+    result = _apply(coordinator, events, recorded, now)
+    _commit(store, result.effects, now)
+    return result
 
 
-def _keys(events: list[Event]) -> list[PaymentKey]:
-    """Return the keys that must be looked up before the turn."""
+def _load(store: GatewayStore, events: list[Event]) -> dict[PaymentKey, Decision]:
+    """Return the stored decisions on the payments that the events refer to."""
     keys: list[PaymentKey] = []
     for event in events:
         if isinstance(event, Begin):
@@ -141,4 +111,45 @@ def _keys(events: list[Event]) -> list[PaymentKey]:
                 keys += [(payment_id, payer) for payment_id, payer, _ in transactions]
             case Resolve(resolution):
                 keys.append(resolution.transaction[:2])
-    return keys
+    return store.load_decisions(keys)
+
+
+def _apply(
+    coordinator: Coordinator, events: list[Event], recorded: Mapping[PaymentKey, Decision], now: Now
+) -> BatchResult:
+    coordinator.set_clock(*now)
+    inquiries: list[tuple[Inquiry, list[DecisionMessage]]] = []
+    resolutions: list[tuple[Resolve, ResolutionError | None]] = []
+    for event in events:
+        # Nearly every event is a Begin, and matching a pattern takes ten times as long as isinstance.
+        if isinstance(event, Begin):
+            payment, reply, authorization = event
+            coordinator.begin(payment, reply, recorded.get(payment[:2]) if recorded else None, authorization)
+            continue
+        match event:
+            case Voted(bank, votes, contradictions):
+                for contradiction in contradictions:
+                    coordinator.report_contradiction(bank, contradiction)
+                for vote in votes:
+                    coordinator.count_vote(bank, vote)
+            case Inquiry(bank, transactions):
+                inquiries.append((event, coordinator.answer_inquiry(bank, transactions, recorded)))
+            case Connected(bank, in_doubt):
+                coordinator.connect(bank, in_doubt, recorded)
+            case Disconnected(bank):
+                coordinator.disconnect(bank)
+            case Resolve(resolution, decision, banks):
+                try:
+                    coordinator.resolve(resolution, decision, banks, recorded.get(resolution.transaction[:2]))
+                except ResolutionError as error:
+                    resolutions.append((event, error))
+                else:
+                    resolutions.append((event, None))
+    coordinator.expire()
+    return BatchResult(coordinator.take_effects(), inquiries, resolutions)
+
+
+def _commit(store: GatewayStore, effects: Effects, now: Now) -> None:
+    """Write the records of the whole batch with one fsync. Its payments are committed when this returns."""
+    if effects.decisions or effects.contradictions or effects.resolutions:
+        store.commit(effects.decisions.values(), effects.contradictions, now.wall_us, effects.resolutions)

@@ -6,7 +6,7 @@ from itertools import repeat
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.authorization import Authority
+from nodes.core.authorization import PayerAuthorization
 from nodes.core.models import (
     LOST_MEMO,
     Decision,
@@ -18,17 +18,17 @@ from nodes.core.models import (
     VoteKind,
     make_all,
 )
-from nodes.core.validation import Malformed, format_payment_id, parse_payment, parse_payment_id
+from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
 from nodes.rpc.errors import invalid_fields
 from nodes.wire.codec import columns_from_proto
 
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
-_NONE = Authority("", 0, 0)
+_NONE = PayerAuthorization("", 0, 0)
 _REASONS = {reason.value: reason for reason in Reason}
 
 
 def read_payment(request: payment_pb2.PayRequest) -> Payment:
-    """Return the payment in a request; raises `nodes.core.validation.Malformed`."""
+    """Return the payment in a request; raises `nodes.core.validation.ValidationError`."""
     return parse_payment(
         request.payment_id,
         (request.payer_account, request.payee_account),
@@ -42,14 +42,14 @@ def read_payment_id(text: str) -> bytes:
     """Return the 16 bytes of a payment id; raises `RpcError`."""
     try:
         return parse_payment_id(text)
-    except Malformed as error:
+    except ValidationError as error:
         raise invalid_fields(*error.violations) from error
 
 
 def votes_from_proto(votes: bank_pb2.Votes) -> list[Vote]:
     """Return the votes in a message; an unknown kind or reason counts as a plain no.
 
-    Raises `nodes.core.soundness.Unsound`.
+    Raises `nodes.core.validation.ProtocolError`.
     """
     *keys, kinds, reasons = columns_from_proto(votes)
     known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
@@ -64,7 +64,7 @@ def prepares_to_proto(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
     """
     if not prepares:
         return bank_pb2.Prepares()
-    payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorities, _ = zip(
+    payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorities = zip(
         *prepares, strict=True
     )
     logins, fingerprints, accepted_at_us = zip(*[each or _NONE for each in authorities], strict=True)

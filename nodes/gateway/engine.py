@@ -1,7 +1,10 @@
-"""The gateway's main loop: queued requests and votes in, one durable turn, then answers out.
+"""The payment engine: the single task that decides payments, one batch at a time.
 
-Everything that decides passes through here, one turn at a time. A payment does not depend
-on the call that brought it: it continues if the caller goes away.
+Requests and votes wait in one queue. Each step takes everything that has arrived and runs four stages:
+load, apply and commit (`nodes.gateway.batch.process_batch`), then send. All payments of a step share one
+fsync (group commit), and `CommitDelay` enlarges the batches when many clients send one payment each.
+
+A payment does not depend on the call that brought it. It continues if the caller disconnects.
 """
 
 import asyncio
@@ -13,14 +16,15 @@ from typing import TypeVar
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
-from nodes.core.authorization import Authority
+from nodes.core.authorization import PayerAuthorization
 from nodes.core.coordinator import Answer, Coordinator, Effects
-from nodes.core.heuristic import Resolution, State
-from nodes.core.models import Contradiction, Decide, Decision, Payment, TransactionKey
+from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
+from nodes.core.models import Contradiction, Decision, DecisionMessage, Payment, TransactionKey
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import (
+    BatchResult,
     Begin,
     Connected,
     Disconnected,
@@ -28,33 +32,28 @@ from nodes.gateway.batch import (
     Inquiry,
     Now,
     Resolve,
-    TurnDue,
+    Tick,
     Voted,
     process_batch,
-    recall,
+    restore_resolutions,
 )
 from nodes.gateway.codec import votes_from_proto
+from nodes.gateway.commit_delay import CommitDelay
 from nodes.gateway.snapshots import SnapshotManager
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.metrics import Durations
 from nodes.wire.codec import head_from_proto, keys_from_proto
 
 T = TypeVar("T")
-_SEVERAL = 6
-"""From this many callers on, a turn waits for more; with fewer there is nobody to wait for."""
-_GATHERING_S_EACH = 0.0002
-_GATHERING_S_MAX = 0.015
-"""How long payments gather for a turn: the first for each caller, the second at most."""
-_QUIET_S = 0.001
-_LATELY_S = 0.25
-_SAID_MAX = 200
-"""How many characters of a bank's texts are kept."""
+
+_BANK_TEXT_MAX = 200
+"""The number of characters kept from each text in a bank's report of a contradiction."""
 
 
 class PaymentEngine:
-    """The coordinator, its store and the links to the banks, driven in turns.
+    """Drives the coordinator, its store and the bank connections.
 
-    ``record`` is called with each turn's decisions, ``report`` with each contradiction.
+    ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.
     """
 
     def __init__(
@@ -65,252 +64,205 @@ class PaymentEngine:
         record: Callable[[Iterable[Decision]], None],
         report: Callable[[Contradiction], None],
     ) -> None:
+        restore_resolutions(coordinator, store)
         self.coordinator = coordinator
-        recall(coordinator, store)
-        self.links: dict[str, BankConnection] = {}
-        self._expects_all = True
-        self.heads = DivergenceCheck(store, self._leave_banks)
-        self._unanswered: dict[str, list[TransactionKey]] = {}
-        """What banks have listed as in doubt while records might have been missing here."""
+        self.connections: dict[str, BankConnection] = {}
+        self.divergence = DivergenceCheck(store, self._disconnect_banks)
+        self.snapshots = SnapshotManager(coordinator, store.chain, self.connections, self._tick)
+        self.durations = Durations()
         self._store = store
         self._record = record
-        self.durations = Durations()
         self._report = report
-        self._inbox: BatchQueue[Event] = BatchQueue()
-        self._single_callers = 0
-        """Calls in flight that brought one payment each."""
-        self._most_callers = _Peak()
-        self._awaited_callers: int | None = None
-        """The number of callers at which no more are expected; None while no turn waits for that."""
-        self._pausing: asyncio.Future[None] | None = None
+        self._queue: BatchQueue[Event] = BatchQueue()
+        self._commit_delay = CommitDelay(self._queue, coordinator.count_awaited_banks)
+        self._allows_any_bank = True
+        self._deferred_inquiries: dict[str, list[TransactionKey]] = {}
+        """What each bank listed as in doubt while the gateway's database might have been stale."""
         self._catching_up: list[asyncio.Future[None]] = []
-        self._alarm: asyncio.TimerHandle | None = None
-        self.cuts = SnapshotManager(coordinator, store.chain, self.links, lambda: self._inbox.put(TurnDue()))
+        self._deadline_timer: asyncio.TimerHandle | None = None
 
     async def run(self) -> None:
-        """Take turns until cancelled. After an exception the process must end at once."""
-        async for events in self._inbox.batches(self._let_gather):
-            self._turn(events)
+        """Process batches until cancelled. After an exception the process must exit at once."""
+        async for events in self._queue.batches(self._commit_delay.wait):
+            self._step(events)
 
-    async def _let_gather(self) -> None:
-        """Wait for more single-payment calls, until none comes for a moment or all expected ones are here.
+    # -- requests ---------------------------------------------------------------
 
-        Such calls arrive one by one, and a turn for two or three of them costs as much as one for twenty. A single
-        caller, or one that sends many payments at a time, never waits. Nor does a turn wait once as many callers
-        are here as were lately, because the same ones call again as soon as they have their answers. The votes of
-        many banks gather, too: a payment needs two, and the first to arrive decide few payments.
-
-        Source: PostgreSQL's commit_delay and commit_siblings.
-        """
-        began = time.monotonic()
-        lately = self._most_callers.lately(began)
-        voters = self.coordinator.count_voters()
-        several = max(lately, self._single_callers, voters)
-        if several < _SEVERAL:
-            return
-        until, gathered = began + min(_GATHERING_S_MAX, _GATHERING_S_EACH * several), 0
-        self._awaited_callers = lately if voters < _SEVERAL else None
-        while gathered < len(self._inbox) and time.monotonic() < until:
-            if self._single_callers == self._awaited_callers:
-                break
-            gathered = len(self._inbox)
-            await self._pause()
-        self._awaited_callers = None
-
-    async def _pause(self) -> None:
-        """Return after a moment, or at once when the last of the expected callers arrives."""
-        loop = asyncio.get_running_loop()
-        self._pausing = loop.create_future()
-        timer = loop.call_later(_QUIET_S, _settle(self._pausing), None)
-        await self._pausing
-        timer.cancel()
-
-    # -- what comes in ----------------------------------------------------------
-
-    async def pay(self, payment: Payment, authority: Authority) -> Answer:
-        """Request a payment and wait for its answer."""
+    async def pay(self, payment: Payment, authorization: PayerAuthorization) -> Answer:
+        """Queue one payment, and return its answer once that is durable."""
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._inbox.put(Begin(payment, _settle(future), authority))
-        self._single_callers += 1
-        self._most_callers.note(self._single_callers)
-        if self._single_callers == self._awaited_callers and self._pausing is not None:
-            _settle(self._pausing)(None)
+        self._queue.put(Begin(payment, partial(_set_result, future), authorization))
+        self._commit_delay.call_started()
         try:
             return await future
         finally:
-            self._single_callers -= 1
+            self._commit_delay.call_ended()
 
-    def begin(self, asked: Iterable[Begin]) -> None:
-        """Request payments that came together; each caller gets its answer once that is durable."""
-        self._inbox.extend(asked)
+    def begin(self, requests: Iterable[Begin]) -> None:
+        """Queue the payments of one PayMany message. Each ``reply`` is called once its answer is durable."""
+        self._queue.extend(requests)
 
-    async def inquire(self, bank: str, transactions: list[TransactionKey]) -> list[Decide]:
-        """Return the decisions that a bank asks about, without payments still in flight."""
-        future: asyncio.Future[list[Decide]] = asyncio.get_running_loop().create_future()
+    async def inquire(self, bank: str, transactions: list[TransactionKey]) -> list[DecisionMessage]:
+        """Return the decisions on a bank's in-doubt transactions, omitting the undecided ones."""
+        future: asyncio.Future[list[DecisionMessage]] = asyncio.get_running_loop().create_future()
         failpoint("gateway.inquiry.received")
-        self._inbox.put(Inquiry(bank, transactions, _settle(future)))
+        self._queue.put(Inquiry(bank, transactions, partial(_set_result, future)))
         return await future
 
-    async def resolve(self, resolution: Resolution, decision: Decision, banks: dict[str, State | None]) -> str:
-        """Settle a transaction by hand; return the objection, or an empty text once it is durable."""
-        future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._inbox.put(Resolve(resolution, decision, banks, _settle(future)))
-        return await future
+    async def resolve(
+        self, resolution: Resolution, decision: Decision, banks: dict[str, TransactionState | None]
+    ) -> None:
+        """Apply a heuristic decision, and return once it is durable. Raises `ResolutionError`."""
+        future: asyncio.Future[ResolutionError | None] = asyncio.get_running_loop().create_future()
+        self._queue.put(Resolve(resolution, decision, banks, partial(_set_result, future)))
+        if error := await future:
+            raise error
 
     async def catch_up(self) -> None:
-        """Return once all earlier requests were processed: a payment is in flight, decided, or will never be."""
+        """Return once every earlier request is in flight, decided or rejected."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._catching_up.append(future)
-        self._inbox.put(TurnDue())
+        self._tick()
         await future
 
-    def expect(self, banks: Iterable[str]) -> None:
-        """Admit these banks as well; from the first call on, no others may register.
+    # -- banks ------------------------------------------------------------------
 
-        A listed bank that has never registered is away, not unknown, so payments with it are to be sent again.
+    def allow_banks(self, banks: Iterable[str]) -> None:
+        """Add banks to the allowlist. From the first call on, unlisted banks cannot register.
+
+        A listed bank that has not registered is unavailable rather than unknown, so clients retry.
         """
-        self._expects_all = False
+        self._allows_any_bank = False
         for bank in banks:
             self.coordinator.connected.setdefault(bank, False)
 
-    def expects(self, bank: str) -> bool:
-        """Tell whether a bank may register: a listed or known one, or any if there is no list."""
-        return self._expects_all or bank in self.coordinator.connected
+    def is_allowed(self, bank: str) -> bool:
+        """Return whether a bank may register: it is listed or already known, or there is no allowlist."""
+        return self._allows_any_bank or bank in self.coordinator.connected
 
-    def add_bank(self, link: BankConnection) -> None:
-        """Accept payments with this bank as soon as it connects."""
-        self.links[link.name] = link
-        self.coordinator.connected.setdefault(link.name, False)
+    def add_bank(self, connection: BankConnection) -> None:
+        """Add a registered bank. Its payments are accepted once it connects."""
+        self.connections[connection.name] = connection
+        self.coordinator.connected.setdefault(connection.name, False)
 
-    def sorted_links(self) -> list[BankConnection]:
-        """Return the links to all banks, ordered by name."""
-        return [link for _, link in sorted(self.links.items())]
+    def sorted_connections(self) -> list[BankConnection]:
+        """Return the connections of all registered banks, ordered by name."""
+        return [connection for _, connection in sorted(self.connections.items())]
 
-    def awaited_banks(self) -> set[str]:
-        """Return the names of the banks that are expected and have never registered."""
-        return self.coordinator.connected.keys() - self.links.keys()
+    def unregistered_banks(self) -> set[str]:
+        """Return the listed banks that have never registered."""
+        return self.coordinator.connected.keys() - self.connections.keys()
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
-        """Handle a bank's opening message on a stream: everything that it holds in doubt."""
-        self._inbox.put(Connected(bank, keys_from_proto(opening.in_doubt)))
+        """Handle the first message of a stream, which lists the bank's in-doubt transactions."""
+        self._queue.put(Connected(bank, keys_from_proto(opening.in_doubt)))
 
-    def bank_left(self, bank: str) -> None:
-        """Note that a bank has no stream any more."""
-        self.cuts.lose(bank)
-        self._inbox.put(Disconnected(bank))
+    def bank_disconnected(self, bank: str) -> None:
+        """Handle the loss of a bank's stream."""
+        self.snapshots.bank_disconnected(bank)
+        self._queue.put(Disconnected(bank))
 
-    def bank_said(self, bank: str, response: pb.TransactResponse) -> None:
-        """Handle a bank's votes, or its answer to a cut; raises `nodes.core.soundness.Unsound`."""
+    def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
+        """Handle a bank's votes, chain head and snapshot. Raises `nodes.core.validation.ProtocolError`."""
         if response.HasField("head"):
-            self._store.chain.hear(bank, head_from_proto(response.head))
+            self._store.chain.add_checkpoint(bank, head_from_proto(response.head))
         if response.HasField("snapshot"):
-            self.cuts.take_answer(bank, response.snapshot)
+            self.snapshots.acknowledge(bank, response.snapshot)
         if response.votes.payment_ids or response.contradictions:
             failpoint("gateway.vote.received")
-            contradictions = _read_contradictions(bank, response.contradictions)
-            self._inbox.put(Voted(bank, votes_from_proto(response.votes), contradictions))
+            contradictions = _contradictions_from_proto(bank, response.contradictions)
+            self._queue.put(Voted(bank, votes_from_proto(response.votes), contradictions))
 
-    def _leave_banks(self, reason: str) -> None:
-        for link in self.links.values():
-            link.disconnect(reason)
+    def _disconnect_banks(self, reason: str) -> None:
+        for connection in self.connections.values():
+            connection.disconnect(reason)
 
-    # -- a turn -----------------------------------------------------------------
+    # -- one step ---------------------------------------------------------------
 
-    def _turn(self, events: list[Event]) -> None:
+    def _step(self, events: list[Event]) -> None:
+        """Load, apply, commit, send. It never awaits, so no reader sees a state that is not yet durable."""
         failpoint("gateway.batch.collected")
         catching_up, self._catching_up = self._catching_up, []
-        self._judge_records(events)
+        self._defer_inquiries_while_stale(events)
         now = Now(time.monotonic_ns() // 1_000_000, time.time_ns() // 1000)
-        spoken = process_batch(self.coordinator, self._store, events, now)
-        self._speak(spoken.effects)
-        if self.cuts.mark():
-            self._store.pause_checkpoints()
-        for inquiry, decides in spoken.inquiries:
-            failpoint("gateway.inquiry.before-response")
-            self.cuts.answer_inquiry(partial(inquiry.caller, decides))
-        for asked, objection in spoken.objections:
-            asked.caller(objection)
-        failpoint("gateway.transaction-log.before-write")
-        decisions = spoken.effects.decisions.values()
-        self.durations.note(decisions, time.time_ns() // 1000)
-        self._record(decisions)
-        failpoint("gateway.transaction-log.after-write")
-        for contradiction in spoken.contradictions:
-            self._report(contradiction)
+        result = process_batch(self.coordinator, self._store, events, now)
+        self._send(result)
+        self._log(result.effects)
         for future in catching_up:
-            _settle(future)(None)
-        self._set_alarm()
+            _set_result(future, None)
+        self._schedule_deadline()
 
-    def _judge_records(self, events: list[Event]) -> None:
-        """Note whether records may be missing; once that is ruled out, answer what had to wait for it."""
-        self.coordinator.may_lack_records = self.heads.may_lack_records(self.coordinator.connected)
+    def _defer_inquiries_while_stale(self, events: list[Event]) -> None:
+        """Suspend presumed abort while records may be missing, and repeat the inquiries once that is ruled out."""
+        self.coordinator.may_lack_records = self.divergence.may_lack_records(self.coordinator.connected)
         if self.coordinator.may_lack_records:
-            self._unanswered |= {event.bank: event.in_doubt for event in events if isinstance(event, Connected)}
-        elif self._unanswered:
-            events += [Inquiry(bank, asked, partial(self._tell, bank)) for bank, asked in self._unanswered.items()]
-            self._unanswered = {}
+            connected = (event for event in events if isinstance(event, Connected))
+            self._deferred_inquiries |= {event.bank: event.in_doubt for event in connected}
+        elif self._deferred_inquiries:
+            for bank, in_doubt in self._deferred_inquiries.items():
+                events.append(Inquiry(bank, in_doubt, partial(self._send_decisions, bank)))
+            self._deferred_inquiries = {}
 
-    def _tell(self, bank: str, decides: list[Decide]) -> None:
-        self.links[bank].send(Batch([], decides, self._store.chain.head))
-
-    def _speak(self, effects: Effects) -> None:
+    def _send(self, result: BatchResult) -> None:
+        effects = result.effects
         if effects.decisions:
             failpoint("gateway.decision.before-dispatch")
-        # Callers first: they are waiting, and nobody waits for the banks' part.
-        for caller, answer in effects.answers:
-            caller(answer)
+        # Clients first: they are waiting, while phase two is off their path.
+        for reply, answer in effects.answers:
+            reply(answer)
         if effects.decisions:
             failpoint("gateway.decision.before-send")
         if effects.prepares:
             failpoint("gateway.prepare.before-send")
-        for bank in {*effects.prepares, *effects.decides}:
-            prepares, decides = effects.prepares.get(bank, []), effects.decides.get(bank, [])
-            self.links[bank].send(Batch(prepares, decides, self._store.chain.head))
+        for bank in {*effects.prepares, *effects.decision_messages}:
+            prepares, decisions = effects.prepares.get(bank, []), effects.decision_messages.get(bank, [])
+            self.connections[bank].send(Batch(prepares, decisions, self._store.chain.head))
+        if self.snapshots.send_barrier():
+            self._store.pause_checkpoints()
+        for inquiry, decisions in result.inquiries:
+            failpoint("gateway.inquiry.before-response")
+            self.snapshots.answer_inquiry(partial(inquiry.reply, decisions))
+        for request, error in result.resolutions:
+            request.reply(error)
 
-    def _set_alarm(self) -> None:
-        """Schedule a turn for the next deadline, in case no event comes before."""
+    def _send_decisions(self, bank: str, decisions: list[DecisionMessage]) -> None:
+        self.connections[bank].send(Batch([], decisions, self._store.chain.head))
+
+    def _log(self, effects: Effects) -> None:
+        failpoint("gateway.transaction-log.before-write")
+        decisions = effects.decisions.values()
+        self.durations.note(decisions, time.time_ns() // 1000)
+        self._record(decisions)
+        failpoint("gateway.transaction-log.after-write")
+        for contradiction in effects.contradictions:
+            self._report(contradiction)
+
+    def _schedule_deadline(self) -> None:
+        """Make sure that a batch runs at the next deadline, even if no event arrives."""
         deadline_ms = self.coordinator.next_deadline_ms()
-        if deadline_ms is None or self._alarm is not None:
+        if deadline_ms is None or self._deadline_timer is not None:
             return
         wait_s = max(0.0, deadline_ms / 1000 - time.monotonic()) + 0.001
-        self._alarm = asyncio.get_running_loop().call_later(wait_s, self._ring)
+        self._deadline_timer = asyncio.get_running_loop().call_later(wait_s, self._on_deadline)
 
-    def _ring(self) -> None:
-        self._alarm = None
+    def _on_deadline(self) -> None:
+        self._deadline_timer = None
         failpoint("gateway.timeout.expired")
-        self._inbox.put(TurnDue())
+        self._tick()
+
+    def _tick(self) -> None:
+        self._queue.put(Tick())
 
 
-class _Peak:
-    """The peak value per quarter of a second."""
-
-    def __init__(self) -> None:
-        self._now = self._before = 0
-        self._ends_at_s = 0.0
-
-    def note(self, number: int) -> None:
-        """Note the current value."""
-        self._now = max(self._now, number)
-
-    def lately(self, at_s: float) -> int:
-        """Return the peak of the last complete quarter of a second; 0 if that was long ago."""
-        if at_s >= self._ends_at_s:
-            self._before = self._now if at_s < self._ends_at_s + _LATELY_S else 0
-            self._now, self._ends_at_s = 0, at_s + _LATELY_S
-        return self._before
-
-
-def _read_contradictions(bank: str, found: Sequence[pb.Contradiction]) -> list[Contradiction]:
-    keys = keys_from_proto(contradiction.transaction for contradiction in found)
+def _contradictions_from_proto(bank: str, messages: Sequence[pb.Contradiction]) -> list[Contradiction]:
+    keys = keys_from_proto(message.transaction for message in messages)
     return [
-        Contradiction(*key, contradiction.received[:_SAID_MAX], f"{bank}: {contradiction.recorded[:_SAID_MAX]}")
-        for key, contradiction in zip(keys, found, strict=True)
+        Contradiction(*key, message.received[:_BANK_TEXT_MAX], f"{bank}: {message.recorded[:_BANK_TEXT_MAX]}")
+        for key, message in zip(keys, messages, strict=True)
     ]
 
 
-def _settle(future: "asyncio.Future[T]") -> Callable[[T], None]:
-    def settle(answer: T) -> None:
-        if not future.done():
-            future.set_result(answer)
-
-    return settle
+def _set_result(future: "asyncio.Future[T]", result: T) -> None:
+    """Complete ``future``, unless its caller was cancelled."""
+    if not future.done():
+        future.set_result(result)

@@ -2,7 +2,7 @@
 
 Each vote costs the gateway some microseconds, and a message has room for a million: a compromised bank could
 keep the gateway busy and block everybody else. A bank that ignored the markers of cuts would hold up the
-inquiries of every other bank, which wait until a cut is taken (`nodes.gateway.markers`).
+inquiries of every other bank, which wait until a cut is taken (`nodes.gateway.barrier`).
 """
 
 from collections import deque

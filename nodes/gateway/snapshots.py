@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import Head
+from nodes.core.hash_chain import ChainHead
 from nodes.core.settlement import Positions
 from nodes.gateway.banks.connection import BankConnection
-from nodes.gateway.markers import Markers
+from nodes.gateway.barrier import SnapshotBarrier
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.wire.codec import clearing_from_proto
 
@@ -38,7 +38,7 @@ class Snapshot(NamedTuple):
     """The books of one moment: the gateway's chain up to ``head``, and each bank's state."""
 
     number: int
-    head: Head
+    head: ChainHead
     banks: list[pb.BankSnapshot]
 
     @property
@@ -47,7 +47,7 @@ class Snapshot(NamedTuple):
         return {bank.bank: clearing_from_proto(bank) for bank in self.banks}
 
 
-class SnapshotManager(Markers):
+class SnapshotManager(SnapshotBarrier):
     """Takes cuts, one at a time. The gateway's loop calls `mark` after each turn, and passes on what banks say."""
 
     def __init__(
@@ -79,12 +79,12 @@ class SnapshotManager(Markers):
         async with self._one_at_a_time:
             # Later callers get another cut: this one may predate what they have seen.
             self._next = None
-            keeps_books, self._next_keeps_books = self._next_keeps_books, False
-            freezes_files, self._next_freezes_files = self._next_freezes_files, False
+            retain_state, self._next_keeps_books = self._next_keeps_books, False
+            pause_checkpoints, self._next_freezes_files = self._next_freezes_files, False
             gives_up_s = time.monotonic() + _BACK_WITHIN_S
             while True:
                 try:
-                    banks = await self._ask(keeps_books, freezes_files)
+                    banks = await self._ask(retain_state, pause_checkpoints)
                 except SnapshotUnavailable:
                     if time.monotonic() > gives_up_s:
                         raise
@@ -92,7 +92,7 @@ class SnapshotManager(Markers):
                 else:
                     return Snapshot(self.number, self.head, banks)
 
-    async def _ask(self, keeps_books: bool, freezes_files: bool) -> list[pb.BankSnapshot]:
+    async def _ask(self, retain_state: bool, pause_checkpoints: bool) -> list[pb.BankSnapshot]:
         asked: asyncio.Future[list[pb.BankSnapshot]] = asyncio.get_running_loop().create_future()
 
         def settle(banks: list[pb.BankSnapshot], why: str) -> None:
@@ -103,16 +103,16 @@ class SnapshotManager(Markers):
             else:
                 asked.set_result(banks)
 
-        self.begin(settle, keeps_books=keeps_books, freezes_files=freezes_files)
+        self.start(settle, retain_state=retain_state, pause_checkpoints=pause_checkpoints)
         self._wake()
         try:
             async with asyncio.timeout(_ANSWERS_WITHIN_S):
                 return await asked
         except TimeoutError:
-            silent = ", ".join(self.silent)
+            silent = ", ".join(self.pending_banks)
             raise SnapshotUnavailable(f"{silent} did not answer within {_ANSWERS_WITHIN_S:g} s") from None
         finally:
-            self.give_up()
+            self.abort()
 
 
 def _look_at(ended: "asyncio.Task[Snapshot]") -> None:

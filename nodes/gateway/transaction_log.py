@@ -18,7 +18,7 @@ from pathlib import Path
 
 from nodes.common.errors import ConfigError, print_error
 from nodes.core.models import Decision, Outcome, Reason
-from nodes.core.validation import Malformed, format_payment_id, parse_payment_id
+from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.logs import format_time
 from nodes.telemetry.rotating_file import is_in_place
@@ -132,7 +132,7 @@ def _mend(path: Path) -> tuple[int, bytes] | None:
 
 def _read(line: bytes) -> tuple[int, bytes] | None:
     """Return the sequence and payment id in a line, None if it is not a whole line of this file."""
-    with suppress(ValueError, TypeError, KeyError, Malformed):
+    with suppress(ValueError, TypeError, KeyError, ValidationError):
         fields = json.loads(line) if line.endswith(b"\n") else {}
         return int(fields["sequence"]), parse_payment_id(fields["payment_id"])
     return None

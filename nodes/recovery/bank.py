@@ -24,12 +24,12 @@ from nodes.audit.checks import audit
 from nodes.bank.batch import Received, process_batch
 from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import Heard, explain_head
+from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome
 from nodes.core.participant import Participant
-from nodes.core.recovery import find_last
-from nodes.gateway.batch import recall
+from nodes.core.records import last_gateway_recovery
+from nodes.gateway.batch import restore_resolutions
 from nodes.recovery.gateway import parse_act, tell
 from nodes.recovery.rebuilding import Unrecoverable
 from nodes.recovery.replaying import replay
@@ -102,29 +102,29 @@ def recover(
             return done
         kept = swap_in(made, bank.database)
     with closing(GatewayStore.open(gateway)) as decided:
-        decided.accept_bank(who, why, bank.name, head, time.time_ns() // 1000)
+        decided.record_bank_recovery(who, why, bank.name, head, time.time_ns() // 1000)
     return done._replace(kept=str(kept) if kept else None)
 
 
 def _require_newest(decided: GatewayStore, banks: Mapping[str, Path]) -> None:
     """Refuse a gateway file older than what any bank has heard of it: the missing decisions would be lost."""
-    recovery = find_last(decided.recoveries())
-    given_up = recovery.given_up() if recovery else {}
+    recovery = last_gateway_recovery(decided.recoveries())
+    given_up = recovery.superseded() if recovery else {}
     for bank, path in banks.items():
         heard = _ask(bank, path)
         if heard and not (bank in given_up and heard.number <= given_up[bank].number):
-            said = explain_head(heard, decided.chain.head_at(heard.number), bank)
+            said = check_checkpoint(heard, decided.chain.head_at(heard.number), bank)
             if said:
                 raise Unrecoverable(
                     f"the gateway's file is an old copy, or the wrong one: {said}; {_MEND_GATEWAY}"
                 )
 
 
-def _ask(bank: str, path: Path) -> Heard | None:
+def _ask(bank: str, path: Path) -> PeerCheckpoint | None:
     """Return the newest link of the gateway's chain that a bank has heard of; None if its file is unreadable."""
     if path.exists():
         with suppress(DatabaseError), closing(BankStore.open(path, bank)) as store:
-            return store.chain.last_heard("gateway")
+            return store.chain.last_checkpoint("gateway")
     return None
 
 
@@ -137,7 +137,7 @@ def _copy_known(bank: Bank, made: Path, decided: GatewayStore) -> int:
     if not bank.database.exists():
         return 0
     with open_old(), closing(BankStore.open(bank.database, bank.name)) as old:
-        links = ((old.chain.head_at(told.number), told) for told in decided.chain.heard_of(bank.name))
+        links = ((old.chain.head_at(told.number), told) for told in decided.chain.checkpoints_of(bank.name))
         known = next((link.last_sequence for link, told in links if link and link.hash == told.hash), 0)
         if known or old.holds() or len(old.openings(after=0)) < old.chain.head.last_sequence:
             old.copy_to(made)
@@ -167,16 +167,18 @@ def _open_accounts(bank: Bank, books: BankStore, decided: GatewayStore, known: i
 def _write(bank: Bank, books: BankStore, decided: GatewayStore, known: int) -> Recovered:
     """Carry out all decisions in a file that may already contain the first part of them."""
     name, currency = bank.name, bank.accounts.currency
-    heard = decided.chain.last_heard(name)
-    is_older = heard is not None and explain_head(heard, books.chain.head_at(heard.number), "the gateway") != ""
+    heard = decided.chain.last_checkpoint(name)
+    is_older = (
+        heard is not None and check_checkpoint(heard, books.chain.head_at(heard.number), "the gateway") != ""
+    )
     now_us = time.time_ns() // 1000
     opened = _open_accounts(bank, books, decided, known)
-    participant = Participant(name, Ledger(books.find_account, books.holds()))
+    participant = Participant(name, Ledger(books.load_account, books.holds()))
     aborted = _abort_held(participant, books, decided, now_us)
     lost, ended = _replay(participant, books, decided, now_us)
     if not is_older and not lost:
         raise Unrecoverable(f"{name}'s file is no older than the gateway's records: there is nothing to recover")
-    books.chain.hear("gateway", decided.chain.head)
+    books.chain.add_checkpoint("gateway", decided.chain.head)
     books.chain.append([], now_us)
     counts = ended[Outcome.COMMITTED], ended[Outcome.DECLINED] + aborted, len(participant.ledger.holds)
     clearing = books.clearing().get(currency)
@@ -189,11 +191,11 @@ def _replay(
     """Put all decisions to the bank's rules; return how many payments it had lost, and how many ended now."""
     lost, ended = 0, Counter[Outcome]()
     for decisions in _read_decisions(decided, participant.bank):
-        recorded = books.find_entries(decision.payment.key for decision in decisions)
+        recorded = books.load_entries(decision.payment.key for decision in decisions)
         lost += sum([replay(participant, each, recorded.get(each.payment.key)) for each in decisions])
         changes = participant.ledger.take_changes()
         if changes.entries:
-            books.write(changes, now_us)
+            books.commit(changes, now_us)
             ended.update(entry.outcome for entry in changes.entries)
     return lost, ended
 
@@ -201,12 +203,12 @@ def _replay(
 def _abort_held(participant: Participant, books: BankStore, decided: GatewayStore, now_us: int) -> int:
     """Abort what the gateway would have aborted, since the money may have been spent; return how many."""
     coordinator = Coordinator(epoch=decided.epoch(), last_sequence=0, timeout_ms=0)
-    recall(coordinator, decided)
+    restore_resolutions(coordinator, decided)
     held = participant.in_doubt()
-    recorded = decided.find_decisions(transaction[:2] for transaction in held)
+    recorded = decided.load_decisions(transaction[:2] for transaction in held)
     answers = coordinator.answer_inquiry(participant.bank, held, recorded)
     aborts = [each for each in answers if not each.commit]
-    process_batch(participant, books, [Received([], aborts, None)], now_us)
+    process_batch(participant, books, [Received([], [], aborts, None)], now_us)
     return len(aborts)
 
 
@@ -221,7 +223,7 @@ def _read_decisions(decided: GatewayStore, bank: str) -> Iterator[list[Decision]
 def _read_words(decided: GatewayStore) -> Iterator[Decision]:
     """Yield, as decisions, the commits by operators of payments that have another decision on record."""
     commits = [word for _, word in decided.resolutions() if word.commit]
-    recorded = decided.find_decisions(word.transaction[:2] for word in commits)
+    recorded = decided.load_decisions(word.transaction[:2] for word in commits)
     for word in commits:
         decision = recorded.get(word.transaction[:2])
         if decision and decision.epoch != word.epoch:

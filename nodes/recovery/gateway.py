@@ -20,16 +20,14 @@ from interbank.names import is_user_name
 from nodes.audit.checks import audit, check_journal
 from nodes.audit.external_sort import sorting_in
 from nodes.common.errors import ConfigError
-from nodes.core.hash_chain import Heard
-from nodes.core.heuristic import WHY_MAX, is_reason
+from nodes.core.hash_chain import PeerCheckpoint
+from nodes.core.heuristic import WHY_MAX, is_valid_justification
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Outcome
-from nodes.core.records import BankRecords, read_payments
-from nodes.core.recovery import Recovery, write_heads
-from nodes.core.soundness import Unsound
-from nodes.core.validation import format_payment_id
+from nodes.core.records import BankRecords, RebuiltRecords, Recovery, encode_checkpoints, payment_entries
+from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.rebuilding import Rebuilt, Unrecoverable, rebuild
+from nodes.recovery.rebuilding import Unrecoverable, rebuild
 from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_bank_databases, open_databases
@@ -82,7 +80,8 @@ def recover(database: Path, banks: Mapping[str, Path], who: str, why: str, *, is
         kept = None if is_trial else swap_in(made, database)
     ended = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
     unknown = [
-        f"payment {format_payment_id(each.payment_id)} of {each.payer}: {each.said}" for each in rebuilt.unknown
+        f"payment {format_payment_id(each.payment_id)} of {each.payer}: {each.received}"
+        for each in rebuilt.unknown
     ]
     return Recovered(*ended, unknown, rebuilt.epoch, str(kept) if kept else None)
 
@@ -96,13 +95,13 @@ def _require_sound(books: list[BankRecords]) -> None:
     for bank in books:
         _require_possible(bank.name, bank.holds)
         for page in bank.entries():
-            _require_possible(bank.name, read_payments(page))
+            _require_possible(bank.name, payment_entries(page))
 
 
 def _require_possible(bank: str, records: Sequence[Entry | Hold]) -> None:
     try:
         validate_ledger_records(records)
-    except Unsound as error:
+    except ProtocolError as error:
         raise Unrecoverable(
             f"{bank}'s books have a record that no bank writes ({error}): they were altered"
         ) from error
@@ -120,7 +119,7 @@ def _require_countable(bank: str, what: str, number: int) -> None:
         )
 
 
-def _write(made: Path, books: list[BankRecords], who: str, why: str) -> Rebuilt:
+def _write(made: Path, books: list[BankRecords], who: str, why: str) -> RebuiltRecords:
     """Rebuild the records in a file that may already contain the first part of them."""
     with closing(GatewayStore.open(made)) as store, sorting_in(made.parent) as sort:
         rebuilt = rebuild(store.decided_keys(), store.last_sequence(), books, sort)
@@ -130,25 +129,25 @@ def _write(made: Path, books: list[BankRecords], who: str, why: str) -> Rebuilt:
         _require_need(store, heads, rebuilt)
         follows = store.chain.head.number
         link = 1 + max([follows, *(head.number for head in heads)])
-        recovery = Recovery(link, follows, who, why, time.time_ns() // 1000, write_heads(heads))
+        recovery = Recovery(link, follows, who, why, time.time_ns() // 1000, encode_checkpoints(heads))
         for bank in books:
             if newest := bank.chain.newest():
-                store.chain.hear(bank.name, newest)
+                store.chain.add_checkpoint(bank.name, newest)
         store.recover(recovery, rebuilt)
     return rebuilt
 
 
-def _last_told(bank: BankRecords) -> Heard | None:
+def _last_told(bank: BankRecords) -> PeerCheckpoint | None:
     """Return the newest link of the gateway's chain that a bank has on record, under the bank's name.
 
     It need not be the last one recorded: when a connection is renewed, messages on the old
     stream may arrive late.
     """
-    newest = max((heard for _, heard in bank.chain.heard() if heard.node == "gateway"), default=None)
+    newest = max((heard for _, heard in bank.chain.checkpoints() if heard.node == "gateway"), default=None)
     return newest._replace(node=bank.name) if newest else None
 
 
-def _require_need(store: GatewayStore, heads: list[Heard], rebuilt: Rebuilt) -> None:
+def _require_need(store: GatewayStore, heads: list[PeerCheckpoint], rebuilt: RebuiltRecords) -> None:
     """Refuse a file that is up to date: it already has the answer to what banks hold in doubt."""
     recoveries, epoch = store.recoveries(), store.epoch()
     is_new = not epoch  # The old one was lost, even if no bank can tell because nobody had paid.
@@ -190,7 +189,7 @@ def parse_act(parser: argparse.ArgumentParser) -> argparse.Namespace:
     flags = parser.parse_args()
     if not is_user_name(flags.who):
         parser.error("--who: must be a name")
-    if not is_reason(flags.why):
+    if not is_valid_justification(flags.why):
         parser.error(f"--why: must be one line of 1 to {WHY_MAX} characters")
     return flags
 

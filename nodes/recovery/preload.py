@@ -66,7 +66,7 @@ def write_past(gateway: GatewayStore, transactions: Path, banks: Mapping[str, Ba
     """
     lines = TransactionLog(transactions, gateway)
     epoch, payments, sequence = gateway.begin_epoch(), imagine(past), 0
-    participants = [Participant(name, Ledger(store.find_account)) for name, store in banks.items()]
+    participants = [Participant(name, Ledger(store.load_account)) for name, store in banks.items()]
     decisions: list[Decision] = []
     while batch := list(islice(payments, _BATCH)):
         decisions = [
@@ -74,12 +74,12 @@ def write_past(gateway: GatewayStore, transactions: Path, banks: Mapping[str, Ba
             for number, (payment, at_us) in enumerate(batch, 1)
         ]
         sequence += len(batch)
-        gateway.write(decisions, [], past.ends_us)
+        gateway.commit(decisions, [], past.ends_us)
         for participant in participants:
             for decision in decisions:
                 if participant.bank in decision.payment.banks:
                     replay(participant, decision, None)
-            banks[participant.bank].write(participant.ledger.take_changes(), past.ends_us)
+            banks[participant.bank].commit(participant.ledger.take_changes(), past.ends_us)
     lines.append(decisions[-1:])
     lines.close()
 

@@ -27,10 +27,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush, merge
 from itertools import chain, groupby
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
-from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Entry, Hold, find_other_bank
+from nodes.core.heuristic import infer_payment
+from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
@@ -42,24 +42,12 @@ from nodes.core.models import (
     Reason,
     TransactionKey,
 )
-from nodes.core.records import BankRecords, read_payments
-from nodes.core.recovery import RECORDS_LOST
+from nodes.core.records import RECORDS_LOST, BankRecords, RebuiltRecords, payment_entries
 from nodes.core.validation import format_payment_id
 
 
 class Unrecoverable(Exception):
     """The books are not sufficient; the message says why, and what is missing."""
-
-
-class Rebuilt(NamedTuple):
-    """What the gateway must have on record. ``epoch`` is the newest that banks have seen."""
-
-    decisions: Iterable[Decision]
-    """Oldest first, with sequences that continue the gateway's; can be iterated once."""
-    ended: Counter[Outcome]
-    """How many decisions there are, by outcome; complete once they were iterated."""
-    unknown: Sequence[Contradiction]
-    epoch: int
 
 
 Sort = Callable[..., Iterable[Any]]
@@ -77,7 +65,7 @@ The record is None for a payment that the gateway still knows.
 
 def rebuild(
     known: Iterable[PaymentKey], last_sequence: int, banks: Sequence[BankRecords], sort: Sort = sorted
-) -> Rebuilt:
+) -> RebuiltRecords:
     """Return what the gateway must have on record of all payments that are not ``known`` to it.
 
     ``last_sequence`` is that of its newest decision. Raises `Unrecoverable`.
@@ -86,7 +74,7 @@ def rebuild(
     traces = sort(_gather(known, banks), key=itemgetter(0))
     decisions = sort(deciding.decide_all(traces), key=itemgetter(0))
     numbered = (each._replace(sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
-    return Rebuilt(numbered, deciding.ended, deciding.unknown, deciding.epoch)
+    return RebuiltRecords(numbered, deciding.ended, deciding.unknown, deciding.epoch)
 
 
 class _Evidence:
@@ -145,17 +133,6 @@ class _Deciding:
         return _recall_decline(key, evidence, self._currencies)
 
 
-def decide_by_hand(resolution: Resolution, held: Mapping[str, Hold]) -> Decision:
-    """Return the decision that an operator's resolution implies; it gets its sequence later.
-
-    ``held`` is what banks have reserved or posted for exactly that attempt, from at least one of them.
-    """
-    payment = _read_payment(resolution.transaction[:2], held)
-    outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
-    created_at_us = min(resolution.at_us, *(hold.at_us for hold in held.values()))
-    return Decision(0, resolution.epoch, payment, *outcome, created_at_us, resolution.at_us)
-
-
 def _find_currencies(banks: Sequence[BankRecords]) -> dict[str, str]:
     """Return each bank's currency; a bank without accounts gets that of another."""
     known = {bank.name: bank.accounts[0].currency for bank in banks if bank.accounts}
@@ -191,7 +168,7 @@ def _read_side_by_side(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entr
         found = next(records[bank], None)
         if found is None:
             return
-        other = find_other_bank(found.debit_account) or find_other_bank(found.credit_account)
+        other = counterparty_bank(found.debit_account) or counterparty_bank(found.credit_account)
         if other and other not in records:
             raise Unrecoverable(f"{bank} has had payments with {other}, whose books are also needed")
         transaction, arrived = found[:3], (_read_time(found), bank, found)
@@ -220,7 +197,7 @@ def _read_side_by_side(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entr
 
 def _read_entries(bank: BankRecords) -> Iterator[Entry | Hold]:
     for page in bank.entries():
-        yield from read_payments(page)
+        yield from payment_entries(page)
 
 
 def _read_time(found: Entry | Hold) -> tuple[int, int]:
@@ -232,7 +209,7 @@ def _find_unknown(evidence: _Evidence) -> dict[str, Hold]:
     """Return the newest attempt that all of its banks hold, so all voted yes. No other attempt left a decision."""
     for newest in sorted(evidence.held.values(), key=lambda hold: -hold.epoch):
         same = {bank: hold for bank, hold in evidence.held.items() if hold.epoch == newest.epoch}
-        others = map(find_other_bank, (newest.debit_account, newest.credit_account))
+        others = map(counterparty_bank, (newest.debit_account, newest.credit_account))
         if all(other in same for other in others if other):
             return same
     return {}
@@ -245,7 +222,7 @@ def _name_unknown(key: PaymentKey, held: Mapping[str, Hold]) -> Iterator[Contrad
 
 def _recall_commit(key: PaymentKey, evidence: _Evidence) -> Decision:
     bank, entry = next(iter(evidence.posted.items()))
-    payment = _read_payment(key, {**evidence.posted, **evidence.held})
+    payment = infer_payment(key, {**evidence.posted, **evidence.held})
     if payment.payee == UNKNOWN_USER:
         said = f"payment {format_payment_id(key[0])} of {key[1]} is posted at {bank}, but"
         raise Unrecoverable(
@@ -263,17 +240,8 @@ def _recall_decline(key: PaymentKey, evidence: _Evidence, currencies: dict[str, 
     if evidence.held:
         # Two attempts with one id may have been for different payments; a hold belongs to its epoch's attempt.
         newest = max(hold.epoch for hold in evidence.held.values())
-        payment = _read_payment(key, {bank: hold for bank, hold in evidence.held.items() if hold.epoch == newest})
+        payment = infer_payment(key, {bank: hold for bank, hold in evidence.held.items() if hold.epoch == newest})
     else:
         bank = next(iter(evidence.aborted))
         payment = Payment(*key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
     return Decision(evidence.place, epoch, payment, Outcome.DECLINED, Reason(reason), at_us, at_us)
-
-
-def _read_payment(key: PaymentKey, moved: Mapping[str, Entry | Hold]) -> Payment:
-    """Return a payment as far as its banks know it: only the payee's bank knows who is paid."""
-    bank, first = next(iter(moved.items()))
-    payer_bank = find_other_bank(first.debit_account) or bank
-    payee_bank = find_other_bank(first.credit_account) or bank
-    payee = moved[payee_bank].credit_account if payee_bank in moved else UNKNOWN_USER
-    return Payment(*key, payer_bank, payee, payee_bank, first.amount_minor, first.currency, LOST_MEMO)

@@ -21,7 +21,7 @@ Holds without a decision must be settled before the replay: their money may have
 
 from interbank.money import format_amount
 from nodes.core.ledger import Entry
-from nodes.core.models import Contradiction, Decide, Decision, Outcome, Prepare, Vote
+from nodes.core.models import Contradiction, Decision, DecisionMessage, Outcome, Prepare, Vote
 from nodes.core.participant import Participant
 from nodes.core.validation import format_payment_id
 from nodes.recovery.rebuilding import Unrecoverable
@@ -36,11 +36,14 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     key, epoch, is_committed, bank = (payment_id, payer), decision.epoch, decision.is_committed, participant.bank
     hold = participant.ledger.holds.get(key)
     is_known = hold.epoch == epoch if hold else recorded is not None and recorded.outcome is Outcome.COMMITTED
-    participant.start_turn({key: recorded} if recorded else {}, decision.decided_at_us)
+    participant.start_batch({key: recorded} if recorded else {}, decision.decided_at_us)
     sides = payer_bank, payee, payee_bank
     asked = Prepare(payment_id, payer, epoch, *sides, amount_minor, currency)
-    vote = participant.prepare(asked) if is_committed else None
-    found = vote if isinstance(vote, Contradiction) else participant.decide(Decide(*key, epoch, is_committed))
+    # The bank authorized the payment when it first voted, or the gateway could not have committed it.
+    vote = participant.prepare(asked, is_authorized=True) if is_committed else None
+    found = (
+        vote if isinstance(vote, Contradiction) else participant.decide(DecisionMessage(*key, epoch, is_committed))
+    )
     if found:
         said = f"{bank} has on record: {found.recorded}"
         if isinstance(vote, Vote) and vote.reason and (recorded is None or recorded.epoch < epoch):

@@ -12,7 +12,7 @@ from google.rpc.status_pb2 import Status
 from grpc_status import rpc_status
 
 from nodes.common.tasks import this_task
-from nodes.core.validation import Violation
+from nodes.core.validation import FieldViolation
 from nodes.rpc.context import Context
 
 CERTIFICATE = "certificate"
@@ -29,7 +29,7 @@ class RpcError(Exception):
         self,
         code: grpc.StatusCode,
         message: str,
-        violations: Sequence[Violation] = (),
+        violations: Sequence[FieldViolation] = (),
         retry_after_s: float | None = None,
         *,
         about: str = "",
@@ -67,7 +67,7 @@ class _StandardError(RpcError):
     def __init__(
         self,
         message: str,
-        violations: Sequence[Violation] = (),
+        violations: Sequence[FieldViolation] = (),
         retry_after_s: float | None = None,
         *,
         about: str = "",
@@ -129,7 +129,7 @@ class DataLoss(_StandardError):
     code = grpc.StatusCode.DATA_LOSS
 
 
-def invalid_fields(*violations: Violation) -> InvalidArgument:
+def invalid_fields(*violations: FieldViolation) -> InvalidArgument:
     """Return the error for a request with invalid fields, each given as (field, description)."""
     return InvalidArgument("; ".join(f"{field}: {description}" for field, description in violations), violations)
 

@@ -115,7 +115,7 @@ def log_contradiction(log: EventLog, found: Contradiction) -> None:
         payment_id=format_payment_id(found.payment_id),
         payer=found.payer,
         epoch=found.epoch,
-        said=found.said,
+        said=found.received,
         recorded=found.recorded,
     )
 

@@ -8,11 +8,11 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import HASH_BYTES, Head
+from nodes.core.hash_chain import HASH_BYTES, ChainHead
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction, TransactionKey
 from nodes.core.settlement import Clearing
-from nodes.core.soundness import EPOCH_MAX, Unsound, require_sound_keys
+from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 
 ColumnMessage = TypeVar("ColumnMessage", bound=Message)
 
@@ -29,10 +29,10 @@ def rows_to_proto(message_type: type[ColumnMessage], rows: Sequence[tuple[Any, .
 
 
 def columns_from_proto(message: Message) -> list[list[Any]]:
-    """Return the columns of a message; raises `Unsound`, before copying any, if their lengths differ."""
+    """Return the columns of a message; raises `ProtocolError`, before copying any, if their lengths differ."""
     columns = [getattr(message, name) for name in _field_names(message.DESCRIPTOR)]
     if len(set(map(len, columns))) > 1:
-        raise Unsound(f"the columns of {message.DESCRIPTOR.name} differ in length")
+        raise ProtocolError(f"the columns of {message.DESCRIPTOR.name} differ in length")
     return [column[:] for column in columns]
 
 
@@ -41,16 +41,16 @@ def _field_names(message: Descriptor) -> list[str]:
     return [field.name for field in message.fields]
 
 
-def head_to_proto(head: Head) -> pb.ChainHead:
+def head_to_proto(head: ChainHead) -> pb.ChainHead:
     """Encode a chain head."""
     return pb.ChainHead(number=head.number, last_sequence=head.last_sequence, hash=head.hash)
 
 
-def head_from_proto(head: pb.ChainHead) -> Head:
-    """Decode and validate a chain head; raises `Unsound`."""
+def head_from_proto(head: pb.ChainHead) -> ChainHead:
+    """Decode and validate a chain head; raises `ProtocolError`."""
     if len(head.hash) != HASH_BYTES or max(head.number, head.last_sequence) > EPOCH_MAX:
-        raise Unsound(f"head: must have a hash of {HASH_BYTES} bytes, and numbers up to {EPOCH_MAX}")
-    return Head(head.number, head.last_sequence, head.hash)
+        raise ProtocolError(f"head: must have a hash of {HASH_BYTES} bytes, and numbers up to {EPOCH_MAX}")
+    return ChainHead(head.number, head.last_sequence, head.hash)
 
 
 def key_to_proto(key: TransactionKey) -> pb.TransactionKey:
@@ -65,9 +65,9 @@ def key_from_proto(key: pb.TransactionKey) -> TransactionKey:
 
 
 def keys_from_proto(keys: Iterable[pb.TransactionKey]) -> list[TransactionKey]:
-    """Decode and validate transaction keys; raises `Unsound`."""
+    """Decode and validate transaction keys; raises `ProtocolError`."""
     decoded = list(map(key_from_proto, keys))
-    require_sound_keys(decoded)
+    validate_keys(decoded)
     return decoded
 
 
@@ -93,7 +93,9 @@ def hold_from_proto(record: pb.HoldRecord | pb.BankTransaction) -> Hold:
 def contradiction_to_proto(contradiction: Contradiction) -> pb.Contradiction:
     """Encode a contradiction."""
     return pb.Contradiction(
-        transaction=key_to_proto(contradiction[:3]), received=contradiction.said, recorded=contradiction.recorded
+        transaction=key_to_proto(contradiction[:3]),
+        received=contradiction.received,
+        recorded=contradiction.recorded,
     )
 
 

@@ -2,7 +2,7 @@
 
 These figures are shown to customers and operators, and added to those of other banks. A compromised bank must not
 be able to report for another bank, or to crash a reader with values that are out of range. Every function raises
-`Unsound`. The messages of two-phase commit are validated in `nodes.core.soundness`.
+`ProtocolError`. The messages of two-phase commit are validated in `nodes.core.validation`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,9 +12,9 @@ from interbank.money import EXPONENTS
 from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
-from nodes.core.ledger import Entry, Hold, clearing_account, find_other_bank
+from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank
 from nodes.core.models import Outcome
-from nodes.core.soundness import Unsound, require_sound_keys
+from nodes.core.validation import ProtocolError, validate_keys
 from nodes.wire.codec import head_from_proto, keys_from_proto
 
 _COUNTERPARTIES_MAX = 1000
@@ -28,7 +28,7 @@ def validate_bank_snapshot(bank: str, snapshot: pb.BankSnapshot) -> None:
     _validate_currencies("snapshot", (totals.currency for totals in snapshot.totals))
     for totals in snapshot.totals:
         if len(totals.due_to_minor) > _COUNTERPARTIES_MAX or not all(map(is_bank_name, totals.due_to_minor)):
-            raise Unsound(f"snapshot: due_to_minor must name at most {_COUNTERPARTIES_MAX} banks")
+            raise ProtocolError(f"snapshot: due_to_minor must name at most {_COUNTERPARTIES_MAX} banks")
     head_from_proto(snapshot.head)
 
 
@@ -41,7 +41,7 @@ def validate_totals(bank: str, response: pb.GetTotalsResponse) -> None:
 def validate_balances(bank: str, user: str, response: pb.GetBalancesResponse) -> None:
     """Require at most one balance, that of ``user`` at ``bank``."""
     if len(response.balances) > 1 or any(balance.account != f"{user}@{bank}" for balance in response.balances):
-        raise Unsound(f"balances: must be only that of {user} at {bank}")
+        raise ProtocolError(f"balances: must be only that of {user} at {bank}")
     _validate_currencies("balances", (balance.currency for balance in response.balances))
 
 
@@ -54,7 +54,7 @@ def validate_transactions(response: pb.GetTransactionsResponse) -> None:
         if transaction.state in (pb.TRANSACTION_STATE_PREPARED, pb.TRANSACTION_STATE_COMMITTED):
             _validate_transfer(transaction)
         elif transaction.state != pb.TRANSACTION_STATE_ABORTED:
-            raise Unsound("transactions: must each be prepared, committed or aborted")
+            raise ProtocolError("transactions: must each be prepared, committed or aborted")
 
 
 def validate_holds(response: pb.ListInDoubtResponse) -> None:
@@ -67,7 +67,7 @@ def validate_holds(response: pb.ListInDoubtResponse) -> None:
 
 def validate_ledger_records(records: Sequence[Entry | Hold]) -> None:
     """Validate the entries and holds of payments that were read directly from a bank's database."""
-    require_sound_keys([record[:3] for record in records])
+    validate_keys([record[:3] for record in records])
     for record in records:
         _validate_time(record.at_us)
         if isinstance(record, Hold) or record.outcome == Outcome.COMMITTED:
@@ -78,35 +78,35 @@ def validate_ledger_records(records: Sequence[Entry | Hold]) -> None:
 
 def _validate_sender(field: str, bank: str, claimed: str) -> None:
     if claimed != bank:
-        raise Unsound(f"{field}: {bank} responded as {claimed[:40]!r}")
+        raise ProtocolError(f"{field}: {bank} responded as {claimed[:40]!r}")
 
 
 def _validate_currencies(field: str, currencies: Iterable[str]) -> None:
     # A bank may list a hundred thousand; one more than exist is enough to reject the list.
     listed = list(islice(currencies, len(EXPONENTS) + 1))
     if not EXPONENTS.keys() >= set(listed) or len(set(listed)) < len(listed):
-        raise Unsound(f"{field}: currencies must be ISO 4217 codes, each once")
+        raise ProtocolError(f"{field}: currencies must be ISO 4217 codes, each once")
 
 
 def _validate_reason(reason: int) -> None:
     if reason not in payment_pb2.DeclineReason.values():
-        raise Unsound("transactions: must have a known reason")
+        raise ProtocolError("transactions: must have a known reason")
 
 
 def _validate_time(at_us: int) -> None:
     if not 0 <= at_us < _YEAR_9999_US:
-        raise Unsound("transactions: must have a time before the year 9999")
+        raise ProtocolError("transactions: must have a time before the year 9999")
 
 
 def _validate_transfer(record: pb.BankTransaction | pb.HoldRecord | Entry | Hold) -> None:
     _validate_currencies("transactions", [record.currency])
     accounts = record.debit_account, record.credit_account
     if not any(map(is_user_name, accounts)) or not all(_is_account(name, record.currency) for name in accounts):
-        raise Unsound("transactions: must debit and credit accounts, one of them a customer's")
+        raise ProtocolError("transactions: must debit and credit accounts, one of them a customer's")
     if record.amount_minor <= 0:
-        raise Unsound("transactions: must have an amount")
+        raise ProtocolError("transactions: must have an amount")
 
 
 def _is_account(name: str, currency: str) -> bool:
-    bank = find_other_bank(name)
+    bank = counterparty_bank(name)
     return is_user_name(name) or (is_bank_name(bank) and name == clearing_account(bank, currency))

@@ -15,7 +15,7 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauthenticated, new_payment_id
-from nodes.core.settlement import Positions, find_imbalances, sum_paid_in
+from nodes.core.settlement import Positions, check_positions, sum_paid_in
 from nodes.security.users import Role
 from nodes.wire.codec import clearing_from_proto
 from orchestrator.config.accounts import read_users
@@ -164,7 +164,7 @@ class Demonstration:
             except ClientError:
                 return False
             positions = {bank.bank: clearing_from_proto(bank) for bank in cut.banks}
-            return not find_imbalances(positions)
+            return not check_positions(positions)
 
         with connect_gateway(self._config) as gateway:
             self._wait(agree, "all banks answer, and agree on what they owe each other")

@@ -134,7 +134,7 @@ def _describe(report: Any, is_watched: bool) -> list[str]:
         for each in report.resolutions
     ]
     recovered = [
-        f"{each.what} by {each.who},"
+        f"{each.summary} by {each.who},"
         f" {datetime.fromtimestamp(each.at_us / 1_000_000).astimezone():%Y-%m-%d %H:%M}: {each.why}"
         for each in report.recoveries
     ]

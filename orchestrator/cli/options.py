@@ -10,7 +10,7 @@ import click
 from click.core import ParameterSource
 
 from interbank.names import is_address
-from nodes.core.validation import Malformed, parse_payment_id
+from nodes.core.validation import ValidationError, parse_payment_id
 from orchestrator.config.folder import ClusterFolder, find_config
 from orchestrator.output.formats import parse_duration
 
@@ -45,7 +45,7 @@ class _PaymentId(click.ParamType[str]):
         payment_id = str(value).lower()
         try:
             parse_payment_id(payment_id)
-        except Malformed:
+        except ValidationError:
             self.fail(f"{value!r} is not a payment id, such as 01890a5d-ac96-774b-bcce-b302099a8057", param, ctx)
         return payment_id
 

@@ -37,7 +37,7 @@ def settlement(*, files: tuple[Path, Path] | None, output: str, folder: ClusterF
       cluster settlement -o json > friday.json
       cluster settlement --between thursday.json friday.json
     """
-    from nodes.core.settlement import find_imbalances
+    from nodes.core.settlement import check_positions
     from orchestrator.ops.settlement import ask_settlement, compare_settlements
 
     found = compare_settlements(*files) if files else ask_settlement(folder)
@@ -45,7 +45,7 @@ def settlement(*, files: tuple[Path, Path] | None, output: str, folder: ClusterF
         [json.dumps(found.make_document())] if output == "json" else found.describe(is_wide=output == "wide")
     ):
         click.echo(line)
-    imbalances = find_imbalances(found.positions)
+    imbalances = check_positions(found.positions)
     for line in imbalances:
         click.echo(line, err=True)
     sys.exit(AUDIT_FAILED if imbalances else 0)

@@ -11,8 +11,7 @@ from interbank.errors import InternalError
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
-from nodes.core.soundness import INQUIRY_MAX, Unsound
-from nodes.core.validation import parse_payment_id
+from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
 from nodes.wire.validation import validate_holds, validate_transactions
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.folder import ClusterFolder, require_certificates
@@ -133,7 +132,7 @@ class AdminClient(Connection):
     def _validating(self) -> Iterator[None]:
         try:
             yield
-        except Unsound as error:
+        except ProtocolError as error:
             raise InternalError(f"{self._peer_name} sent an invalid response: {error}") from error
 
 

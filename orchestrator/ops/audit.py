@@ -11,7 +11,7 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
 from nodes.core.models import Outcome
-from nodes.core.records import Told
+from nodes.core.records import ClientReceipt
 from nodes.core.validation import parse_payment_id
 from nodes.storage.sqlite.reader import make_writable, open_databases
 from orchestrator.config.config import ClusterConfig
@@ -45,7 +45,9 @@ def bank_databases(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str
     return {name: given.get(name, config.folder.database(name)) for name in config.banks}
 
 
-def audit_files(folder: ClusterFolder, books: Mapping[str, Path], told: Iterable[Told] = ()) -> AuditReport:
+def audit_files(
+    folder: ClusterFolder, books: Mapping[str, Path], told: Iterable[ClientReceipt] = ()
+) -> AuditReport:
     """Audit the database files of a stopped cluster without changing them; ``books`` has the file of each bank.
 
     Raises `nodes.storage.sqlite.database.DatabaseError` for a file that is missing, in use or unreadable.
@@ -96,7 +98,7 @@ def describe_money(report: AuditReport) -> str:
     return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {escape_unprintable(amounts)}"
 
 
-def read_receipts(outbox: Path) -> list[Told]:
+def read_receipts(outbox: Path) -> list[ClientReceipt]:
     """Return the final outcomes recorded in this outbox; nothing if it does not exist."""
     items = (item for item in read_items(outbox) if item.state.is_final)
     return [make_receipt(item.user, item.request, _OUTCOMES[item.state]) for item in items]
@@ -108,9 +110,9 @@ def read_items(outbox: Path) -> list[OutboxItem]:
         return Outbox(file).all_items()
 
 
-def make_receipt(user: str, request: PaymentRequest, outcome: Outcome | None) -> Told:
+def make_receipt(user: str, request: PaymentRequest, outcome: Outcome | None) -> ClientReceipt:
     """Return a record of what a user was told about a payment."""
-    return Told(
+    return ClientReceipt(
         key=(parse_payment_id(request.payment_id), user),
         payer_account=request.payer_account,
         payee_account=request.payee_account,

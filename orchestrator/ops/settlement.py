@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import click
 
 from interbank.money import format_amount
-from nodes.core.settlement import Clearing, Positions, find_imbalances, subtract
+from nodes.core.settlement import Clearing, Positions, check_positions, subtract
 from nodes.wire.codec import clearing_from_proto
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
@@ -73,7 +73,7 @@ def ask_settlement(folder: ClusterFolder) -> Settlement:
         for _ in range(_LOOKS):
             cut = gateway.take_snapshot()
             positions = {bank.bank: clearing_from_proto(bank) for bank in cut.banks}
-            if not find_imbalances(positions):
+            if not check_positions(positions):
                 break
     return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), cut.head.last_sequence, positions)
 

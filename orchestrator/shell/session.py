@@ -30,7 +30,7 @@ from interbank import (
 )
 from interbank.money import parse_amount
 from nodes.common.failpoints import failpoint
-from nodes.core.validation import Malformed, parse_payment
+from nodes.core.validation import ValidationError, parse_payment
 from orchestrator.output.errors import CommandError
 from orchestrator.shell.commands import (
     CancelItem,
@@ -374,7 +374,7 @@ class ShellSession:
             amount_minor = parse_amount(command.amount, self._currency)
             request = PaymentRequest(new_payment_id(), *accounts, amount_minor, self._currency, command.memo)
             parse_payment(request.payment_id, accounts, amount_minor, self._currency, command.memo)
-        except (ValueError, Malformed) as error:
+        except (ValueError, ValidationError) as error:
             raise CommandError(str(error)) from error
         return request
 

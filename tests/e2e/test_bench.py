@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from nodes.core.ledger import Changes, Entry
+from nodes.core.ledger import Entry, LedgerChanges
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -67,13 +67,13 @@ def post_another_amount(state):
     payment = Payment(uuid4().bytes, "alice", "HDFC", "bob", "HDFC", 2, "INR", "")
     committed = Outcome.COMMITTED, Reason.NONE
     gateway = GatewayStore.open(state / "gateway.db")
-    gateway.write([Decision(gateway.last_sequence() + 1, 1, payment, *committed, 0, 0)], [], 0)
+    gateway.commit([Decision(gateway.last_sequence() + 1, 1, payment, *committed, 0, 0)], [], 0)
     gateway.close()
     books = BankStore.open(state / "HDFC.db", "HDFC")
-    payer, payee = books.find_account("alice"), books.find_account("bob")
+    payer, payee = books.load_account("alice"), books.load_account("bob")
     payer.posted, payee.posted = payer.posted - 1, payee.posted + 1
     entry = Entry(*payment.key, 1, *committed, "alice", "bob", 1, "INR", 0)
-    books.write(Changes([payer, payee], [], [], [entry]), 0)
+    books.commit(LedgerChanges([payer, payee], [], [], [entry]), 0)
     books.close()
 
 

@@ -33,7 +33,7 @@ def test_an_operator_settles_a_transaction_that_no_record_can_settle(cluster):
     cluster.run("up", expect=None)  # fails if the start took so long that the hold counts as stuck
     [hold] = held(cluster)
     assert (hold["bank"], hold["payment_id"], hold["epoch"]) == ("HDFC", LOST, 9)
-    assert hold["gateway"].startswith("epoch 9 has not begun at the gateway, whose records are older")
+    assert hold["gateway"].startswith("the gateway has not reached epoch 9")
     wait_until(lambda: cluster.run("status", expect=None).returncode == 4, "it is in doubt for too long")
     assert "hint: cluster indoubt ls" in cluster.run("status", expect=4).stdout
     assert "which has not begun" in cluster.run("audit", expect=8).stdout

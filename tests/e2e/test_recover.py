@@ -60,7 +60,7 @@ def test_a_gateway_with_an_old_copy_is_recovered_from_the_banks_books(cluster):
     # Waiting cannot help, so `up` ends long before its time.
     refused = cluster.run("up", "--wait", "10m", expect=None)
     assert refused.returncode & 2
-    assert re.search(r"! gateway: its file is an old copy, .*: [A-Z]+ has heard of link", refused.stdout)
+    assert re.search(r"! gateway: its file is an old copy, .*: [A-Z]+ has a checkpoint of entry", refused.stdout)
     assert "`cluster down` and `cluster recover gateway --reason WHY`" in refused.stdout
     assert refused.stderr.endswith("Not all nodes can serve; see the lines marked !\n")
     assert "! gateway: its file is an old copy" in cluster.run("status", expect=None).stdout
@@ -127,5 +127,5 @@ def test_a_bank_with_a_lost_disk_is_recovered_from_the_gateways_decisions(cluste
         if options:
             cluster.run("down")
         found = cluster.run("audit", *options).stdout
-        assert re.search(r"HDFC's books were rebuilt from the gateway's decisions by eve, .*: disk lost", found)
+        assert re.search(r"HDFC's ledger was rebuilt from the gateway's decisions by eve, .*: disk lost", found)
         assert "all records agree" in found

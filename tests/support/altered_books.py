@@ -48,13 +48,13 @@ def make_chain_anew(path, node):
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     if node != "gateway":
         columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(journal)").fetchall()[1:])
-    links = connection.execute("SELECT number, last_sequence FROM link ORDER BY number").fetchall()
-    heard = connection.execute("SELECT * FROM heard ORDER BY link, node").fetchall()
-    connection.execute("DELETE FROM link; DELETE FROM heard")
+    links = connection.execute("SELECT number, last_sequence FROM chain_link ORDER BY number").fetchall()
+    heard = connection.execute("SELECT * FROM peer_checkpoint ORDER BY link, node").fetchall()
+    connection.execute("DELETE FROM chain_link; DELETE FROM peer_checkpoint")
     chain = ChainTable(connection, node, table=table, columns=columns)
     for at_us, (number, last_sequence) in enumerate(links):
         for name, link, heard_number, hash_ in heard:
             if link == number:
-                chain.hear(name, chain.head._replace(number=heard_number, hash=hash_))
+                chain.add_checkpoint(name, chain.head._replace(number=heard_number, hash=hash_))
         chain.append(chain._read(chain.head.last_sequence, last_sequence), at_us * 10_000_000)
     connection.close()

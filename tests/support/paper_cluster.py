@@ -7,13 +7,12 @@ from uuid import UUID, uuid4
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_turn
 from nodes.core.coordinator import Coordinator
-from nodes.core.heuristic import Resolution, State
+from nodes.core.heuristic import Resolution, TransactionState, heuristic_decision
 from nodes.core.ledger import Ledger
 from nodes.core.models import Payment
 from nodes.core.participant import Participant
-from nodes.core.records import Told
+from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_turn
-from nodes.recovery.rebuilding import decide_by_hand
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_databases
@@ -34,9 +33,9 @@ class PaperCluster:
         self.participants = {}
         for name, store in self.banks.items():
             store.open_accounts(dict.fromkeys(("alice", "bob"), OPENING_MINOR), "INR", now_us=1)
-            self.participants[name] = Participant(name, Ledger(store.find_account, store.holds()))
+            self.participants[name] = Participant(name, Ledger(store.load_account, store.holds()))
             self.coordinator.connect(name, [], {})
-        self.coordinator.recall_unknown(self.gateway.contradictions())
+        self.coordinator.restore_unresolved(self.gateway.contradictions())
         self.coordinator.take_effects()
         self.now_us = 10_000_000
         self.late_us = dict.fromkeys(BANKS, 0)
@@ -80,7 +79,7 @@ class PaperCluster:
         word = Resolution(*key, epoch, commit, "eve", "the shop has delivered", self.now_us)
         said: list[str] = []
         asked = gateway_turn.Resolve(
-            word, decide_by_hand(word, held), dict.fromkeys(held, State.PREPARED), said.append
+            word, heuristic_decision(word, held), dict.fromkeys(held, TransactionState.PREPARED), said.append
         )
         settled = self.process_batch([asked])
         for bank, decides in settled.decides.items():
@@ -93,15 +92,15 @@ class PaperCluster:
         now = gateway_turn.Now(self.now_us // 1000, self.now_us)
         effects = gateway_turn.process_batch(self.coordinator, self.gateway, events, now).effects
         for bank in self.banks.values():
-            bank.chain.hear("gateway", self.gateway.chain.head)
+            bank.chain.add_checkpoint("gateway", self.gateway.chain.head)
         return effects
 
     def tell(self, bank, prepares, decides):
-        event = bank_turn.Received(prepares, decides, bank, 1)
+        event = bank_turn.Received(prepares, [True] * len(prepares), decides, bank, 1)
         said = bank_turn.process_batch(
             self.participants[bank], self.banks[bank], [event], self.now_us - self.late_us[bank]
         )
-        self.gateway.chain.hear(bank, self.banks[bank].chain.head)
+        self.gateway.chain.add_checkpoint(bank, self.banks[bank].chain.head)
         return [_Said(bank, each.votes) for each in said]
 
     def copy(self, folder: Path) -> "PaperCluster":
@@ -114,7 +113,7 @@ class PaperCluster:
         for store in (self.gateway, *self.banks.values()):
             store.close()
 
-    def audit(self, told: tuple[Told, ...] = ()) -> AuditReport:
+    def audit(self, told: tuple[ClientReceipt, ...] = ()) -> AuditReport:
         banks = {name: self.paths[name] for name in BANKS}
         with open_databases(self.paths["gateway"], banks) as (gateway, books):
             return audit(gateway, books, told)

@@ -33,7 +33,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         payment_id = read_payment_id(request.payment_id)
         if not self._find(payment_id):
             raise RpcError(grpc.StatusCode.NOT_FOUND, f"no user has a payment {request.payment_id}")
-        seen, away = await ask_all(self._loop.sorted_links(), lambda link: link.transactions(payment_id))
+        seen, away = await ask_all(self._loop.sorted_connections(), lambda link: link.transactions(payment_id))
         # Read again: it may have ended while the banks were asked.
         known = self._find(payment_id)
         settled = {each.transaction: f"{each.who}: {each.why}" for _, each in self._store.resolutions()}
@@ -54,7 +54,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     ) -> pb.CreateSnapshotResponse:
         """Find a moment at which the books of all banks must balance."""
         try:
-            cut = await self._loop.cuts.take(
+            cut = await self._loop.snapshots.take(
                 retain_state=request.retain_state, pause_checkpoints=request.pause_checkpoints
             )
         except SnapshotUnavailable as error:
@@ -94,14 +94,14 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     def standing(self, cut: int) -> SnapshotState:
         """Return the mutable part of the gateway's records for an auditor; it is the same for every cut."""
         store = self._store
-        store.let_go_of_pages()
+        store.drop_page_cache()
         return SnapshotState(
             contradictions=store.contradictions(), resolutions=store.resolutions(), recoveries=store.recoveries()
         )
 
     async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:
         """Collect every bank's totals."""
-        answers, away = await ask_all(self._loop.sorted_links(), lambda link: link.totals())
+        answers, away = await ask_all(self._loop.sorted_connections(), lambda link: link.totals())
         return pb.CollectTotalsResponse(banks=answers.values(), unavailable_banks=away)
 
     def _find(self, payment_id: bytes) -> list[tuple[str, payment_pb2.Payment, int]]:
@@ -110,7 +110,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             (decision.payment.payer, write_decision(decision, decision.payment.payer), decision.epoch)
             for decision in self._store.decisions_of(payment_id)
         ]
-        for (open_id, payer), opened in self._loop.coordinator.open.items():
+        for (open_id, payer), opened in self._loop.coordinator.in_flight.items():
             if open_id == payment_id:
                 shown = write_open_payment(opened.payment, payer, opened.created_at_us)
                 known.append((payer, shown, self._loop.coordinator.epoch))

@@ -15,9 +15,9 @@ from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.failpoints import failpoint
-from nodes.core.coordinator import BankUnknown, Contradicted, Decided
+from nodes.core.coordinator import BankUnknown, Decided, RecordConflict
 from nodes.core.models import Decision
-from nodes.core.validation import Malformed, format_payment_id, parse_payment_id
+from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.gateway.api.errors import RETRY_AFTER_S, explain, note_authority, read_own_payment
 from nodes.gateway.api.payment_stream import PaymentStreams
 from nodes.gateway.asking import ask_all
@@ -129,7 +129,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             shown = self._find_payment(payment_id, user, request.payer)
         if shown is None:
             if bank := self._loop.coordinator.contradicted.get((payment_id, user)):
-                raise explain(Contradicted(bank))
+                raise explain(RecordConflict(bank))
             if self._loop.coordinator.may_lack_records:
                 said = "the gateway's records may be incomplete: it has yet to compare them with every bank's"
                 raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=RETRY_AFTER_S)
@@ -154,7 +154,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return user
 
     def _find_payment(self, payment_id: bytes, user: str, payer: str) -> pb.Payment | None:
-        in_flight = self._loop.coordinator.open.get((payment_id, user))
+        in_flight = self._loop.coordinator.in_flight.get((payment_id, user))
         if in_flight is not None and payer in ("", user):
             return write_open_payment(in_flight.payment, user, in_flight.created_at_us)
         decisions = self._store.decisions_of(payment_id)
@@ -178,7 +178,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     def _find_place(self, page_token: str, user: str) -> int:
         """Return the sequence of the payment that the previous page ended with; it must concern the user."""
         payer, _, payment_id = page_token.partition("/")
-        with suppress(Malformed):
+        with suppress(ValidationError):
             for decision in self._store.decisions_of(parse_payment_id(payment_id)):
                 if decision.payment.payer == payer and _concerns(decision, user):
                     return decision.sequence
@@ -189,9 +189,9 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
         """Ask one bank, or all, for the user's account."""
         user = self._find_subject(request.user)
-        links = [self._find_link(user, request.bank)] if request.bank else self._loop.sorted_links()
+        links = [self._find_link(user, request.bank)] if request.bank else self._loop.sorted_connections()
         answers, away = await ask_all(links, lambda link: link.balances(user))
-        awaited = () if request.bank else self._loop.awaited_banks()
+        awaited = () if request.bank else self._loop.unregistered_banks()
         balances = [balance for answer in answers.values() for balance in answer.balances]
         response = pb.GetBalanceResponse(balances=balances, unavailable_banks=sorted([*away, *awaited]))
         if request.bank and not response.balances:
@@ -199,11 +199,11 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return response
 
     def _find_link(self, user: str, bank: str) -> BankConnection:
-        if bank in self._loop.awaited_banks():
+        if bank in self._loop.unregistered_banks():
             raise _explain_no_balance(user, bank, is_away=True)
-        if not is_bank_name(bank) or bank not in self._loop.links:
+        if not is_bank_name(bank) or bank not in self._loop.connections:
             raise explain(BankUnknown(bank, "bank"))
-        return self._loop.links[bank]
+        return self._loop.connections[bank]
 
 
 def _explain_no_balance(user: str, bank: str, *, is_away: bool) -> RpcError:

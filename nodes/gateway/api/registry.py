@@ -10,8 +10,8 @@ from interbank.v1 import bank_pb2, registry_pb2_grpc
 from interbank.v1 import registry_pb2 as pb
 from nodes.common.failpoints import failpoint
 from nodes.common.limits import LeakyBuckets
-from nodes.core.models import Decide, TransactionKey
-from nodes.core.soundness import INQUIRY_MAX, Unsound
+from nodes.core.models import DecisionMessage, TransactionKey
+from nodes.core.validation import INQUIRY_MAX, ProtocolError
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RpcError, invalid_fields
@@ -63,7 +63,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
 
     def _require_member(self, bank: str) -> None:
         """Refuse a bank that has left: its certificate may stay valid for a year, but nobody backs its money."""
-        if not self._loop.expects(bank):
+        if not self._loop.is_allowed(bank):
             said = f"{bank} is not among the banks of this cluster"
             raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
 
@@ -84,21 +84,21 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             decides = await self._inquire(bank, request.transactions)
         return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decides))
 
-    async def _inquire(self, bank: str, asked: Iterable[bank_pb2.TransactionKey]) -> list[Decide]:
+    async def _inquire(self, bank: str, asked: Iterable[bank_pb2.TransactionKey]) -> list[DecisionMessage]:
         try:
             transactions = keys_from_proto(asked)
-        except Unsound as error:
+        except ProtocolError as error:
             raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, f"transactions.{error}") from error
         self._require_part(bank, transactions)
         return await self._loop.inquire(bank, transactions)
 
     def _require_part(self, bank: str, transactions: list[TransactionKey]) -> None:
         """Refuse a bank that asks about a transaction between others, which it cannot hold."""
-        recorded = self._store.find_decisions([(payment_id, payer) for payment_id, payer, _ in transactions])
+        recorded = self._store.load_decisions([(payment_id, payer) for payment_id, payer, _ in transactions])
         coordinator = self._loop.coordinator
         for payment_id, payer, epoch in transactions:
             decision = recorded.get((payment_id, payer))
-            opened = coordinator.open.get((payment_id, payer))
+            opened = coordinator.in_flight.get((payment_id, payer))
             if decision is not None and decision.epoch == epoch:
                 has_part = decision.payment.may_involve(bank)
             else:

@@ -26,7 +26,7 @@ from interbank.v1 import bank_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.common.retrying import double_wait
 from nodes.common.tasks import cancel_all
-from nodes.core.soundness import Unsound
+from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPENING_TIMEOUT_S, BankStream, Batch
 from nodes.telemetry.logs import EventLog
@@ -34,7 +34,7 @@ from nodes.wire.validation import validate_balances, validate_totals, validate_t
 
 T = TypeVar("T")
 
-_AWAY = (grpc.aio.AioRpcError, TimeoutError, ConnectionError, Unsound)
+_AWAY = (grpc.aio.AioRpcError, TimeoutError, ConnectionError, ProtocolError)
 _RETRY_MAX_S = 10.0
 """Matters only for a bank that cannot register: one that can is dialled as soon as it is back."""
 _RENEWAL_RETRY_S = 1.0
@@ -52,15 +52,15 @@ _LEFT_ALONE_S = 2.0
 class Gateway(Protocol):
     """Is told what happens on the link; implemented by `nodes.gateway.engine`."""
 
-    heads: DivergenceCheck
+    divergence: DivergenceCheck
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the bank's opening message on a stream."""
 
-    def bank_said(self, bank: str, response: pb.TransactResponse) -> None:
+    def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
         """Handle each later message."""
 
-    def bank_left(self, bank: str) -> None:
+    def bank_disconnected(self, bank: str) -> None:
         """Note that there is no stream any more."""
 
 
@@ -170,7 +170,7 @@ class BankConnection:
                 # After a link that held for a while, back-off restarts: its bank is probably back in a moment.
                 held_s = now_s() - dialled_s
                 failures = 1 if held_s > _HELD_S else failures + 1
-                has_spoken = self._has_opened or isinstance(error, Unsound)
+                has_spoken = self._has_opened or isinstance(error, ProtocolError)
                 short_lines = short_lines + 1 if has_spoken and held_s < _SHORT_S else 0
                 self.is_tried.set()
                 self._report(error)
@@ -231,7 +231,7 @@ class BankConnection:
         except grpc.aio.AioRpcError as error:
             said = f"{self.name} does not answer ({error.code().name}: {error.details()})"
             raise ConnectionError(said) from error
-        except Unsound as error:
+        except ProtocolError as error:
             self._log.critical("answer_refused", details=str(error))
             raise ConnectionError(f"{self.name} sent an invalid answer") from error
 
@@ -251,7 +251,7 @@ class BankConnection:
                 self._end_stream()
         finally:
             self._stream = None
-            self._gateway.bank_left(self.name)
+            self._gateway.bank_disconnected(self.name)
             failpoint("gateway.bank-stream.lost")
             await cancel_all(*tasks)
 
@@ -286,13 +286,13 @@ class BankConnection:
 
     async def _open_stream(self) -> tuple[BankStream, pb.TransactResponse]:
         channel, revocations = self._open_channel(self.name, self.address), self._revocations
-        received = partial(self._gateway.bank_said, self.name)
+        received = partial(self._gateway.bank_responded, self.name)
         try:
             await self._compare_heads(bank_pb2_grpc.BankServiceStub(channel))
             stream = BankStream(channel, received, self._log, self._token_keys)
             opening = await stream.open()
-            if self._gateway.heads.gateway_error:
-                raise StaleDatabaseError(self._gateway.heads.gateway_error)
+            if self._gateway.divergence.gateway_error:
+                raise StaleDatabaseError(self._gateway.divergence.gateway_error)
             if self._revocations != revocations:
                 # The bank showed the revoked certificate, and the stream would stay open with it.
                 raise ConnectionError(_REVOKED)
@@ -303,9 +303,9 @@ class BankConnection:
 
     async def _compare_heads(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
         """Refuse a bank if its books, or ours, do not match what the other side knows."""
-        asked = self._gateway.heads.challenge(self.name)
+        asked = self._gateway.divergence.challenge(self.name)
         response = await stub.CompareHeads(asked.write(), timeout=OPENING_TIMEOUT_S)
-        self.difference = self._gateway.heads.check(self.name, asked, response)
+        self.difference = self._gateway.divergence.check(self.name, asked, response)
         if self.difference:
             raise StaleDatabaseError(self.difference)
 

@@ -3,7 +3,7 @@
 A file that was truncated, restored from an old copy or recreated lacks what the other side has on record:
 the newest link it heard of that chain, and the newest payment between the two. The gateway refuses such a
 bank until its file is repaired. What banks had heard before a recovery of the gateway's records
-(`nodes.core.recovery`) is compared with what that recovery gave up.
+(`nodes.core.records`) is compared with what that recovery gave up.
 
 When two banks report that the gateway's own file is out of date, the gateway refuses all banks: whatever it
 decided from then on would be missing from the newest file once that is restored. A single bank is not
@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import Heard, explain_head
+from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.models import TransactionKey
-from nodes.core.recovery import Recovery, find_last
+from nodes.core.records import Recovery, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -36,12 +36,14 @@ Others may hold money until then, which `cluster status` takes for a fault after
 """
 
 
-def check_gateway_checkpoint(chain: ChainTable, recoveries: Sequence[Recovery], bank: str, told: Heard) -> str:
+def check_gateway_checkpoint(
+    chain: ChainTable, recoveries: Sequence[Recovery], bank: str, told: PeerCheckpoint
+) -> str:
     """Describe how what ``bank`` heard of the gateway's chain differs from that chain; empty if it does not."""
-    recovery = find_last(recoveries)
+    recovery = last_gateway_recovery(recoveries)
     if recovery and told.number < recovery.link:
-        return recovery.explain(bank, told)
-    return explain_head(told, chain.head_at(told.number), bank)
+        return recovery.check_checkpoint(bank, told) or ""
+    return check_checkpoint(told, chain.head_at(told.number), bank) or ""
 
 
 class Challenge(NamedTuple):
@@ -50,7 +52,7 @@ class Challenge(NamedTuple):
     The bank may continue on another stream in the meantime, so its answer is compared with this and nothing newer.
     """
 
-    heard: Heard | None
+    heard: PeerCheckpoint | None
     committed: TransactionKey | None
 
     def write(self) -> pb.CompareHeadsRequest:
@@ -79,7 +81,7 @@ class DivergenceCheck:
 
     def challenge(self, bank: str) -> Challenge:
         """Return what to ask a bank about."""
-        return Challenge(self._store.chain.last_heard(bank), self._store.newest_committed(bank))
+        return Challenge(self._store.chain.last_checkpoint(bank), self._store.newest_committed(bank))
 
     def may_lack_records(self, banks: Iterable[str]) -> bool:
         """Tell whether the gateway's file may be an old copy, as far as these ``banks`` have been asked."""
@@ -89,7 +91,7 @@ class DivergenceCheck:
     def check(self, bank: str, asked: Challenge, response: pb.CompareHeadsResponse) -> str:
         """Say what is wrong with a bank's books, or with the gateway's own; empty if nothing is.
 
-        Raises `nodes.core.soundness.Unsound`.
+        Raises `nodes.core.validation.ProtocolError`.
         """
         if self.gateway_error:
             return self.gateway_error
@@ -111,7 +113,7 @@ class DivergenceCheck:
         if response.HasField("peer_checkpoint"):
             number, _, hash_ = head_from_proto(response.peer_checkpoint)
             said = check_gateway_checkpoint(
-                self._store.chain, self._recoveries, bank, Heard("gateway", number, hash_)
+                self._store.chain, self._recoveries, bank, PeerCheckpoint("gateway", number, hash_)
             )
             if said:
                 return said
@@ -133,7 +135,7 @@ class DivergenceCheck:
 def _explain_bank(asked: Challenge, response: pb.CompareHeadsResponse) -> str:
     """Say what the bank should know and does not."""
     if asked.heard:
-        said = explain_head(
+        said = check_checkpoint(
             asked.heard, head_from_proto(response.entry) if response.HasField("entry") else None, "the gateway"
         )
         if said:

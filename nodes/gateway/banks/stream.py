@@ -14,9 +14,9 @@ from interbank.v1 import bank_pb2_grpc
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import first_to_end
-from nodes.core.hash_chain import Head
-from nodes.core.models import Decide, Prepare
-from nodes.core.soundness import IN_DOUBT_MAX, Unsound
+from nodes.core.hash_chain import ChainHead
+from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.codec import prepares_to_proto
 from nodes.gateway.owed import Owed
 from nodes.telemetry.call_log import CALLED, CallLog
@@ -52,7 +52,7 @@ class Barrier(NamedTuple):
     """Asks the bank for the state of its books when this arrives."""
 
     cut: int
-    keeps_books: bool
+    retain_state: bool
     freezes_file: bool = False
 
 
@@ -60,8 +60,8 @@ class Batch(NamedTuple):
     """One turn's messages for a bank."""
 
     prepares: list[Prepare]
-    decides: list[Decide]
-    head: Head
+    decides: list[DecisionMessage]
+    head: ChainHead
     """The gateway's chain after that turn."""
     marker: Barrier | None = None
 
@@ -104,7 +104,7 @@ class BankStream:
         if opening is grpc.aio.EOF:
             raise ConnectionError("the stream was closed before its opening message")
         if not isinstance(opening, pb.TransactResponse) or len(opening.in_doubt) > IN_DOUBT_MAX:
-            raise Unsound(_TOO_MUCH)
+            raise ProtocolError(_TOO_MUCH)
         keys_from_proto(opening.in_doubt)
         return opening
 
@@ -180,7 +180,7 @@ class BankStream:
             self._lines.passed(response)
             self._received(response)
         if response is None:
-            raise Unsound(_TOO_MUCH)
+            raise ProtocolError(_TOO_MUCH)
         raise ConnectionError("the bank closed the stream")
 
     async def _write(self) -> None:

@@ -1,13 +1,15 @@
-"""A bank's books on disk: one SQLite file, written once per turn.
+"""A bank's ledger on disk: one SQLite file, committed once per batch.
 
-    account   the sums of each account, stored so that they need not be recomputed
-    hold      money reserved for transactions in doubt; a row lives from vote to decision, and
-              is numbered, so that holds made together are deleted as one range of numbers
-    journal   how each transaction ended, in order, never changed: the source of all balances
-    link, heard   the hash chain over the journal (`nodes.storage.sqlite.chain_table`)
+Its tables, besides those of `nodes.storage.sqlite.chain_table`:
 
-The database enforces the main rules a second time: SQL rejects a customer's available balance below
-zero, and any change to the journal, whatever the code above does.
+    bank      the name of the bank that owns the file
+    account   the sums of each account, derived from the journal and the holds
+    hold      the money reserved for in-doubt transactions, from the vote to the decision. Rows are numbered,
+              so that holds placed together are deleted as one range
+    journal   the outcome of each transaction, in order. It is append-only, and the source of all balances
+
+The schema enforces the main rules a second time: it rejects an overdrawn customer and any change to the
+journal, whatever the calling code does.
 """
 
 import json
@@ -19,16 +21,15 @@ from typing import Any, NamedTuple, Self
 
 import apsw
 
-from nodes.bank.snapshot import AccountsAtCut
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import (
     BALANCE_MAX,
     Account,
-    Changes,
     Entry,
     Hold,
-    compare_accounts,
-    find_other_bank,
+    LedgerChanges,
+    check_accounts,
+    counterparty_bank,
     paid_in_account,
 )
 from nodes.core.models import Outcome, PaymentKey, Reason, TransactionKey
@@ -47,24 +48,11 @@ from nodes.storage.sqlite.database import (
     translate_corruption,
 )
 from nodes.storage.sqlite.integrity import quick_check
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
-SCHEMA_VERSION = 3
-_HOLD_TABLE = """
-CREATE TABLE hold (
-    number INTEGER PRIMARY KEY,
-    payment_id BLOB NOT NULL CHECK (length(payment_id) = 16),
-    payer TEXT NOT NULL,
-    epoch INTEGER NOT NULL,
-    debit_account TEXT NOT NULL,
-    credit_account TEXT NOT NULL,
-    amount_minor INTEGER NOT NULL CHECK (amount_minor > 0),
-    currency TEXT NOT NULL,
-    at_us INTEGER NOT NULL
-) STRICT;
-"""
+SCHEMA_VERSION = 4
 SCHEMA = (
     CHAIN_SCHEMA
-    + _HOLD_TABLE
     + """
 CREATE TABLE bank (
     name TEXT NOT NULL
@@ -77,6 +65,17 @@ CREATE TABLE account (
     incoming INTEGER NOT NULL CHECK (incoming >= 0),
     CHECK (posted >= held OR name GLOB '@*')
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE hold (
+    number INTEGER PRIMARY KEY,
+    payment_id BLOB NOT NULL CHECK (length(payment_id) = 16),
+    payer TEXT NOT NULL,
+    epoch INTEGER NOT NULL,
+    debit_account TEXT NOT NULL,
+    credit_account TEXT NOT NULL,
+    amount_minor INTEGER NOT NULL CHECK (amount_minor > 0),
+    currency TEXT NOT NULL,
+    at_us INTEGER NOT NULL
+) STRICT;
 CREATE TABLE journal (
     sequence INTEGER PRIMARY KEY,
     payment_id BLOB CHECK (length(payment_id) = 16),
@@ -99,42 +98,34 @@ BEGIN SELECT RAISE(ABORT, 'the journal is written once'); END;
 """
 )
 
-_UPGRADES = {
-    2: f"""
-ALTER TABLE hold RENAME TO hold_2;
-{_HOLD_TABLE}
-INSERT INTO hold SELECT NULL, * FROM hold_2 ORDER BY at_us;
-DROP TABLE hold_2;
-"""  # noqa: S608 - our own text
-}
-
-_ENTRY = "payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us"
+_ENTRY_COLUMNS = (
+    "payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us"
+)
 
 _PAYMENT_ID = attrgetter("payment_id")
 
-_FOLDED_AT_START = 500_000
-"""Up to this many accounts and entries are compared one by one when the bank starts: at most half a second."""
+_FULL_CHECK_ROWS_MAX = 500_000
+"""Startup compares the whole journal with the accounts up to this many rows in both, in at most half a second."""
 
-_OPENED_AT_ONCE = 5_000
-"""Accounts per link of the chain: each start reads the newest links again, with everything they cover."""
+_OPENINGS_BATCH = 5_000
+"""Accounts opened per chain entry. It is bounded, because startup verifies the newest entries in full."""
 
 _NEWEST_POSTED = """
 SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND payment_id IS NOT NULL
 ORDER BY sequence DESC LIMIT 1
 """
-_SUMS = """
+_JOURNAL_SUMS = """
 SELECT {side}, sum(amount_minor >> 32), sum(amount_minor & 0xffffffff)
 FROM journal WHERE outcome = 2 GROUP BY {side}
 """
-"""Summed in halves: over the years more money passes through an account than fits into 64 bits, and SQLite rejects
-such a sum."""
-_PROMISES = "(held OR incoming OR name IN (SELECT debit_account FROM hold UNION SELECT credit_account FROM hold))"
-_PROMISING = f"SELECT * FROM account WHERE {_PROMISES}"  # noqa: S608 - our own text
-_SUMS_OF_OTHERS = f"""
+"""It sums the two halves separately: an account's turnover can exceed 64 bits, and SQLite rejects such a sum."""
+_HAS_HOLDS = "(held OR incoming OR name IN (SELECT debit_account FROM hold UNION SELECT credit_account FROM hold))"
+_ACCOUNTS_WITH_HOLDS = f"SELECT * FROM account WHERE {_HAS_HOLDS}"  # noqa: S608
+_TOTALS_WITHOUT_HOLDS = f"""
 SELECT currency, sum(posted >> 32), sum(posted & 0xffffffff)
-FROM account WHERE NOT {_PROMISES} GROUP BY currency
-"""  # noqa: S608 - our own text
+FROM account WHERE NOT {_HAS_HOLDS} GROUP BY currency
+"""  # noqa: S608
 _BY_PAYMENT_IDS = "SELECT * FROM journal WHERE payment_id IN"
 _ROWS = (
     "SELECT sequence, coalesce(payment_id, x''), payer, epoch, outcome, reason, debit_account, credit_account,"
@@ -152,57 +143,57 @@ class CurrencySums(NamedTuple):
 
 
 class BankStore:
-    """The only connection to a bank's database: `open` a file, or pass in a connection that has `SCHEMA`."""
+    """The only connection to a bank's ledger. Use `open`, or pass a connection that has `SCHEMA`."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._execute = connection.execute
         self._commits = CommitCounter(connection)
         name = connection.execute("SELECT name FROM bank").fetchone()
-        self.chain = ChainTable(connection, name[0] if name else "", table="journal", columns=_ENTRY)
+        self.chain = ChainTable(connection, name[0] if name else "", table="journal", columns=_ENTRY_COLUMNS)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM journal").get or b""
         numbered = self._execute("SELECT payment_id, payer, number FROM hold")
         self._hold_numbers: dict[PaymentKey, int] = {(key[0], key[1]): number for *key, number in numbered}
         self._last_hold_number = max(self._hold_numbers.values(), default=0)
-        self._kept: list[AccountsAtCut] = []
+        self._snapshots: list[AccountsSnapshot] = []
 
     @property
     def commits(self) -> int:
-        """How many transactions were committed since the file was opened."""
+        """The number of transactions committed since the file was opened."""
         return self._commits.total
 
     @classmethod
     def open(cls, path: Path, bank: str) -> Self:
-        """Open the books of ``bank``, creating them if necessary.
+        """Open the ledger of ``bank``, creating it if necessary.
 
-        Raises `nodes.storage.sqlite.database.DatabaseError`, also if the file has another bank's books, or if
-        another program has changed the books, as far as `find_alterations` can tell.
+        Raises `nodes.storage.sqlite.database.DatabaseError`, also if the file belongs to another bank, has
+        another schema version, or fails `check_tampering`.
         """
-        connection = open_database(path, SCHEMA, SCHEMA_VERSION, _UPGRADES)
+        connection = open_database(path, SCHEMA, SCHEMA_VERSION)
         with translate_corruption(path):
             require_untampered(
                 connection, path, quick_check(connection, SCHEMA, "journal", "journal_by_transaction")
             )
-        kept = connection.execute("SELECT name FROM bank").fetchone()
-        if kept is None:
+        owner = connection.execute("SELECT name FROM bank").fetchone()
+        if owner is None:
             connection.execute("INSERT INTO bank VALUES (?)", (bank,))
-        elif kept[0] != bank:
+        elif owner[0] != bank:
             connection.close()
-            raise DatabaseError(f"{path} has the books of {kept[0]}, not of {bank}: use the right --database")
+            raise DatabaseError(f"{path} is the ledger of {owner[0]}, not of {bank}: use the right --database")
         with translate_corruption(path):
             store = cls(connection)
-            require_untampered(connection, path, store.find_alterations())
+            require_untampered(connection, path, store.check_tampering())
         return store
 
     def close(self) -> None:
-        """Close the file and release its lock."""
-        self.chain.note_heard()
+        """Store the buffered peer checkpoints, close the file and release its lock."""
+        self.chain.flush_checkpoints()
         self._connection.close()
 
-    # -- written ----------------------------------------------------------------
+    # -- writes -----------------------------------------------------------------
 
-    def write(self, changes: Changes, now_us: int) -> None:
-        """Make a turn durable, in one transaction. After an error here the process must end."""
+    def commit(self, changes: LedgerChanges, now_us: int) -> None:
+        """Write the changes of a batch in one transaction (group commit). After an error the process must exit."""
         failpoint("bank.batch.before-write")
         self._execute("BEGIN IMMEDIATE")
         if changes.released:
@@ -223,41 +214,41 @@ class BankStore:
 
     def _write_accounts(self, accounts: Iterable[Account]) -> None:
         rows = sorted([(each.name, each.currency, each.posted, each.held, each.incoming) for each in accounts])
-        self._note_for_cuts([row[0] for row in rows])
+        self._preserve_for_snapshots([row[0] for row in rows])
         sums = "posted = excluded.posted, held = excluded.held, incoming = excluded.incoming"
         insert_rows(self._connection, "INSERT INTO account", rows, f"ON CONFLICT (name) DO UPDATE SET {sums}")
 
-    def keep_accounts(self) -> AccountsAtCut:
-        """Keep all accounts as they are now, for an auditor who reads them later.
+    def snapshot_accounts(self) -> AccountsSnapshot:
+        """Return a snapshot of all accounts for an auditor.
 
-        From now on reads come from disk: cached pages would hide what was altered there.
+        This also discards the cached pages, which would hide tampering with the file.
         """
         self._connection.release_memory()
-        self._kept.append(AccountsAtCut(self._connection))
-        return self._kept[-1]
+        self._snapshots.append(AccountsSnapshot(self._connection))
+        return self._snapshots[-1]
 
-    def _note_for_cuts(self, names: Collection[str]) -> None:
-        for kept in self._kept:
-            kept.note(names)
-        self._kept = [kept for kept in self._kept if not kept.is_over]
+    def _preserve_for_snapshots(self, names: Collection[str]) -> None:
+        for snapshot in self._snapshots:
+            snapshot.preserve(names)
+        self._snapshots = [snapshot for snapshot in self._snapshots if not snapshot.is_expired]
 
     def open_accounts(self, opening_minor: Mapping[str, int], currency: str, now_us: int) -> int:
-        """Open the missing ones of these accounts, each with its opening balance; return how many.
+        """Open those of the accounts that do not exist, and return their number.
 
-        The money comes from outside: each opening is a journal entry against the paid-in account.
+        ``opening_minor`` maps users to opening balances. Each is a journal entry against the paid-in account.
         """
-        unopened = iter(self.find_unopened(opening_minor).items())
+        missing = iter(self.missing_accounts(opening_minor).items())
         opened = 0
-        while some := dict(islice(unopened, _OPENED_AT_ONCE)):
-            self._open_accounts(some, currency, now_us)
-            opened += len(some)
+        while chunk := dict(islice(missing, _OPENINGS_BATCH)):
+            self._open_accounts(chunk, currency, now_us)
+            opened += len(chunk)
         return opened
 
     def _open_accounts(self, opening_minor: Mapping[str, int], currency: str, now_us: int) -> None:
         paid_in = paid_in_account(currency)
         entries: list[tuple[Any, ...]] = []
         self._execute("BEGIN IMMEDIATE")
-        self._note_for_cuts([paid_in, *opening_minor])
+        self._preserve_for_snapshots([paid_in, *opening_minor])
         for user, amount_minor in opening_minor.items():
             self._add_to_account(user, currency, amount_minor)
             if amount_minor:
@@ -273,7 +264,7 @@ class BankStore:
     def _add_holds(self, holds: Sequence[Hold]) -> None:
         numbers = {hold[:2]: number for number, hold in enumerate(holds, self._last_hold_number + 1)}
         if len(numbers) < len(holds) or not self._hold_numbers.keys().isdisjoint(numbers):
-            raise apsw.ConstraintError("a payment has one hold")
+            raise apsw.ConstraintError("a payment can have only one hold")
         rows = [(number, *hold) for number, hold in zip(numbers.values(), holds, strict=True)]
         insert_rows(self._connection, "INSERT INTO hold", rows)
         self._hold_numbers |= numbers
@@ -282,10 +273,10 @@ class BankStore:
     def _remove_holds(self, keys: Iterable[PaymentKey]) -> None:
         known = self._hold_numbers
         numbers = sorted([number for key in keys if (number := known.pop(key, None)) is not None])
-        self._connection.executemany("DELETE FROM hold WHERE number BETWEEN ? AND ?", _find_runs(numbers))
+        self._connection.executemany("DELETE FROM hold WHERE number BETWEEN ? AND ?", _consecutive_runs(numbers))
 
     def _add_entries(self, entries: Sequence[tuple[Any, ...]], now_us: int) -> None:
-        insert_rows(self._connection, f"INSERT INTO journal ({_ENTRY})", entries)
+        insert_rows(self._connection, f"INSERT INTO journal ({_ENTRY_COLUMNS})", entries)
         self.chain.append(entries, now_us)
 
     def _add_to_account(self, name: str, currency: str, amount_minor: int) -> None:
@@ -296,59 +287,59 @@ class BankStore:
         )
 
     def copy_to(self, path: Path) -> None:
-        """Copy the file, as it is on disk, to ``path``, which must not exist."""
+        """Copy the database to ``path``, which must not exist."""
         copy_database(self._connection, path)
 
     def pause_checkpoints(self) -> None:
-        """Leave the file as it is now until `resume_checkpoints`, for a backup."""
+        """Pause WAL checkpoints, so that a backup can copy the file."""
         pause_checkpoints(self._connection)
 
     def resume_checkpoints(self) -> None:
-        """Write to the file again."""
+        """Resume WAL checkpoints."""
         resume_checkpoints(self._connection)
 
-    # -- read -------------------------------------------------------------------
+    # -- reads ------------------------------------------------------------------
 
-    def find_account(self, name: str) -> Account | None:
-        """Return the account as it is on disk."""
+    def load_account(self, name: str) -> Account | None:
+        """Return the stored account, or None if it does not exist."""
         row = self._execute(
             "SELECT name, currency, posted, held, incoming FROM account WHERE name = ?", (name,)
         ).fetchone()
         return Account(*row) if row else None
 
     def accounts(self) -> list[Account]:
-        """Return all accounts as they are on disk."""
+        """Return all stored accounts."""
         return [Account(*row) for row in self._execute("SELECT * FROM account")]
 
     def holds(self) -> list[Hold]:
         """Return all holds, oldest first."""
         return [Hold(*row) for _, *row in self._execute("SELECT * FROM hold ORDER BY at_us")]
 
-    def find_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
-        """Return the newest epoch's journal entry for each of the keys that has one.
+    def load_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
+        """Return the journal entry of the newest epoch for each key that has one.
 
-        Ids above all recorded ones need no look-up, which covers most new ids, since they grow with time.
+        An id above all stored ones needs no lookup. That covers most new payments, because UUIDv7 grows with time.
         """
         wanted = {key for key in keys if key[0] <= self._newest_id}
         found: dict[PaymentKey, Entry] = {}
         for row in select_in(self._connection, _BY_PAYMENT_IDS, [payment_id for payment_id, _ in wanted]):
             key = row[1], row[2]
             if key in wanted and (key not in found or found[key].epoch < row[3]):
-                found[key] = _entry(row)
+                found[key] = _entry_from_row(row)
         return found
 
     def newest_posted(self) -> TransactionKey | None:
-        """Return the newest transaction that moved money, or None if there is none among the newest entries."""
+        """Return the newest transaction that moved money, or None if the last 10,000 entries have none."""
         newest: Any = self._execute(_NEWEST_POSTED).fetchall()
         return next(iter(newest), None)
 
     def entries_of(self, payment_id: bytes) -> list[Entry]:
         """Return every journal entry of a payment id, for any payer."""
         rows = self._execute("SELECT * FROM journal WHERE payment_id = ? ORDER BY payer, epoch", (payment_id,))
-        return [_entry(row) for row in rows]
+        return [_entry_from_row(row) for row in rows]
 
-    def find_unopened(self, opening_minor: Mapping[str, int]) -> dict[str, int]:
-        """Return those of the accounts that do not exist."""
+    def missing_accounts(self, opening_minor: Mapping[str, int]) -> dict[str, int]:
+        """Return the items of ``opening_minor`` whose accounts do not exist."""
         query = "SELECT key, value FROM json_each(?) WHERE NOT EXISTS (SELECT 1 FROM account WHERE name = key)"
         return dict(self._execute(query, (json.dumps(opening_minor),)))
 
@@ -361,13 +352,13 @@ class BankStore:
         return dict(self._execute(query, (json.dumps(list(users)),)))
 
     def all_openings(self) -> Iterator[dict[str, int]]:
-        """Yield the same for all accounts, some thousand at a time."""
+        """Yield the opening balances of all accounts that were opened with money, a few thousand at a time."""
         query = (
             "SELECT payer, sum(amount_minor) FROM journal WHERE payment_id IS NULL AND payer > ?"
             " GROUP BY payer ORDER BY payer LIMIT ?"
         )
         last = ""
-        while opened := dict(self._execute(query, (last, _OPENED_AT_ONCE))):
+        while opened := dict(self._execute(query, (last, _OPENINGS_BATCH))):
             yield opened
             last = max(opened)
 
@@ -384,27 +375,27 @@ class BankStore:
         return int(self._execute("SELECT count(*) FROM account WHERE name NOT GLOB '@*'").get)
 
     def clearing(self) -> dict[str, Clearing]:
-        """Return the bank's own accounts, by currency. Reads one row per other bank."""
-        own: dict[str, Clearing] = {}
+        """Return the bank's position in each currency. This reads one row for each other bank."""
+        positions: dict[str, Clearing] = {}
         query = "SELECT name, currency, posted FROM account WHERE name > '@' AND name < 'A'"
         for name, currency, posted in self._execute(query):
-            paid_in, due_to = own.get(currency) or Clearing(0, {})
+            paid_in, due_to = positions.get(currency) or Clearing(0, {})
             if name == paid_in_account(currency):
-                own[currency] = Clearing(paid_in - posted, due_to)
+                positions[currency] = Clearing(paid_in - posted, due_to)
             else:
-                own[currency] = Clearing(paid_in, {**due_to, find_other_bank(name): posted})
-        return own
+                positions[currency] = Clearing(paid_in, {**due_to, counterparty_bank(name): posted})
+        return positions
 
     def net_due(self, currency: str) -> int:
-        """Return what this bank owes all others together; negative if they owe it. Reads one row per bank.
+        """Return what this bank owes all others together, in minor units. It is negative if they owe it.
 
-        A compromised bank can owe `BALANCE_MAX` alone, and the status report has no room for more.
+        The result is clamped to 64 bits, because a compromised bank can make a single position that large.
         """
-        own = self.clearing().get(currency)
-        return max(-BALANCE_MAX, min(sum(own.due_to.values()), BALANCE_MAX)) if own else 0
+        position = self.clearing().get(currency)
+        return max(-BALANCE_MAX, min(sum(position.due_to.values()), BALANCE_MAX)) if position else 0
 
     def sum_accounts(self) -> dict[str, CurrencySums]:
-        """Add up the accounts, by currency."""
+        """Return the totals of the accounts, by currency."""
         sums: dict[str, CurrencySums] = {}
         for name, currency, posted, held in self._execute("SELECT name, currency, posted, held FROM account"):
             customers, paid_in, all_held, due_to = sums.get(currency) or CurrencySums(0, 0, 0, {})
@@ -413,54 +404,53 @@ class BankStore:
             elif name == paid_in_account(currency):
                 paid_in -= posted
             else:
-                due_to[find_other_bank(name)] = posted
+                due_to[counterparty_bank(name)] = posted
             sums[currency] = CurrencySums(customers, paid_in, all_held, due_to)
         return sums
 
     def read_rows(self, after: int, until: int) -> list[tuple[Any, ...]]:
-        """Return the journal's rows with sequences in (after, until]; a missing payment id is empty."""
+        """Return the journal rows with sequences in (after, until]. An opening balance has an empty payment id."""
         return self._execute(_ROWS, (after, until)).fetchall()
 
-    def find_alterations(self) -> list[str]:
-        """Describe what other programs have changed, as far as a quick check shows it.
+    def check_tampering(self) -> list[str]:
+        """Return the signs of tampering that a quick check finds.
 
-        It checks all accounts and holds, and the newest part of the journal with its chain. If accounts
-        and journal entries together number at most `_FOLDED_AT_START`, it also compares the whole
-        journal with the accounts.
+        It covers all accounts and holds, and the newest part of the journal with its hash chain. For a small
+        ledger it also compares the whole journal with the accounts.
         """
         accounts: int = self._execute("SELECT count(*) FROM account").get
-        is_short = self.chain.head.last_sequence + accounts <= _FOLDED_AT_START
-        folded = self._fold_journal() if is_short else None
-        compared = self.accounts() if is_short else self._promising_accounts()
-        others = {} if is_short else self._sum_others()
-        altered = [*self.chain.find_breaks(), *compare_accounts(compared, self.holds(), folded, others)]
+        is_small = self.chain.head.last_sequence + accounts <= _FULL_CHECK_ROWS_MAX
+        balances = self._journal_balances() if is_small else None
+        compared = self.accounts() if is_small else self._accounts_with_holds()
+        omitted = {} if is_small else self._totals_without_holds()
+        errors = [*self.chain.check_links(), *check_accounts(compared, self.holds(), balances, omitted)]
         ended = self._execute("SELECT count(*) FROM hold JOIN journal USING (payment_id, payer, epoch)").get
         if ended:
-            altered.append(f"{ended} payments are still held although they have ended")
-        return altered
+            errors.append(f"{ended} transactions have both a hold and a journal entry")
+        return errors
 
-    def _promising_accounts(self) -> list[Account]:
-        return [Account(*row) for row in self._execute(_PROMISING)]
+    def _accounts_with_holds(self) -> list[Account]:
+        return [Account(*row) for row in self._execute(_ACCOUNTS_WITH_HOLDS)]
 
-    def _sum_others(self) -> dict[str, int]:
+    def _totals_without_holds(self) -> dict[str, int]:
         """Return, by currency, the sum of all accounts without holds."""
-        return {currency: (high << 32) + low for currency, high, low in self._execute(_SUMS_OF_OTHERS)}
+        return {currency: (high << 32) + low for currency, high, low in self._execute(_TOTALS_WITHOUT_HOLDS)}
 
-    def find_faults(self) -> list[str]:
-        """Compare the accounts with the whole journal: one line per difference. Reads everything."""
-        return list(compare_accounts(self.accounts(), self.holds(), self._fold_journal()))
+    def check_ledger(self) -> list[str]:
+        """Return each discrepancy between the accounts and the journal. This scans the whole ledger."""
+        return list(check_accounts(self.accounts(), self.holds(), self._journal_balances()))
 
-    def _fold_journal(self) -> dict[str, int]:
+    def _journal_balances(self) -> dict[str, int]:
         """Return the balance of each account according to the journal."""
-        folded: dict[str, int] = {}
+        balances: dict[str, int] = {}
         for side, sign in (("debit_account", -1), ("credit_account", 1)):
-            for name, high, low in self._execute(_SUMS.format(side=side)):
-                folded[name] = folded.get(name, 0) + sign * ((high << 32) + low)
-        return folded
+            for name, high, low in self._execute(_JOURNAL_SUMS.format(side=side)):
+                balances[name] = balances.get(name, 0) + sign * ((high << 32) + low)
+        return balances
 
 
-def _find_runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield (first, last) of each run of consecutive numbers; ``numbers`` ascend."""
+def _consecutive_runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield (first, last) for each run of consecutive values in the sorted ``numbers``."""
     first = 0
     for end, number in enumerate(numbers, 1):
         if end == len(numbers) or numbers[end] != number + 1:
@@ -468,6 +458,6 @@ def _find_runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
             first = end
 
 
-def _entry(row: tuple[Any, ...]) -> Entry:
+def _entry_from_row(row: tuple[Any, ...]) -> Entry:
     _, payment_id, payer, epoch, outcome, reason, *moved = row
     return Entry(payment_id, payer, epoch, Outcome(outcome), Reason(reason), *moved)

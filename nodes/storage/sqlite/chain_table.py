@@ -1,7 +1,9 @@
-"""The chain of hashes (`nodes.core.hash_chain`) in a node's database, extended in the transaction of each turn.
+"""A node's hash chain (`nodes.core.hash_chain`) in its database, extended in the transaction of each batch.
 
-link    one row for each turn that added records: the hash over everything up to it
-heard   the heads that other nodes reported, each with the link that covers it
+Its tables:
+
+    chain_link        one chain entry for each batch that added records, with the hash of everything up to it
+    peer_checkpoint   the chain heads of other nodes, each with the number of the entry that covers it
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -10,163 +12,168 @@ from typing import Any
 
 import apsw
 
-from nodes.core.hash_chain import Found, Head, Heard, Record, begin_chain, extend_chain, find_break
+from nodes.core.hash_chain import (
+    ChainHead,
+    LinkContent,
+    PeerCheckpoint,
+    Record,
+    check_link,
+    extend_chain,
+    genesis_head,
+)
 
 CHAIN_SCHEMA = """
-CREATE TABLE link (
+CREATE TABLE chain_link (
     number INTEGER PRIMARY KEY,
     last_sequence INTEGER NOT NULL,
     hash BLOB NOT NULL CHECK (length(hash) = 32)
 ) STRICT;
-CREATE TABLE heard (
+CREATE TABLE peer_checkpoint (
     node TEXT NOT NULL,
     link INTEGER NOT NULL,
     number INTEGER NOT NULL,
     hash BLOB NOT NULL CHECK (length(hash) = 32),
     PRIMARY KEY (node, link)
 ) STRICT, WITHOUT ROWID;
-CREATE INDEX heard_by_link ON heard (link);
-CREATE TRIGGER link_is_written_once_1 BEFORE UPDATE ON link
-BEGIN SELECT RAISE(ABORT, 'a link is written once'); END;
-CREATE TRIGGER link_is_written_once_2 BEFORE DELETE ON link
-BEGIN SELECT RAISE(ABORT, 'a link is written once'); END;
-CREATE TRIGGER heard_is_written_once_1 BEFORE UPDATE ON heard
-BEGIN SELECT RAISE(ABORT, 'what was heard is written once'); END;
-CREATE TRIGGER heard_is_written_once_2 BEFORE DELETE ON heard
-BEGIN SELECT RAISE(ABORT, 'what was heard is written once'); END;
+CREATE INDEX peer_checkpoint_by_link ON peer_checkpoint (link);
+CREATE TRIGGER chain_link_is_written_once_1 BEFORE UPDATE ON chain_link
+BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
+CREATE TRIGGER chain_link_is_written_once_2 BEFORE DELETE ON chain_link
+BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
+CREATE TRIGGER peer_checkpoint_is_written_once_1 BEFORE UPDATE ON peer_checkpoint
+BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;
+CREATE TRIGGER peer_checkpoint_is_written_once_2 BEFORE DELETE ON peer_checkpoint
+BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;
 """
 
-_HEARD_EVERY_US = 5_000_000
-"""Minimum interval between two records of the same node's head. Each is a row."""
-_HEARD = "SELECT node, number, hash FROM heard WHERE node = ? ORDER BY link DESC"
-"""By primary key only: there is a row for each node and five seconds, and each dial needs the newest."""
-_TAIL_RECORDS = 20_000
-_TAIL_LINKS = 2_000
-"""How much is checked when a node starts: some 50 ms of work. An audit checks everything."""
+_CHECKPOINT_INTERVAL_US = 5_000_000
+"""The minimum interval between two stored checkpoints of the same peer."""
+_NEWEST_CHECKPOINTS = "SELECT node, number, hash FROM peer_checkpoint WHERE node = ? ORDER BY link DESC"
+"""It must use the primary key: the table grows without bound, and every handshake needs the newest row."""
+_STARTUP_CHECK_RECORDS = 20_000
+_STARTUP_CHECK_LINKS = 2_000
+"""How much of the chain is verified at startup, about 50 ms of work. An audit verifies all of it."""
 
-
-Acts = Callable[[int, int], dict[int, tuple[Sequence[str], int | None]]]
-"""For links with numbers in (after, until], returns the operator's acts that each covers, and the number of the
-link that it follows if not the one before."""
+LoadActions = Callable[[], dict[int, tuple[Sequence[str], int | None]]]
+"""Returns the ``actions`` and ``follows`` of `LinkContent` for each chain entry that has operator actions."""
 
 
 class ChainTable:
-    """The chain of one node. It covers ``columns`` of ``table``, in this order, and the operator's ``acts``."""
+    """The chain of ``node``. It covers ``columns`` of ``table``, in that order, and the operator ``actions``."""
 
     def __init__(
-        self, connection: apsw.Connection, node: str, *, table: str, columns: str, acts: Acts | None = None
+        self, connection: apsw.Connection, node: str, *, table: str, columns: str, actions: LoadActions = dict
     ) -> None:
         self._execute = connection.execute
-        self._table = table
-        self._range = f"SELECT {columns} FROM {table} WHERE sequence > ? AND sequence <= ? ORDER BY sequence"  # noqa: S608 - our own text
         self._node = node
-        self._acts: Acts = acts or (lambda _, __: {})
-        self._told: dict[str, Heard] = {}
-        self._noted_at_us: dict[str, int] = {}
-        self.head = self.head_at(None) or begin_chain(node)
+        self._load_actions = actions
+        self._select_records = (
+            f"SELECT {columns} FROM {table} WHERE sequence > ? AND sequence <= ? ORDER BY sequence"  # noqa: S608
+        )
+        self._select_last_sequence = f"SELECT coalesce(max(sequence), 0) FROM {table}"  # noqa: S608
+        self._unstored: dict[str, PeerCheckpoint] = {}
+        self._stored_at_us: dict[str, int] = {}
+        self.head = self._first_link("SELECT * FROM chain_link ORDER BY number DESC LIMIT 1") or genesis_head(node)
 
-    # -- writing ----------------------------------------------------------------
+    # -- writes -----------------------------------------------------------------
 
-    def hear(self, node: str, head: Head) -> None:
-        """Remember the head that another node reports, to be recorded in a later turn."""
-        self._told[node] = Heard(node, head.number, head.hash)
+    def add_checkpoint(self, node: str, head: ChainHead) -> None:
+        """Buffer the chain head that a peer reported. A later `append` stores it."""
+        self._unstored[node] = PeerCheckpoint(node, head.number, head.hash)
 
-    def jump(self, number: int) -> None:
-        """Give the next link this number. An act in that link must say that the numbers in between are skipped."""
+    def skip_to(self, number: int) -> None:
+        """Give the next chain entry this number. That entry must contain the recovery that explains the gap."""
         self.head = self.head._replace(number=number - 1)
 
-    def append(self, records: Sequence[Record], now_us: int, acts: Sequence[str] = ()) -> None:
-        """Add the link of a turn or of an operator's act, in its transaction and after its records."""
-        heard = self._take_due(now_us)
-        head = self.head = extend_chain(self.head, records, heard, acts)
-        self._execute("INSERT INTO link VALUES (?, ?, ?)", head)
-        for node, number, hash_ in heard:
-            self._execute("INSERT INTO heard VALUES (?, ?, ?, ?)", (node, head.number, number, hash_))
+    def append(self, records: Sequence[Record], now_us: int, actions: Sequence[str] = ()) -> None:
+        """Add a chain entry. Call it in the transaction that inserts ``records`` or ``actions``."""
+        checkpoints = self._take_due_checkpoints(now_us)
+        head = self.head = extend_chain(self.head, records, checkpoints, actions)
+        self._execute("INSERT INTO chain_link VALUES (?, ?, ?)", head)
+        for node, number, hash_ in checkpoints:
+            self._execute("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", (node, head.number, number, hash_))
 
-    def note_heard(self) -> None:
-        """Record all heads that still wait for a turn, since the process ends and none will come."""
-        if self._told:
-            self._noted_at_us.clear()
+    def flush_checkpoints(self) -> None:
+        """Store all buffered checkpoints in a transaction of their own, before shutdown."""
+        if self._unstored:
+            self._stored_at_us.clear()
             self._execute("BEGIN IMMEDIATE")
             self.append([], 0)
             self._execute("COMMIT")
 
-    def _take_due(self, now_us: int) -> list[Heard]:
-        """Remove and return the reported heads that are due to be recorded, by node."""
-        if not self._told:
+    def _take_due_checkpoints(self, now_us: int) -> list[PeerCheckpoint]:
+        if not self._unstored:
             return []
-        due = sorted(node for node in self._told if self._is_due(node, now_us))
+        due = sorted(node for node in self._unstored if self._is_due(node, now_us))
         for node in due:
-            self._noted_at_us[node] = now_us
-        return [self._told.pop(node) for node in due]
+            self._stored_at_us[node] = now_us
+        return [self._unstored.pop(node) for node in due]
 
     def _is_due(self, node: str, now_us: int) -> bool:
-        noted_at_us = self._noted_at_us.get(node)
-        return noted_at_us is None or not 0 <= now_us - noted_at_us < _HEARD_EVERY_US
+        stored_at_us = self._stored_at_us.get(node)
+        return stored_at_us is None or not 0 <= now_us - stored_at_us < _CHECKPOINT_INTERVAL_US
 
-    # -- reading ----------------------------------------------------------------
+    # -- reads ------------------------------------------------------------------
 
-    def head_at(self, number: int | None) -> Head | None:
-        """Return a link, or the newest for None; None if it does not exist."""
+    def head_at(self, number: int) -> ChainHead | None:
+        """Return the chain entry with this number, or None if it does not exist."""
         if number == 0:
-            return begin_chain(self._node)
-        which = "ORDER BY number DESC LIMIT 1" if number is None else "WHERE number = ?"
-        bindings = () if number is None else (number,)
-        row: Any = self._execute(f"SELECT * FROM link {which}", bindings).fetchone()  # noqa: S608 - our own text
-        return Head(*row) if row else None
+            return genesis_head(self._node)
+        return self._first_link("SELECT * FROM chain_link WHERE number = ?", number)
 
-    def last_heard(self, node: str) -> Heard | None:
-        """Return the last head that another node reported, recorded or not; None if it never has."""
-        if node in self._told:
-            return self._told[node]
-        rows: Any = self._execute(f"{_HEARD} LIMIT 1", (node,)).fetchall()
-        return Heard(*rows[0]) if rows else None
-
-    def heard_of(self, node: str) -> Iterator[Heard]:
-        """Yield all recorded heads of another node, newest first."""
-        rows: Any = self._execute(_HEARD, (node,))
-        return (Heard(*row) for row in rows)
-
-    def links(self, after: int, until: int) -> Iterator[Head]:
-        """Yield the links with numbers in (after, until]."""
-        query = "SELECT * FROM link WHERE number > ? AND number <= ? ORDER BY number"
+    def links(self, after: int, until: int) -> Iterator[ChainHead]:
+        """Yield the chain entries with numbers in (after, until]."""
+        query = "SELECT * FROM chain_link WHERE number > ? AND number <= ? ORDER BY number"
         rows: Any = self._execute(query, (after, until))
-        return (Head(*row) for row in rows)
+        return (ChainHead(*row) for row in rows)
 
-    def heard_with(self, after: int, until: int) -> list[tuple[int, Heard]]:
-        """Return the reported heads that are covered by links with numbers in (after, until]."""
-        query = "SELECT link, node, number, hash FROM heard WHERE link > ? AND link <= ? ORDER BY link, node"
+    def last_checkpoint(self, node: str) -> PeerCheckpoint | None:
+        """Return the newest checkpoint of a peer, buffered or stored, or None if there is none."""
+        if node in self._unstored:
+            return self._unstored[node]
+        rows: Any = self._execute(f"{_NEWEST_CHECKPOINTS} LIMIT 1", (node,)).fetchall()
+        return PeerCheckpoint(*rows[0]) if rows else None
+
+    def checkpoints_of(self, node: str) -> Iterator[PeerCheckpoint]:
+        """Yield the stored checkpoints of a peer, newest first."""
+        rows: Any = self._execute(_NEWEST_CHECKPOINTS, (node,))
+        return (PeerCheckpoint(*row) for row in rows)
+
+    def checkpoints_between(self, after: int, until: int) -> list[tuple[int, PeerCheckpoint]]:
+        """Return (number of the chain entry, checkpoint) for the entries with numbers in (after, until]."""
+        query = (
+            "SELECT link, node, number, hash FROM peer_checkpoint WHERE link > ? AND link <= ? ORDER BY link, node"
+        )
         rows: Any = self._execute(query, (after, until))
-        return [(link, Heard(*row)) for link, *row in rows]
+        return [(link, PeerCheckpoint(*row)) for link, *row in rows]
 
-    def find_breaks(self, *, whole: bool = False) -> list[str]:
-        """Recompute the hashes of the newest links, or of all, and return each mismatch."""
-        start = begin_chain(self._node) if whole else self._tail_start()
-        heard: dict[int, list[Heard]] = {}
-        for link_number, told in self.heard_with(start.number, self.head.number):
-            heard.setdefault(link_number, []).append(told)
-        acts = self._acts(start.number, self.head.number)
-        breaks = []
-        for before, link in pairwise([start, *self.links(start.number, self.head.number)]):
-            records = self._read(before.last_sequence, link.last_sequence)
-            covered = heard.get(link.number, ()), *acts.get(link.number, ((), None))
-            breaks.append(find_break(before, link, Found(zip(*records, strict=True), len(records), *covered)))
-        breaks = [said for said in breaks if said]
-        newest: Any = self._execute(f"SELECT coalesce(max(sequence), 0) FROM {self._table}").get  # noqa: S608
-        if newest > self.head.last_sequence:
-            breaks.append(f"records {self.head.last_sequence + 1} to {newest} were never chained")
-        # Left by a removed link, these would end the process when the next link gets its number.
-        if self._execute("SELECT 1 FROM heard WHERE link > ? LIMIT 1", (self.head.number,)).get:
-            breaks.append(f"reported heads after link {self.head.number} were never chained")
-        return breaks
+    def check_links(self, *, whole: bool = False) -> list[str]:
+        """Verify the newest chain entries, or all of them, and return each mismatch."""
+        start = genesis_head(self._node) if whole else self._startup_check_start()
+        checkpoints: dict[int, list[PeerCheckpoint]] = {}
+        for number, checkpoint in self.checkpoints_between(start.number, self.head.number):
+            checkpoints.setdefault(number, []).append(checkpoint)
+        actions = self._load_actions()
+        errors = []
+        for previous, link in pairwise([start, *self.links(start.number, self.head.number)]):
+            rows = self._execute(self._select_records, (previous.last_sequence, link.last_sequence)).fetchall()
+            others = checkpoints.get(link.number, ()), *actions.get(link.number, ((), None))
+            if error := check_link(previous, link, LinkContent(zip(*rows, strict=True), len(rows), *others)):
+                errors.append(error)
+        last_sequence: int = self._execute(self._select_last_sequence).get
+        if last_sequence > self.head.last_sequence:
+            errors.append(f"records {self.head.last_sequence + 1} to {last_sequence} were never chained")
+        # The checkpoints of a deleted entry would violate the primary key when its number is used again.
+        if self._execute("SELECT 1 FROM peer_checkpoint WHERE link > ? LIMIT 1", (self.head.number,)).get:
+            errors.append(f"peer checkpoints after chain entry {self.head.number} were never chained")
+        return errors
 
-    def _tail_start(self) -> Head:
-        """Return the link before those that are checked when a node starts."""
-        row: Any = self._execute(
-            "SELECT * FROM link WHERE last_sequence <= ? OR number <= ? ORDER BY number DESC LIMIT 1",
-            (self.head.last_sequence - _TAIL_RECORDS, self.head.number - _TAIL_LINKS),
-        ).fetchone()
-        return Head(*row) if row else begin_chain(self._node)
+    def _startup_check_start(self) -> ChainHead:
+        """Return the chain entry that precedes those verified at startup."""
+        query = "SELECT * FROM chain_link WHERE last_sequence <= ? OR number <= ? ORDER BY number DESC LIMIT 1"
+        bounds = self.head.last_sequence - _STARTUP_CHECK_RECORDS, self.head.number - _STARTUP_CHECK_LINKS
+        return self._first_link(query, *bounds) or genesis_head(self._node)
 
-    def _read(self, after: int, until: int) -> list[Record]:
-        return self._execute(self._range, (after, until)).fetchall()
+    def _first_link(self, query: str, *bindings: int) -> ChainHead | None:
+        row: Any = self._execute(query, bindings).fetchone()
+        return ChainHead(*row) if row else None

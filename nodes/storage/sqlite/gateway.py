@@ -1,17 +1,17 @@
-"""The gateway's state on disk: one SQLite file, written once per turn.
+"""The gateway's database: one SQLite file, committed once per batch.
 
-epoch          counts the starts of the gateway; incremented before it serves
-decision       how each payment ended, in order, written once: a unique index rejects a second
-               decision on a payment, and a trigger any change
-tally          the number of payments by outcome, which saves counting rows
-bank           the address of each registered bank
-session        the sessions; password_override: passwords that users chose in place of those in the users
-               file (`nodes.storage.sqlite.sessions`)
-contradiction  records of gateway and banks that cannot both be true, each once
-concern        which decisions concern which user (`nodes.storage.sqlite.history_index`)
-resolution     what operators settled by hand, with who and why, written once; covered by link ``link``
-recovery       how these records, or a bank's, were rebuilt from those of others, written once; in link ``link``
-link, heard    the hash chain over decisions, resolutions and recoveries (`nodes.storage.sqlite.chain_table`)
+Its tables:
+
+    epoch           the number of starts of the gateway, incremented before it serves
+    decision        the outcome of each payment, in order. A unique index on the idempotency key rejects a
+                    second decision, and triggers reject any change
+    counters        the number of payments by outcome, which avoids counting rows
+    bank            the address of each registered bank
+    contradiction   conflicts between the records of the gateway and a bank, each stored once
+    resolution      heuristic decisions, each covered by chain entry ``link``
+    recovery        recoveries of this database or of a bank's ledger, each covered by chain entry ``link``
+
+The sibling modules `chain_table`, `history_index` and `sessions` add their own tables to the file.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -23,11 +23,10 @@ from typing import Any, Self
 import apsw
 
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import Head
+from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, Payment, PaymentKey, Reason, TransactionKey
-from nodes.core.recovery import RECORDS_LOST, Recovery, write_heads
-from nodes.recovery.rebuilding import Rebuilt
+from nodes.core.records import GATEWAY, RECORDS_LOST, RebuiltRecords, Recovery, encode_checkpoints
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 from nodes.storage.sqlite.database import (
     CommitCounter,
@@ -44,22 +43,7 @@ from nodes.storage.sqlite.history_index import HISTORY_SCHEMA, HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
 from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
 
-SCHEMA_VERSION = 9
-_RECOVERY_TABLE = """
-CREATE TABLE recovery (
-    link INTEGER PRIMARY KEY,
-    follows INTEGER NOT NULL,
-    who TEXT NOT NULL CHECK (who <> ''),
-    why TEXT NOT NULL CHECK (why <> ''),
-    at_us INTEGER NOT NULL,
-    heads TEXT NOT NULL,
-    node TEXT NOT NULL
-) STRICT;
-CREATE TRIGGER recovery_is_written_once_1 BEFORE UPDATE ON recovery
-BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
-CREATE TRIGGER recovery_is_written_once_2 BEFORE DELETE ON recovery
-BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
-"""
+SCHEMA_VERSION = 10
 SCHEMA = (
     CHAIN_SCHEMA
     + HISTORY_SCHEMA
@@ -90,11 +74,11 @@ CREATE TRIGGER decision_is_written_once_1 BEFORE UPDATE ON decision
 BEGIN SELECT RAISE(ABORT, 'a decision is written once'); END;
 CREATE TRIGGER decision_is_written_once_2 BEFORE DELETE ON decision
 BEGIN SELECT RAISE(ABORT, 'a decision is written once'); END;
-CREATE TABLE tally (
+CREATE TABLE counters (
     committed INTEGER NOT NULL,
     declined INTEGER NOT NULL
 ) STRICT;
-INSERT INTO tally VALUES (0, 0);
+INSERT INTO counters VALUES (0, 0);
 CREATE TABLE bank (
     name TEXT PRIMARY KEY,
     address TEXT NOT NULL
@@ -104,10 +88,10 @@ CREATE TABLE contradiction (
     payment_id BLOB NOT NULL,
     payer TEXT NOT NULL,
     epoch INTEGER NOT NULL,
-    said TEXT NOT NULL,
+    received TEXT NOT NULL,
     recorded TEXT NOT NULL,
     at_us INTEGER NOT NULL,
-    UNIQUE (payment_id, payer, epoch, said)
+    UNIQUE (payment_id, payer, epoch, received)
 ) STRICT;
 CREATE TABLE resolution (
     link INTEGER NOT NULL,
@@ -124,94 +108,95 @@ CREATE TRIGGER resolution_is_written_once_1 BEFORE UPDATE ON resolution
 BEGIN SELECT RAISE(ABORT, 'a resolution is written once'); END;
 CREATE TRIGGER resolution_is_written_once_2 BEFORE DELETE ON resolution
 BEGIN SELECT RAISE(ABORT, 'a resolution is written once'); END;
+CREATE TABLE recovery (
+    link INTEGER PRIMARY KEY,
+    follows INTEGER NOT NULL,
+    who TEXT NOT NULL CHECK (who <> ''),
+    why TEXT NOT NULL CHECK (why <> ''),
+    at_us INTEGER NOT NULL,
+    heads TEXT NOT NULL,
+    node TEXT NOT NULL
+) STRICT;
+CREATE TRIGGER recovery_is_written_once_1 BEFORE UPDATE ON recovery
+BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
+CREATE TRIGGER recovery_is_written_once_2 BEFORE DELETE ON recovery
+BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
 """
-    + _RECOVERY_TABLE
 )
-
-_UPGRADES = {
-    7: f"""
-DROP TRIGGER recovery_is_written_once_1;
-DROP TRIGGER recovery_is_written_once_2;
-ALTER TABLE recovery RENAME TO recovery_7;
-{_RECOVERY_TABLE}
-INSERT INTO recovery SELECT *, 'gateway' FROM recovery_7;
-DROP TABLE recovery_7;
-""",  # noqa: S608 - our own text
-    8: f"DROP TABLE revoked_token; {SESSION_SCHEMA}",
-}
 
 _OUTCOME = attrgetter("outcome")
 _PAYMENT_ID = itemgetter(2)
 _PARTIES = itemgetter(0, 3, 5, 10)
 """The columns sequence, payer, payee and outcome of a decision."""
-_DECISIONS_AT_ONCE = 10_000
+_RECOVERY_BATCH = 10_000
 _NEWEST_COMMITTED = """
 SELECT payment_id, payer, epoch FROM decision
 WHERE sequence > (SELECT max(sequence) FROM decision) - 10000 AND outcome = 2 AND ? IN (payer_bank, payee_bank)
 ORDER BY sequence DESC LIMIT 1
 """
 _BY_PAYMENT_IDS = "SELECT * FROM decision WHERE payment_id IN"
-_NEWEST_OWN_EPOCH = """
+_NEWEST_DECISION_EPOCH = """
 SELECT coalesce((
     SELECT epoch FROM decision
     WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
     ORDER BY sequence DESC LIMIT 1
 ), 0)
 """
-"""Excludes operators' resolutions, which may be of an epoch that has not begun here."""
+"""It excludes heuristic decisions, whose epoch can be ahead of the gateway's."""
 _ROWS = "SELECT * FROM decision WHERE sequence > ? AND sequence <= ? ORDER BY sequence"
 
 
 class GatewayStore:
-    """The only connection to the gateway's database: `open` a file, or pass in a connection that has `SCHEMA`."""
+    """The only connection to the gateway's database. Use `open`, or pass a connection that has `SCHEMA`."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._execute = connection.execute
         self._commits = CommitCounter(connection)
-        self.chain = ChainTable(connection, "gateway", table="decision", columns="*", acts=self._acts)
-        self._index = HistoryIndex(connection)
+        self.chain = ChainTable(connection, GATEWAY, table="decision", columns="*", actions=self._load_actions)
+        self._history = HistoryIndex(connection)
         self.sessions = SessionStore(connection)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
 
     @property
     def commits(self) -> int:
-        """How many transactions were committed since the file was opened."""
+        """The number of transactions committed since the file was opened."""
         return self._commits.total
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Open the file, creating it if necessary; raises `nodes.storage.sqlite.database.DatabaseError`.
+        """Open the database, creating it if necessary.
 
-        A file that was changed by another program is refused, as far as a quick check can tell.
+        Raises `nodes.storage.sqlite.database.DatabaseError`, also if the file has another schema version or
+        fails `check_tampering`.
         """
-        connection = open_database(path, SCHEMA, SCHEMA_VERSION, _UPGRADES)
+        connection = open_database(path, SCHEMA, SCHEMA_VERSION)
         with translate_corruption(path):
             damage = quick_check(connection, SCHEMA, "decision", "decision_by_payment")
             require_untampered(connection, path, damage or check_counters(connection))
             store = cls(connection)
-            require_untampered(connection, path, store.find_alterations())
+            require_untampered(connection, path, store.check_tampering())
         return store
 
     def close(self) -> None:
-        """Close the file and release its lock."""
-        self.chain.note_heard()
+        """Store the buffered peer checkpoints, close the file and release its lock."""
+        self.chain.flush_checkpoints()
         self._connection.close()
 
-    # -- written ----------------------------------------------------------------
+    # -- writes -----------------------------------------------------------------
 
     def begin_epoch(self) -> int:
-        """Increment the epoch durably and return it. Call it once per start, before serving."""
-        return self._number("UPDATE epoch SET number = number + 1 RETURNING number")
+        """Increment the epoch durably and return it. Call it once at startup, before serving."""
+        return self._select_int("UPDATE epoch SET number = number + 1 RETURNING number")
 
-    def write(
+    def commit(
         self,
         decisions: Collection[Decision],
         contradictions: Collection[Contradiction],
         now_us: int,
         resolutions: Collection[Resolution] = (),
     ) -> None:
-        """Make a turn durable, in one transaction. After an error here the process must end."""
+        """Write the records of a batch in one transaction (group commit). After an error the process must exit."""
         committed = countOf(map(_OUTCOME, decisions), Outcome.COMMITTED)
         has_declined = committed < len(decisions)
         failpoint("gateway.decline.before-write" if has_declined else "gateway.decision.before-write")
@@ -219,13 +204,13 @@ class GatewayStore:
         for resolution in resolutions:
             self._add_resolution(resolution)
         if decisions:
-            rows = [made[:2] + made.payment + made[3:] for made in decisions]
+            rows = [decision[:2] + decision.payment + decision[3:] for decision in decisions]
             insert_rows(self._connection, "INSERT INTO decision", rows)
             self.chain.append(rows, now_us)
-            self._index.add(map(_PARTIES, rows))
+            self._history.add(map(_PARTIES, rows))
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, rows))
             self._execute(
-                "UPDATE tally SET committed = committed + ?, declined = declined + ?",
+                "UPDATE counters SET committed = committed + ?, declined = declined + ?",
                 (committed, len(decisions) - committed),
             )
         if contradictions:
@@ -243,46 +228,46 @@ class GatewayStore:
     def _add_resolution(self, resolution: Resolution) -> None:
         row = self.chain.head.number + 1, *resolution
         self._execute("INSERT INTO resolution VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
-        self.chain.append([], resolution.at_us, acts=[resolution.act])
+        self.chain.append([], resolution.at_us, actions=[resolution.action])
         failpoint("gateway.heuristic.before-commit")
 
-    def recover(self, recovery: Recovery, rebuilt: Rebuilt) -> None:
-        """Record what the banks' books show; for a file that no gateway serves from yet.
+    def recover(self, recovery: Recovery, rebuilt: RebuiltRecords) -> None:
+        """Store the records rebuilt from the banks' ledgers. No gateway may be serving this file.
 
-        All logins end, since nobody knows which ones were ended after the file was copied.
+        All sessions end, because it is unknown which ones were revoked after the file was copied.
         """
         self._execute("BEGIN IMMEDIATE")
         self._execute("DELETE FROM session")
-        # These were raised because records were missing here; now they are recovered, or still ``unknown``.
+        # Missing records caused these alarms. Each is now either recovered or listed in ``rebuilt.unknown``.
         self._execute(
             "DELETE FROM contradiction WHERE recorded = ? OR epoch > (SELECT number FROM epoch) AND epoch <= ?",
             (RECORDS_LOST, rebuilt.epoch),
         )
         self._execute("UPDATE epoch SET number = max(number, ?)", (rebuilt.epoch,))
-        self.chain.jump(recovery.link)
+        self.chain.skip_to(recovery.link)
         self._add_recovery(recovery)
         self._execute("COMMIT")
         decisions = iter(rebuilt.decisions)
-        while some := list(islice(decisions, _DECISIONS_AT_ONCE)):
-            self.write(some, (), recovery.at_us)
-        self.write((), rebuilt.unknown, recovery.at_us)
+        while batch := list(islice(decisions, _RECOVERY_BATCH)):
+            self.commit(batch, (), recovery.at_us)
+        self.commit((), rebuilt.unknown, recovery.at_us)
 
-    def accept_bank(self, who: str, why: str, bank: str, head: Head, now_us: int) -> None:
-        """Record that an operator had a bank's books rebuilt; ``head`` is their newest link.
+    def record_bank_recovery(self, who: str, why: str, bank: str, head: ChainHead, now_us: int) -> None:
+        """Record that an operator rebuilt a bank's ledger, whose new chain head is ``head``.
 
-        For a file that no gateway serves from yet.
+        No gateway may be serving this file.
         """
         follows = self.chain.head.number
-        heard = self.chain.last_heard(bank)
-        given_up = write_heads([heard] if heard else [])
-        self.chain.hear(bank, head)
+        checkpoint = self.chain.last_checkpoint(bank)
+        superseded = encode_checkpoints([checkpoint] if checkpoint else [])
+        self.chain.add_checkpoint(bank, head)
         self._execute("BEGIN IMMEDIATE")
-        self._add_recovery(Recovery(follows + 1, follows, who, why, now_us, given_up, bank))
+        self._add_recovery(Recovery(follows + 1, follows, who, why, now_us, superseded, bank))
         self._execute("COMMIT")
 
     def _add_recovery(self, recovery: Recovery) -> None:
         self._execute("INSERT INTO recovery VALUES (?, ?, ?, ?, ?, ?, ?)", recovery)
-        self.chain.append([], recovery.at_us, acts=[recovery.act])
+        self.chain.append([], recovery.at_us, actions=[recovery.action])
 
     def save_bank(self, name: str, address: str) -> None:
         """Store a bank's address."""
@@ -293,153 +278,154 @@ class GatewayStore:
         )
 
     def forget_banks(self, known: Collection[str]) -> list[str]:
-        """Forget banks that are not in ``known`` and have no committed payment; return their names.
+        """Delete the banks that are not in ``known`` and have no committed payment, and return their names.
 
-        A bank that has paid is never forgotten, since audits need it. Reads decisions until it
-        finds such a payment.
+        Audits need every bank that has a committed payment. This scans the decisions until it finds one.
         """
         has_paid = "SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2 LIMIT 1"
-        strays = [name for name in self.banks() if name not in known]
-        forgotten = [name for name in strays if self._execute(has_paid, (name,)).fetchone() is None]
+        unlisted = [name for name in self.banks() if name not in known]
+        forgotten = [name for name in unlisted if self._execute(has_paid, (name,)).fetchone() is None]
         self._connection.executemany("DELETE FROM bank WHERE name = ?", [(name,) for name in forgotten])
         return forgotten
 
     def copy_to(self, path: Path) -> None:
-        """Copy the file, as it is on disk, to ``path``, which must not exist."""
+        """Copy the database to ``path``, which must not exist."""
         copy_database(self._connection, path)
 
     def pause_checkpoints(self) -> None:
-        """Leave the file as it is now until `resume_checkpoints`, for a backup."""
+        """Pause WAL checkpoints, so that a backup can copy the file."""
         pause_checkpoints(self._connection)
 
     def resume_checkpoints(self) -> None:
-        """Write to the file again."""
+        """Resume WAL checkpoints."""
         resume_checkpoints(self._connection)
 
-    # -- read -------------------------------------------------------------------
+    # -- reads ------------------------------------------------------------------
 
-    def let_go_of_pages(self) -> None:
-        """Read everything from disk from now on: cached pages would hide what was altered there."""
+    def drop_page_cache(self) -> None:
+        """Discard the cached pages, which would hide tampering with the file from an audit."""
         self._connection.release_memory()
 
     def epoch(self) -> int:
-        """Return the newest epoch that has begun."""
-        return self._number("SELECT number FROM epoch")
+        """Return the current epoch."""
+        return self._select_int("SELECT number FROM epoch")
 
     def decided_keys(self) -> Iterator[PaymentKey]:
-        """Yield the keys of all decided payments. Reads everything."""
+        """Yield the keys of all decided payments. This scans the whole table."""
         yield from self._execute("SELECT payment_id, payer FROM decision")
 
     def last_sequence(self) -> int:
-        """Return the sequence of the newest decision, 0 if there is none."""
-        return self._number("SELECT coalesce(max(sequence), 0) FROM decision")
+        """Return the sequence of the newest decision, or 0 if there is none."""
+        return self._select_int("SELECT coalesce(max(sequence), 0) FROM decision")
 
-    def find_alterations(self) -> list[str]:
-        """Describe what other programs have changed, as far as a quick check of the newest records shows it."""
-        altered = self.chain.find_breaks()
-        decided = sum(self.tally())
+    def check_tampering(self) -> list[str]:
+        """Return the signs of tampering that a quick check of the newest records finds."""
+        errors = self.chain.check_links()
+        decided = sum(self.counters())
         if decided != self.last_sequence():
-            altered.append(f"{decided} decisions were counted, but the newest is number {self.last_sequence()}")
-        epoch = self._number(_NEWEST_OWN_EPOCH)
+            errors.append(f"{decided} decisions were counted, but the newest is number {self.last_sequence()}")
+        epoch = self._select_int(_NEWEST_DECISION_EPOCH)
         if epoch > self.epoch():
-            altered.append(f"the newest decision is of epoch {epoch}, which has not begun")
-        acts = "SELECT link FROM resolution UNION ALL SELECT link FROM recovery"
-        planted = self._number(f"SELECT count(*) FROM ({acts}) WHERE link > {self.chain.head.number}")  # noqa: S608
-        if planted:
-            altered.append(f"{planted} recorded operator actions are not covered by any link of the chain")
-        if not self._index.is_whole():
-            altered.append("the index of users' histories is incomplete")
-        return altered
+            errors.append(f"the newest decision is of epoch {epoch}, which has not started")
+        actions = "SELECT link FROM resolution UNION ALL SELECT link FROM recovery"
+        unchained = self._select_int(f"SELECT count(*) FROM ({actions}) WHERE link > {self.chain.head.number}")  # noqa: S608
+        if unchained:
+            errors.append(f"{unchained} recorded operator actions are not covered by the hash chain")
+        if not self._history.is_complete():
+            errors.append("the payment history index is incomplete")
+        return errors
 
-    def tally(self) -> tuple[int, int]:
-        """Return how many payments are (committed, declined)."""
-        return self._number("SELECT committed FROM tally"), self._number("SELECT declined FROM tally")
+    def counters(self) -> tuple[int, int]:
+        """Return the number of (committed, declined) payments."""
+        return self._select_int("SELECT committed FROM counters"), self._select_int(
+            "SELECT declined FROM counters"
+        )
 
     def banks(self) -> dict[str, str]:
         """Return the address of each registered bank."""
         return dict(self._execute("SELECT name, address FROM bank ORDER BY name"))
 
     def resolutions(self) -> list[tuple[int, Resolution]]:
-        """Return all resolutions by operators, each with the number of the link that covers it."""
+        """Return all heuristic decisions, each with the number of the chain entry that covers it."""
         rows: Any = self._execute("SELECT * FROM resolution ORDER BY link")
         return [(link, Resolution(*row)._replace(commit=bool(row[3]))) for link, *row in rows]
 
     def recoveries(self) -> list[Recovery]:
-        """Return the recoveries of these records and of banks' books, oldest first."""
+        """Return the recoveries of this database and of the banks' ledgers, oldest first."""
         rows: Any = self._execute("SELECT * FROM recovery ORDER BY link")
         return [Recovery(*row) for row in rows]
 
-    def _acts(self, after: int, until: int) -> dict[int, tuple[Sequence[str], int | None]]:
+    def _load_actions(self) -> dict[int, tuple[Sequence[str], int | None]]:
         recoveries = {recovery.link: recovery for recovery in self.recoveries()}
-        acts: dict[int, list[str]] = {link: [recovery.act] for link, recovery in recoveries.items()}
+        actions: dict[int, list[str]] = {link: [recovery.action] for link, recovery in recoveries.items()}
         for link, resolution in self.resolutions():
-            acts.setdefault(link, []).append(resolution.act)
+            actions.setdefault(link, []).append(resolution.action)
         follows = {link: recovery.follows for link, recovery in recoveries.items()}
-        return {link: (lines, follows.get(link)) for link, lines in acts.items() if after < link <= until}
+        return {link: (texts, follows.get(link)) for link, texts in actions.items()}
 
     def contradictions(self) -> list[Contradiction]:
-        """Return all contradictions on record."""
-        rows: Any = self._execute("SELECT payment_id, payer, epoch, said, recorded FROM contradiction")
+        """Return all stored contradictions."""
+        rows: Any = self._execute("SELECT payment_id, payer, epoch, received, recorded FROM contradiction")
         return [Contradiction(*row) for row in rows]
 
     def read_rows(self, after: int, until: int) -> list[tuple[Any, ...]]:
         """Return the rows of decisions with sequences in (after, until]."""
         return self._execute(_ROWS, (after, until)).fetchall()
 
-    def find_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
-        """Return the decisions on those of the keys that have one.
+    def load_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
+        """Return the stored decisions under these idempotency keys.
 
-        Ids above all recorded ones need no look-up, which covers most new ids, since they grow with time.
+        An id above all stored ones needs no lookup. That covers most new payments, because UUIDv7 grows with time.
         """
         wanted = {key for key in keys if key[0] <= self._newest_id}
         found: dict[PaymentKey, Decision] = {}
         for row in select_in(self._connection, _BY_PAYMENT_IDS, [payment_id for payment_id, _ in wanted]):
             key = row[2], row[3]
             if key in wanted:
-                found[key] = _decision(row)
+                found[key] = _decision_from_row(row)
         return found
 
     def newest_committed(self, bank: str) -> TransactionKey | None:
-        """Return a bank's newest committed transaction, or None if it has none among the newest decisions."""
+        """Return a bank's newest committed transaction, or None if the last 10,000 decisions have none."""
         newest: Any = self._execute(_NEWEST_COMMITTED, (bank,)).fetchall()
         return next(iter(newest), None)
 
     def has_committed(self, transaction: TransactionKey) -> bool:
-        """Tell whether a transaction was committed, by votes or by an operator."""
+        """Return whether a transaction was committed, by votes or by a heuristic decision."""
         key = transaction[:2]
-        decision = self.find_decisions([key]).get(key)
+        decision = self.load_decisions([key]).get(key)
         if decision is not None and decision.is_committed and decision.epoch == transaction[2]:
             return True
-        return any(word.commit and word.transaction == transaction for _, word in self.resolutions())
+        return any(each.commit and each.transaction == transaction for _, each in self.resolutions())
 
     def decisions_of(self, payment_id: bytes) -> list[Decision]:
         """Return the decisions under a payment id, one for each user who used it."""
         rows = self._execute("SELECT * FROM decision WHERE payment_id = ?", (payment_id,))
-        return [_decision(row) for row in rows]
+        return [_decision_from_row(row) for row in rows]
 
     def decisions_since(self, sequence: int) -> Iterator[Decision]:
         """Yield the decisions after ``sequence``, oldest first."""
-        return map(_decision, self._execute(_ROWS, (sequence, 2**63 - 1)))
+        return map(_decision_from_row, self._execute(_ROWS, (sequence, 2**63 - 1)))
 
     def history(self, user: str, before: int, limit: int) -> list[Decision]:
-        """Return up to ``limit`` decisions that concern ``user``, with sequences below ``before``, newest first.
+        """Return up to ``limit`` decisions from the history of ``user`` below sequence ``before``, newest first.
 
-        These are the user's own payments, whatever their outcome, and committed payments from
-        others. Another user's declined attempt is not visible.
+        A history has all of the user's own payments, and the incoming payments that committed.
         """
         query = "SELECT * FROM decision WHERE sequence = ?"
         found = (
-            self._execute(query, (sequence,)).fetchone() for sequence in self._index.find(user, before, limit)
+            self._execute(query, (sequence,)).fetchone()
+            for sequence in self._history.sequences(user, before, limit)
         )
-        return [_decision(row) for row in found if row]
+        return [_decision_from_row(row) for row in found if row]
 
-    def _number(self, query: str) -> int:
+    def _select_int(self, query: str) -> int:
         [(number,)] = self._execute(query).fetchall()
         assert isinstance(number, int)
         return number
 
 
-def _decision(row: tuple[Any, ...]) -> Decision:
+def _decision_from_row(row: tuple[Any, ...]) -> Decision:
     sequence, epoch, *payment, outcome, reason, created_at_us, decided_at_us = row
     return Decision(
         sequence, epoch, Payment(*payment), Outcome(outcome), Reason(reason), created_at_us, decided_at_us

@@ -1,12 +1,12 @@
-"""The index from users to the decisions that concern them, built to cost a payment next to nothing.
+"""The index from each user to the decisions in that user's payment history.
 
-An index entry per party, written with each payment, would touch one disk page for each user in
-the turn. With many users that costs several times as much as the payment itself. The newest
-entries therefore stay in memory, by user. Once many have gathered, they are written in user
-order, a few with each turn, so that one page takes all of a user's new entries.
+Writing an index row for each party with each payment would dirty one page for each user in the batch, which
+costs several times as much as the payment itself. New rows therefore collect in a buffer in memory. When it
+is full, they are merged into the table in user order, a slice with each batch, so that one page write takes
+all of a user's new rows.
 
-At start the gateway reads entries that are not on disk from the decisions; how far the disk
-goes is recorded in the same transactions.
+    user_payment            (user, sequence) for the payer of each decision, and the payee of each commit
+    user_payment_progress   the sequence up to which that table is complete; startup indexes the rest again
 
 Source: O'Neil et al., The Log-Structured Merge-Tree (1996), with one level.
 """
@@ -22,99 +22,96 @@ from nodes.core.models import Outcome
 from nodes.storage.sqlite.database import insert_rows
 
 HISTORY_SCHEMA = """
-CREATE TABLE concern (
+CREATE TABLE user_payment (
     user TEXT NOT NULL,
     sequence INTEGER NOT NULL,
     PRIMARY KEY (user, sequence)
 ) STRICT, WITHOUT ROWID;
-CREATE TABLE concern_until (
+CREATE TABLE user_payment_progress (
     sequence INTEGER NOT NULL
 ) STRICT;
-INSERT INTO concern_until VALUES (0);
+INSERT INTO user_payment_progress VALUES (0);
 """
 
-_MERGED_FROM = 50_000
-"""The number of entries in memory that starts a merge to disk; reading them again at start takes some 50 ms."""
+_MERGE_THRESHOLD = 50_000
+"""The number of buffered rows that starts a merge. Indexing as many again at startup takes about 50 ms."""
 _SLICE_MIN = 256
-_ONE_USER_AT_ONCE = 256
-"""A shop may have half of all entries, and payments would wait while they are written in one turn."""
+_ROWS_PER_USER_MAX = 256
+"""One merchant can have half of all rows, and writing them in one batch would delay its payments."""
+
+_PROGRESS_IS_WRONG = """
+SELECT count(*) FROM user_payment_progress AS progress WHERE sequence > 0 AND NOT EXISTS (
+    SELECT 1 FROM decision JOIN user_payment ON user = payer AND user_payment.sequence = decision.sequence
+    WHERE decision.sequence = progress.sequence
+)
+"""
 
 _Parties = tuple[int, str, str, int]
 """(sequence, payer, payee, outcome) of a decision."""
 
 
 class HistoryIndex:
-    """The index over the decisions of one database. Call `add` in the transaction that writes them."""
+    """The index over the decisions of one database."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._newest = defaultdict[str, list[int]](list)
-        self._newest_count = self._last_sequence = 0
+        self._buffer = defaultdict[str, list[int]](list)
+        self._buffered = self._last_sequence = 0
         self._merging: dict[str, list[int]] = {}
         self._merging_until = 0
-        until = connection.execute("SELECT sequence FROM concern_until LIMIT 1").get
+        indexed = connection.execute("SELECT sequence FROM user_payment_progress LIMIT 1").get
         query = "SELECT sequence, payer, payee, outcome FROM decision WHERE sequence > ? ORDER BY sequence"
-        self._note(connection.execute(query, (until,)))
+        self._add_to_buffer(connection.execute(query, (indexed,)))
 
-    def add(self, decided: Iterable[_Parties]) -> None:
-        """Add a turn's decisions, in order, and write a slice of the gathered entries to disk."""
-        before = self._newest_count
-        self._note(decided)
-        if not self._merging and self._newest_count >= _MERGED_FROM:
-            # Reversed, since a dict removes its last item in constant time.
-            self._merging = dict(sorted(self._newest.items(), reverse=True))
+    def add(self, decisions: Iterable[_Parties]) -> None:
+        """Index the decisions of a batch, and continue any merge. Call it in the transaction that inserts them."""
+        before = self._buffered
+        self._add_to_buffer(decisions)
+        if not self._merging and self._buffered >= _MERGE_THRESHOLD:
+            # In reverse, because a dict pops its last item in constant time.
+            self._merging = dict(sorted(self._buffer.items(), reverse=True))
             self._merging_until = self._last_sequence
-            self._newest, self._newest_count = defaultdict(list), 0
+            self._buffer, self._buffered = defaultdict(list), 0
         if self._merging:
-            # Twice as many as arrive, so that this merge ends before the next one is due.
-            self._merge(max(_SLICE_MIN, 2 * (self._newest_count - before)))
+            # Twice as many rows as arrive, so that this merge ends before the next one is due.
+            self._merge(max(_SLICE_MIN, 2 * (self._buffered - before)))
 
-    def is_whole(self) -> bool:
-        """Tell whether the last decision that should be indexed on disk is there, for its payer."""
-        query = """
-SELECT count(*) FROM concern_until AS until WHERE sequence > 0 AND NOT EXISTS (
-    SELECT 1 FROM decision JOIN concern ON user = payer AND concern.sequence = decision.sequence
-    WHERE decision.sequence = until.sequence
-)"""
-        return not self._connection.execute(query).get
+    def is_complete(self) -> bool:
+        """Return whether the newest decision that should be in the table is there, under its payer."""
+        return not self._connection.execute(_PROGRESS_IS_WRONG).get
 
-    def find(self, user: str, before: int, limit: int) -> list[int]:
-        """Return up to ``limit`` sequences below ``before`` of decisions that concern ``user``, newest first."""
-        query = "SELECT sequence FROM concern WHERE user = ? AND sequence < ? ORDER BY sequence DESC LIMIT ?"
+    def sequences(self, user: str, before: int, limit: int) -> list[int]:
+        """Return up to ``limit`` sequences below ``before`` from the history of ``user``, newest first."""
+        query = "SELECT sequence FROM user_payment WHERE user = ? AND sequence < ? ORDER BY sequence DESC LIMIT ?"
         found = {sequence for (sequence,) in self._connection.execute(query, (user, before, limit))}
-        for gathered in (self._merging, self._newest):
-            sequences = gathered.get(user, ())
-            # They ascend. A page must not cost as much as reading everything gathered.
+        for buffer in (self._merging, self._buffer):
+            sequences = buffer.get(user, ())
             end = bisect_left(sequences, before)
             found.update(sequences[max(0, end - limit) : end])
         return sorted(found, reverse=True)[:limit]
 
-    def _note(self, decided: Iterable[_Parties]) -> None:
-        newest, committed = self._newest, Outcome.COMMITTED
-        for sequence, payer, payee, outcome in decided:
-            newest[payer].append(sequence)
-            self._newest_count += 1
-            # An incoming payment concerns the payee only if it committed.
+    def _add_to_buffer(self, decisions: Iterable[_Parties]) -> None:
+        buffer, committed = self._buffer, Outcome.COMMITTED
+        for sequence, payer, payee, outcome in decisions:
+            buffer[payer].append(sequence)
+            self._buffered += 1
             if outcome == committed and payee != payer:
-                newest[payee].append(sequence)
-                self._newest_count += 1
+                buffer[payee].append(sequence)
+                self._buffered += 1
             self._last_sequence = sequence
 
-    def _merge(self, wanted: int) -> None:
-        """Write ``wanted`` entries or a few more.
-
-        An earlier attempt may have written some of them already.
-        """
-        insert_rows(self._connection, "INSERT OR IGNORE INTO concern", self._take_slice(wanted))
+    def _merge(self, count: int) -> None:
+        """Write at least ``count`` rows. Some may exist already, from a merge that a restart interrupted."""
+        insert_rows(self._connection, "INSERT OR IGNORE INTO user_payment", self._take_slice(count))
         if not self._merging:
-            self._connection.execute("UPDATE concern_until SET sequence = ?", (self._merging_until,))
+            self._connection.execute("UPDATE user_payment_progress SET sequence = ?", (self._merging_until,))
 
-    def _take_slice(self, wanted: int) -> list[tuple[str, int]]:
-        taken: list[tuple[str, int]] = []
-        while self._merging and len(taken) < wanted:
+    def _take_slice(self, count: int) -> list[tuple[str, int]]:
+        rows: list[tuple[str, int]] = []
+        while self._merging and len(rows) < count:
             user, sequences = self._merging.popitem()
-            taken += zip(repeat(user), sequences[:_ONE_USER_AT_ONCE])
-            del sequences[:_ONE_USER_AT_ONCE]
+            rows += zip(repeat(user), sequences[:_ROWS_PER_USER_MAX])
+            del sequences[:_ROWS_PER_USER_MAX]
             if sequences:
                 self._merging[user] = sequences
-        return taken
+        return rows

@@ -6,7 +6,6 @@ A start checks as much as fits into a quarter of a second, an audit everything.
 """
 
 from functools import lru_cache
-from hashlib import sha256
 
 import apsw
 
@@ -24,7 +23,7 @@ def quick_check(connection: apsw.Connection, schema: str, table: str, index: str
 
     ``index`` is the index through which payments are looked up in ``table``.
     """
-    changed = _find_changes(connection, schema)
+    changed = check_schema(connection, schema)
     if changed:
         return changed
     if connection.pragma("page_count") <= _CHECKED_PAGES:
@@ -48,19 +47,15 @@ def check_integrity(connection: apsw.Connection) -> list[str]:
 
 def check_counters(connection: apsw.Connection) -> list[str]:
     """Return which single-row tables of the gateway's file do not have exactly one row, or an impossible epoch."""
-    tables = ("epoch", "tally", "concern_until")
+    tables = ("epoch", "counters", "user_payment_progress")
     counts = {table: connection.execute(f"SELECT count(*) FROM {table}").get for table in tables}  # noqa: S608 - our own text
     lost = [f"its table {table} has {count} rows, not one" for table, count in counts.items() if count != 1]
     epoch = connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get
     return [*lost, f"its epoch {epoch} is impossibly high"] if epoch > _EPOCH_MAX else lost
 
 
-def fingerprint_schema(connection: apsw.Connection) -> str:
-    """Return a fingerprint of all tables, indexes and triggers of a file."""
-    return sha256(repr(sorted(_read_schema(connection).items())).encode()).hexdigest()[:16]
-
-
-def _find_changes(connection: apsw.Connection, schema: str) -> list[str]:
+def check_schema(connection: apsw.Connection, schema: str) -> list[str]:
+    """Return each difference between the tables, indexes and triggers of a file and those of ``schema``."""
     found, made = _read_schema(connection), _make_schema(schema)
     lacking = [f"its schema lacks {name}" for name in made if name not in found]
     strange = [name for name, text in found.items() if made.get(name) != text]

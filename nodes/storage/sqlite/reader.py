@@ -15,21 +15,18 @@ from typing import Any
 
 import apsw
 
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page
-from nodes.core.recovery import Recovery
+from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page, Recovery
+from nodes.storage.sqlite import bank as bank_store
+from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError, copy_database, forbid_views
-from nodes.storage.sqlite.integrity import check_counters, check_integrity, fingerprint_schema
+from nodes.storage.sqlite.integrity import check_counters, check_integrity, check_schema
 
-_GATEWAY_SCHEMAS = {7: "f0875b9c0b406a3b", 8: "e92888e2ad5b3523", 9: "0097bbf54d1d1d49"}
-_BANK_SCHEMAS = {2: "ab6ada6419c26eeb", 3: "c76b3af26a10b7e6"}
-"""Fingerprints, by version, of every schema that the stores create or upgrade at a start.
-
-The stores must not be imported here; a test compares them.
-"""
+_GATEWAY_SCHEMAS = {gateway_store.SCHEMA_VERSION: gateway_store.SCHEMA}
+_BANK_SCHEMAS = {bank_store.SCHEMA_VERSION: bank_store.SCHEMA}
 _COUNTS = """
 SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(max(epoch) FILTER (
     WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
@@ -42,9 +39,10 @@ WITH party (user, sequence) AS (
     UNION ALL SELECT payee, sequence FROM decision WHERE outcome = 2 AND payee <> payer
 )
 SELECT
-    count(*) FILTER (WHERE concern.user IS NULL AND party.sequence <= (SELECT max(sequence) FROM concern_until)),
-    (SELECT count(*) FROM concern) - count(concern.user)
-FROM party LEFT JOIN concern ON concern.user = party.user AND concern.sequence = party.sequence
+    count(*) FILTER (WHERE user_payment.user IS NULL
+        AND party.sequence <= (SELECT max(sequence) FROM user_payment_progress)),
+    (SELECT count(*) FROM user_payment) - count(user_payment.user)
+FROM party LEFT JOIN user_payment ON user_payment.user = party.user AND user_payment.sequence = party.sequence
 """
 """How many entries the index of histories lacks, and how many it has for a user who is not a party."""
 _HOLDS = "SELECT payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM hold"
@@ -83,8 +81,8 @@ def _blame_faulty(opened: Mapping[Path, GatewayRecords | BankRecords]) -> Iterat
         yield
     except (apsw.Error, AttributeError, TypeError, ValueError) as error:
         for path, books in opened.items():
-            if books.faults:
-                said = f"{path} cannot be read as a node's database: {error}; {books.faults[0]}"
+            if books.file_errors:
+                said = f"{path} cannot be read as a node's database: {error}; {books.file_errors[0]}"
                 raise DatabaseError(said) from error
         raise
 
@@ -189,15 +187,15 @@ def _read_gateway(connection: apsw.Connection) -> GatewayRecords:
         (link, Resolution(*row)) for link, *row in _select(connection, "SELECT * FROM resolution ORDER BY link")
     ]
     recoveries = [Recovery(*row) for row in _select(connection, "SELECT * FROM recovery ORDER BY link")]
-    contradictions = _select(connection, "SELECT payment_id, payer, epoch, said, recorded FROM contradiction")
+    contradictions = _select(connection, "SELECT payment_id, payer, epoch, received, recorded FROM contradiction")
     return GatewayRecords(
         epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
         decisions=lambda: _select_pages(connection, "SELECT * FROM decision ORDER BY sequence"),
         contradictions=[Contradiction(*row) for row in contradictions],
         resolutions=[resolution for _, resolution in resolutions],
-        chain=_read_chain(connection).with_acts(resolutions, recoveries),
+        chain=_read_chain(connection).with_actions(resolutions, recoveries),
         recoveries=recoveries,
-        faults=[*_find_faults(connection, _GATEWAY_SCHEMAS), *_find_miscounts(connection)],
+        file_errors=[*_find_faults(connection, _GATEWAY_SCHEMAS), *_find_miscounts(connection)],
     )
 
 
@@ -210,7 +208,7 @@ def _read_bank(name: str, connection: apsw.Connection) -> BankRecords:
         holds=[Hold(*row) for row in _select(connection, _HOLDS)],
         entries=lambda: _select_pages(connection, "SELECT * FROM journal ORDER BY sequence"),
         chain=_read_chain(connection),
-        faults=[*_find_faults(connection, _BANK_SCHEMAS), *(f"it belongs to {other}" for other in others)],
+        file_errors=[*_find_faults(connection, _BANK_SCHEMAS), *(f"it belongs to {other}" for other in others)],
     )
 
 
@@ -223,7 +221,7 @@ def _require_version(connection: apsw.Connection, schemas: Mapping[int, str]) ->
 
 def _find_faults(connection: apsw.Connection, schemas: Mapping[int, str]) -> list[str]:
     faults = check_integrity(connection)
-    if fingerprint_schema(connection) != schemas.get(connection.pragma("user_version")):
+    if check_schema(connection, schemas[max(schemas)]):
         faults.append("its tables, indexes and triggers are not those that this program creates")
     return faults
 
@@ -232,9 +230,9 @@ def _find_miscounts(connection: apsw.Connection) -> Iterator[str]:
     """Compare the gateway's counters and indexes with the decisions that they summarise."""
     yield from check_counters(connection)
     [(*counted, newest_epoch)] = _select(connection, _COUNTS)
-    for tally in _select(connection, "SELECT committed, declined FROM tally"):
+    for tally in _select(connection, "SELECT committed, declined FROM counters"):
         if tally != tuple(counted):
-            yield f"its table tally says {tally}, the decisions {tuple(counted)}"
+            yield f"its table counters says {tally}, the decisions {tuple(counted)}"
     for (epoch,) in _select(connection, "SELECT number FROM epoch"):
         if epoch < newest_epoch:
             yield f"a decision is of epoch {newest_epoch}, but only {epoch} have begun"
@@ -244,10 +242,10 @@ def _find_miscounts(connection: apsw.Connection) -> Iterator[str]:
 
 
 def _read_chain(connection: apsw.Connection) -> Chain:
-    heard = "SELECT link, node, number, hash FROM heard ORDER BY link, node"
+    heard = "SELECT link, node, number, hash FROM peer_checkpoint ORDER BY link, node"
     return Chain(
-        links=lambda: (Head(*row) for row in _select(connection, "SELECT * FROM link ORDER BY number")),
-        heard=lambda: ((link, Heard(*row)) for link, *row in _select(connection, heard)),
+        links=lambda: (ChainHead(*row) for row in _select(connection, "SELECT * FROM chain_link ORDER BY number")),
+        checkpoints=lambda: ((link, PeerCheckpoint(*row)) for link, *row in _select(connection, heard)),
     )
 
 

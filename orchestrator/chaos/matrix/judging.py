@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from interbank import Client, ClientError, Outbox, OutboxState
 from nodes.core.models import Outcome
-from nodes.core.settlement import find_imbalances, sum_paid_in
+from nodes.core.settlement import check_positions, sum_paid_in
 from nodes.wire.codec import clearing_from_proto
 from orchestrator.chaos.matrix.ground import PAID_IN_MINOR, POOR, SHELL_USER, Ground
 from orchestrator.chaos.matrix.load import NOT_VOTED, Told
@@ -26,7 +26,7 @@ def find_money_faults(ground: Ground, acknowledged: int) -> list[str]:
     faults = [f"{bank.bank}: {fault}" for bank in totals.banks for fault in bank.discrepancies]
     faults += [f"{bank} cannot be asked for its books" for bank in totals.unavailable_banks]
     positions = {bank.bank: clearing_from_proto(bank) for bank in totals.banks}
-    faults += find_imbalances(positions)
+    faults += check_positions(positions)
     if sum_paid_in(positions) != {"INR": PAID_IN_MINOR}:
         faults.append(f"accounts were opened with {sum_paid_in(positions)}, not {PAID_IN_MINOR}")
     if recorded < acknowledged:

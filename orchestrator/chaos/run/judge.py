@@ -15,7 +15,7 @@ from uuid import UUID
 
 from nodes.audit.checks import audit
 from nodes.core.models import Outcome
-from nodes.core.records import BankRecords, GatewayRecords, Told, read_decision, read_entry
+from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords, decision_from_row, entry_from_row
 from nodes.storage.sqlite.reader import open_databases
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, OUTCOMES, REFUSED, UNKNOWN, Attempt, Look
 from orchestrator.ops.audit import make_receipt
@@ -106,7 +106,7 @@ _AUDITED = (
 """Each check of the files: its name, what it examines, and its claim."""
 
 
-def collect_told(attempts: Iterable[Attempt]) -> list[Told]:
+def collect_told(attempts: Iterable[Attempt]) -> list[ClientReceipt]:
     """Return the final outcomes that clients were told, one for each payment."""
     told = {each.request.payment_id: each for each in attempts if each.outcome in OUTCOMES and not each.is_mutated}
     return [make_receipt(each.payer, each.request, Outcome[each.outcome.upper()]) for each in told.values()]
@@ -115,7 +115,7 @@ def collect_told(attempts: Iterable[Attempt]) -> list[Told]:
 def _find_unasked(gateway: GatewayRecords, attempts: Iterable[Attempt]) -> list[str]:
     """Return recorded payments that no client asked for, such as one repeated under another id."""
     asked = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
-    decided = (read_decision(row).payment for page in gateway.decisions() for row in zip(*page, strict=True))
+    decided = (decision_from_row(row).payment for page in gateway.decisions() for row in zip(*page, strict=True))
     return [
         f"payment {UUID(bytes=payment.payment_id)} of {payment.payer}"
         for payment in decided
@@ -128,7 +128,7 @@ def find_overspending(bank: BankRecords) -> list[str]:
     balances: dict[str, int] = {}
     found: dict[str, str] = {}
     for row in chain.from_iterable(zip(*page, strict=True) for page in bank.entries()):
-        sequence, entry = row[0], read_entry(row)
+        sequence, entry = row[0], entry_from_row(row)
         if entry.outcome != Outcome.COMMITTED:
             continue
         balances[entry.debit_account] = balances.get(entry.debit_account, 0) - entry.amount_minor

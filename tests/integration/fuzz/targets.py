@@ -23,7 +23,7 @@ from grpc_health.v1 import health_pb2
 from interbank.names import Identity
 from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
 from nodes.common.errors import ConfigError
-from nodes.core.models import Decide, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.codec import prepares_to_proto
 from nodes.rpc.errors import RpcError
@@ -128,7 +128,7 @@ class RpcTarget:
             # A loop that has failed is a finding already, and has left its transaction half done.
             has_failed = any(task.done() for task in world.turning)
             await world.close()
-            if not has_failed and (altered := world.find_alterations()):
+            if not has_failed and (altered := world.check_tampering()):
                 raise Finding(f"{self.name}: {altered[0]}, after {self.codes.total():,} requests")
 
 
@@ -182,7 +182,7 @@ class Transactions(RpcTarget):
         keys = self._world.token_keys if self._world is not None else []
         ends = self._held.popleft() if len(self._held) == self._held.maxlen else prepare
         self._held.append(prepare)
-        decide = Decide(ends.payment_id, "alice", ends.epoch, rng.random() < 0.5)
+        decide = DecisionMessage(ends.payment_id, "alice", ends.epoch, rng.random() < 0.5)
         return bank_pb2.TransactRequest(
             epoch=epoch,
             prepares=prepares_to_proto([prepare]),

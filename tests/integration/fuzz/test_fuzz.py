@@ -44,7 +44,7 @@ def test_every_rpc_of_every_node_is_fuzzed():
 async def test_a_fuzzed_world_has_payments_that_are_committed_declined_and_in_doubt():
     world = World()
     await world.make_past()
-    assert world.store.tally() == (4, 2)
+    assert world.store.counters() == (4, 2)
     assert [len(bank.store.holds()) for bank in world.banks.values()] == [len(past.IN_DOUBT)] * 2
     await world.close()
 
@@ -68,7 +68,7 @@ def _write_and_forget(store, _):
         ("PaymentService/GetPayment", GatewayStore, "decisions_of", _write_and_forget, "rows changed"),
         ("PaymentService/GetPayment", payment_service, "_concerns", lambda *_: True, "another user's payment"),
         ("PaymentService/Pay", BankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
-        ("BankService/Transact", bank_loop, "require_sound_prepares", lambda *_: None, "OverflowError"),
+        ("BankService/Transact", bank_loop, "validate_prepares", lambda *_: None, "OverflowError"),
     ],
 )
 async def test_a_deliberate_bug_is_found(rpc, owner, function, bug, finding):

@@ -33,10 +33,10 @@ from interbank.v1 import (
 )
 from nodes.audit.service import AuditService
 from nodes.bank.__main__ import BankStatus
-from nodes.bank.authorization import Grants
+from nodes.bank.authorization import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
-from nodes.core.authorization import Authority, Fields, fingerprint
+from nodes.core.authorization import PayerAuthorization, PaymentFields, fingerprint
 from nodes.core.coordinator import Coordinator
 from nodes.core.models import Payment, Prepare
 from nodes.gateway.__main__ import Status
@@ -51,7 +51,7 @@ from nodes.gateway.auth.users import AccountHolders
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake as heads
 from nodes.gateway.banks.stream import Batch
-from nodes.gateway.batch import Begin, TurnDue
+from nodes.gateway.batch import Begin, Tick
 from nodes.gateway.codec import prepares_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.access import Gatekeeper, collect_rules
@@ -179,7 +179,7 @@ class BankBeside:
         self.connection.execute("INSERT INTO bank VALUES (?)", (name,))
         self.store = BankStore(self.connection)
         self.store.open_accounts(OPENED, "INR", 0)
-        self.loop = BankEngine(name, self.store, Grants(CLUSTER), report=lambda _: None)
+        self.loop = BankEngine(name, self.store, TokenVerifier(CLUSTER), report=lambda _: None)
         self.service = BankService(name, self.loop, self.store, self._ask_gateway)
         self._gateway = gateway
         self._issuer = issuer
@@ -195,7 +195,7 @@ class BankBeside:
 
     def answer(self, response: bank_pb2.TransactResponse) -> None:
         """Hand a response to the gateway, as its connection would."""
-        self._gateway.bank_said(self.name, response)
+        self._gateway.bank_responded(self.name, response)
 
     async def balances(self, user: str) -> bank_pb2.GetBalancesResponse:
         return await self.service.GetBalances(bank_pb2.GetBalancesRequest(user=user), None)
@@ -285,8 +285,8 @@ class _HastyCoordinator(Coordinator):
 
     now_ms = 0
 
-    def tell_time(self, monotonic_ms: int, wall_us: int) -> None:
-        super().tell_time(self.now_ms, wall_us)
+    def set_clock(self, monotonic_ms: int, wall_us: int) -> None:
+        super().set_clock(self.now_ms, wall_us)
 
     def next_deadline_ms(self) -> None:
         return None
@@ -347,7 +347,7 @@ class World:
         for bank in self.banks.values():
             bank.send(Batch([*map(self.authorise, past.IN_DOUBT)], [], self.store.chain.head))
         self.give_token("alice", "another certificate")
-        await self.gateway.cuts.take(retain_state=True)
+        await self.gateway.snapshots.take(retain_state=True)
         await self.settle()
 
     async def close(self) -> None:
@@ -403,10 +403,10 @@ class World:
                     task.result()
             if any(map(len, self._inboxes)):
                 idle, steps = 0, _STEPS
-            elif self._coordinator.open:
+            elif self._coordinator.in_flight:
                 # A bank does not vote on a payment that it holds for a newer epoch.
                 self._coordinator.now_ms += 1
-                self.gateway._inbox.put(TurnDue())
+                self.gateway._inbox.put(Tick())
             else:
                 idle += 1
 
@@ -414,10 +414,10 @@ class World:
         """Return how many rows have ever changed, at gateway and banks."""
         return sum([connection.total_changes() for connection in self._connections])
 
-    def find_alterations(self) -> list[str]:
+    def check_tampering(self) -> list[str]:
         """Return why a node would refuse to start from its books as they are now."""
         stores = [self.store, *(bank.store for bank in self.banks.values())]
-        return [said for store in stores for said in store.find_alterations()]
+        return [said for store in stores for said in store.check_tampering()]
 
     def begin(self, payment: Payment) -> None:
         """Have a payment begin with the gateway's next turn."""
@@ -425,10 +425,10 @@ class World:
 
     def authorise(self, prepare: Prepare) -> Prepare:
         """Add the payer's login to a prepare."""
-        return prepare._replace(authority=self._order((prepare.payment_id, prepare.payer, *prepare[3:8])))
+        return prepare._replace(authorization=self._order((prepare.payment_id, prepare.payer, *prepare[3:8])))
 
-    def _order(self, fields: Fields) -> Authority:
-        return Authority(self._tokens[fields[1]], fingerprint(fields), time.time_ns() // 1000)
+    def _order(self, fields: PaymentFields) -> PayerAuthorization:
+        return PayerAuthorization(self._tokens[fields[1]], fingerprint(fields), time.time_ns() // 1000)
 
     def give_token(self, user: str, thumbprint: str) -> str:
         """Return a token as for a login of ``user`` with that certificate."""
@@ -460,7 +460,7 @@ class World:
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
         status = Status(
-            self.gateway, self.store, BalanceMonitor(self.gateway.cuts, mute), self._issuer, _NO_HOLDERS
+            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, mute), self._issuer, _NO_HOLDERS
         )
         _add_watched(registered, status.describe)
         return registered
@@ -470,7 +470,7 @@ class World:
         bank = self.banks["ICICI"]
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, registered)
         auditing = AuditService(
-            bank.store.chain, bank.loop.standings.find, bank.service.read_records, bank.store.resume_checkpoints
+            bank.store.chain, bank.loop.snapshots.find, bank.service.read_records, bank.store.resume_checkpoints
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
         link: Any = SimpleNamespace(failure="")

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cluster
             "UPDATE account SET posted = posted + 5 WHERE name = 'bob'",
             "account bob has posted, held, incoming",
         ),
-        ("gateway", "UPDATE tally SET committed = 1", "1 decisions were counted"),
+        ("gateway", "UPDATE counters SET committed = 1", "1 decisions were counted"),
     ],
 )
 def test_a_node_refuses_to_serve_altered_books(tmp_path, name, statement, said):

@@ -97,7 +97,7 @@ def test_under_the_heaviest_load_every_cut_is_exact_and_one_altered_record_is_fo
         nodes.stop()
     for report in reports:
         broken, *found = sorted(map(str, report.findings))[::-1]
-        assert broken == "chain: gateway: records 1 to 10000 were altered (link 1)"
+        assert broken == "chain: gateway: records 1 to 10000 were altered (chain entry 1)"
         assert len(found) == 2
         assert all("1 INR from" in said and "the decision was 7 INR from" in said for said in found)
         assert report.money["INR"].is_conserved

@@ -17,7 +17,7 @@ def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, mon
     cluster.gateway.copy_to(tmp_path / "copy.db")
     cluster.pay(deaf="ICICI")
     if not is_noticed_by_all:
-        monkeypatch.setattr(ChainTable, "note_heard", lambda _: None)
+        monkeypatch.setattr(ChainTable, "flush_checkpoints", lambda _: None)
     cluster.stop()
     (tmp_path / "copy.db").replace(cluster.paths["gateway"])
     with RunningNodes(tmp_path) as nodes:

@@ -57,7 +57,7 @@ def test_the_audit_finds_every_payment_and_nothing_wrong(folder):
 
 def test_the_nodes_open_the_files_as_their_own(folder):
     gateway = GatewayStore.open(folder / "gateway.db")
-    assert gateway.tally() == (PAYMENTS, 0)
+    assert gateway.counters() == (PAYMENTS, 0)
     assert gateway.last_sequence() == PAYMENTS
     assert gateway.begin_epoch() == 2
     decisions = list(gateway.decisions_since(0))

@@ -9,10 +9,10 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_turn
 from nodes.bank.batch import knows_committed
 from nodes.bank.provisioning import OpeningAccounts
-from nodes.core.hash_chain import Head
+from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Ledger
-from nodes.core.models import Decide, Decision, Outcome, Payment, Prepare, Reason
+from nodes.core.models import Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
 from nodes.core.participant import Participant
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.recovery import bank as recover_bank
@@ -40,7 +40,11 @@ def cluster(tmp_path):
     cluster.pay(600, payer_bank="HDFC", payee_bank="ICICI")
     paid, refused = (cluster.pay(amount_minor, deaf="HDFC").bytes for amount_minor in (5, 99_999))
     cluster.banks["HDFC"].copy_to(tmp_path / "copy.db")
-    cluster.tell("HDFC", [], [Decide(paid, "alice", 1, commit=True), Decide(refused, "alice", 1, commit=False)])
+    cluster.tell(
+        "HDFC",
+        [],
+        [DecisionMessage(paid, "alice", 1, commit=True), DecisionMessage(refused, "alice", 1, commit=False)],
+    )
     cluster.pay(900, payer="bob", payee_bank="HDFC")
     cluster.pay(20, payer="bob", payer_bank="HDFC", payee_bank="HDFC")
     cluster.pay(1320, payer_bank="HDFC", payee_bank="SBI")
@@ -89,11 +93,11 @@ def compare(cluster, bank="HDFC"):
     heads = DivergenceCheck(gateway)
     asked = heads.challenge(bank)
     link = books.chain.head_at(asked.heard.number if asked.heard else 0)
-    heard = books.chain.last_heard("gateway")
-    posted, ledger = books.newest_posted(), Ledger(books.find_account, books.holds())
+    heard = books.chain.last_checkpoint("gateway")
+    posted, ledger = books.newest_posted(), Ledger(books.load_account, books.holds())
     response = pb.CompareHeadsResponse(
         entry=head_to_proto(link) if link else None,
-        peer_checkpoint=head_to_proto(Head(heard.number, 0, heard.hash)) if heard else None,
+        peer_checkpoint=head_to_proto(ChainHead(heard.number, 0, heard.hash)) if heard else None,
         knows_committed=not asked.committed or knows_committed(ledger, books, asked.committed),
         posted=key_to_proto(posted) if posted else None,
     )
@@ -120,8 +124,8 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
     assert report.money["INR"].is_conserved
     [recovery] = report.recoveries
     assert (recovery.who, recovery.why, recovery.node) == ("eve", "disk lost", "HDFC")
-    assert recovery.what == "HDFC's books were rebuilt from the gateway's decisions"
-    assert list(recovery.given_up()) == ["HDFC"]
+    assert recovery.summary == "HDFC's ledger was rebuilt from the gateway's decisions"
+    assert list(recovery.superseded()) == ["HDFC"]
 
 
 def test_two_banks_that_were_lost_together_are_recovered_one_after_the_other(cluster):
@@ -152,7 +156,7 @@ def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(clu
     again.banks["HDFC"].copy_to(tmp_path / "young.db")
     again.pay(7)
     with monkeypatch.context() as killed:
-        killed.setattr(ChainTable, "note_heard", lambda _: None)
+        killed.setattr(ChainTable, "flush_checkpoints", lambda _: None)
         again.stop()
     before = read_accounts(cluster)
     shutil.move(tmp_path / "young.db", cluster.paths["HDFC"])
@@ -168,9 +172,9 @@ def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(clu
 def hold(cluster, bank, epoch, amount_minor, payment_id=None):
     """Have an old copy hold a payment that alice once wanted to make from there to SBI."""
     store = BankStore.open(cluster.paths[bank], bank)
-    participant = Participant(bank, Ledger(store.find_account, store.holds()))
+    participant = Participant(bank, Ledger(store.load_account, store.holds()))
     asked = Prepare(payment_id or uuid4().bytes, "alice", epoch, bank, "bob", "SBI", amount_minor, "INR")
-    bank_turn.process_batch(participant, store, [bank_turn.Received([asked], [], None)], 7)
+    bank_turn.process_batch(participant, store, [bank_turn.Received([asked], [True], [], None)], 7)
     store.close()
     return asked
 
@@ -190,7 +194,7 @@ def test_money_held_for_a_payment_is_free_where_the_gateways_rebuilt_decline_nam
     declined = cluster.pay(900, payer_bank="SBI", away="HDFC", deaf="SBI")
     cluster.banks["SBI"].copy_to(tmp_path / "copy.db")
     for bank in ("HDFC", "SBI"):
-        cluster.tell(bank, [], [Decide(declined.bytes, "alice", 1, commit=False)])
+        cluster.tell(bank, [], [DecisionMessage(declined.bytes, "alice", 1, commit=False)])
     cluster.pay(OPENING_MINOR, payer_bank="SBI")
     cluster.stop()
     before = read_accounts(cluster, "SBI")
@@ -210,10 +214,10 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
     again = PaperCluster(tmp_path)
     payment = Payment(*asked[:2], *asked[3:8], "")
     decided = Decision(1, 2, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)
-    again.gateway.write([decided], [], 7)
+    again.gateway.commit([decided], [], 7)
     for bank in ("HDFC", "SBI"):
         again.tell(bank, [asked._replace(epoch=2)], [])
-        again.tell(bank, [], [Decide(*asked[:2], 2, commit=True)])
+        again.tell(bank, [], [DecisionMessage(*asked[:2], 2, commit=True)])
     again.stop()
     before = read_accounts(cluster)
     assert before["alice"] == (100, 0, 0)
@@ -245,10 +249,10 @@ def test_a_commit_by_hand_of_another_attempt_than_the_decided_one_is_not_forgott
     again = PaperCluster(tmp_path)
     payment_id = again.pay(9, payee_bank="HDFC", away="HDFC").bytes
     asked = Prepare(payment_id, "alice", 5, "ICICI", "bob", "HDFC", 9, "INR")
-    again.gateway.write([], [], 5, [Resolution(*asked[:3], True, "eve", "the shop has delivered", 5)])
+    again.gateway.commit([], [], 5, [Resolution(*asked[:3], True, "eve", "the shop has delivered", 5)])
     for bank in ("HDFC", "ICICI"):
         again.tell(bank, [asked], [])
-        again.tell(bank, [], [Decide(*asked[:3], commit=True)])
+        again.tell(bank, [], [DecisionMessage(*asked[:3], commit=True)])
     again.stop()
     before = read_accounts(cluster)
     lose(cluster)
@@ -324,7 +328,7 @@ def test_books_and_records_rebuild_each_other_even_if_a_bank_heard_late_of_a_pay
     first = cluster.pay(OPENING_MINOR, payer="bob", payer_bank="HDFC", payee_bank="SBI", deaf="SBI")
     cluster.pay(OPENING_MINOR)
     cluster.pay(OPENING_MINOR, payer="bob", payer_bank="HDFC", payee_bank="SBI")
-    cluster.tell("SBI", [], [Decide(first.bytes, "bob", 1, commit=True)])
+    cluster.tell("SBI", [], [DecisionMessage(first.bytes, "bob", 1, commit=True)])
     cluster.stop()
     require_that_each_rebuilds_the_other(cluster)
 
@@ -386,7 +390,7 @@ def test_a_recovery_that_dies_before_the_gateway_is_told_can_be_repeated(cluster
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(GatewayStore, "accept_bank", die)
+        patched.setattr(GatewayStore, "record_bank_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             run(cluster)
     assert "`cluster recover HDFC --reason WHY`" in compare(cluster)
@@ -446,9 +450,7 @@ def test_a_gateways_file_that_is_older_than_any_banks_is_refused(cluster, tmp_pa
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
     lose(cluster, *(other for other in BANKS if other != bank))
-    said = (
-        f"the gateway's file is an old copy, or the wrong one: its chain was truncated: {bank} has heard of link"
-    )
+    said = f"the gateway's file is an old copy, or the wrong one: its chain was truncated: {bank} has a checkpoint"
     refused(cluster, said, bank="SBI" if bank == "HDFC" else "HDFC")
     refused(cluster, said)
 
@@ -466,7 +468,8 @@ def test_without_the_gateways_file_no_books_can_be_rebuilt(cluster):
         (
             [
                 "INSERT INTO journal VALUES (NULL, zeroblob(16), 'bob', 1, 2, 0, 'bob', '@SBI/INR', 7, 'INR', 9)",
-                "UPDATE link SET last_sequence = last_sequence + 1 WHERE number = (SELECT max(number) FROM link)",
+                "UPDATE chain_link SET last_sequence = last_sequence + 1"
+                " WHERE number = (SELECT max(number) FROM chain_link)",
             ],
             "posted here, but the gateway has no decision on it",
         ),
@@ -529,7 +532,9 @@ def test_an_old_file_of_the_gateway_is_noticed_by_the_new_books(cluster, tmp_pat
     lose(cluster)
     run(cluster)
     shutil.copy(tmp_path / "before.db", cluster.paths["gateway"])
-    assert any("gateway: its chain was truncated: HDFC has heard of link" in said for said in findings(cluster))
+    assert any(
+        "gateway: its chain was truncated: HDFC has a checkpoint of entry" in said for said in findings(cluster)
+    )
 
 
 def test_a_chain_that_is_rebuilt_after_the_recovery_is_detected(cluster):

@@ -20,8 +20,8 @@ from google.protobuf.message import Message
 from interbank.names import Identity, PeerKind, parse_identity
 from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
-from nodes.core.authorization import Authority, fingerprint
-from nodes.core.models import Decide, Prepare
+from nodes.core.authorization import PayerAuthorization, fingerprint
+from nodes.core.models import DecisionMessage, Prepare
 from nodes.gateway.codec import prepares_to_proto
 from nodes.security.signing_keys import public_key_to_pem
 from nodes.wire.codec import rows_to_proto
@@ -91,8 +91,8 @@ class Site:
     def authorise(self, prepare: Prepare, user: str = "alice", **wrong: Any) -> Prepare:
         """Return a prepare with the authority of a call by ``user``, except for what is ``wrong`` about it."""
         token = dict(self.as_user(user))["authorization"].removeprefix("Bearer ")
-        right = Authority(token, fingerprint((*prepare[:2], *prepare[3:8])), time.time_ns() // 1000)
-        return prepare._replace(authority=right._replace(**wrong))
+        right = PayerAuthorization(token, fingerprint((*prepare[:2], *prepare[3:8])), time.time_ns() // 1000)
+        return prepare._replace(authorization=right._replace(**wrong))
 
     # -- calls ------------------------------------------------------------------
 
@@ -211,7 +211,11 @@ def run_site(folder: Path, *names: str) -> Iterator[Site]:
 
 
 def write_transact(
-    prepares: Sequence[Prepare] = (), decides: Sequence[Decide] = (), *, number: int = 1, keys: Sequence[Any] = ()
+    prepares: Sequence[Prepare] = (),
+    decides: Sequence[DecisionMessage] = (),
+    *,
+    number: int = 1,
+    keys: Sequence[Any] = (),
 ) -> bank_pb2.TransactRequest:
     """Write a message from the gateway to a bank; its epoch is that of the first prepare."""
     return bank_pb2.TransactRequest(

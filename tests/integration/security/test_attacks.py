@@ -38,7 +38,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2, registry_pb2
-from nodes.core.models import Decide, Prepare
+from nodes.core.models import DecisionMessage, Prepare
 from tests.integration.security.raw_http2 import (
     END_HEADERS,
     END_STREAM,
@@ -130,7 +130,7 @@ def call(rpc: str, kind: PeerKind, name: str = "", *, node: str = "gateway") -> 
 
 
 def transact_as(kind: PeerKind, name: str) -> Callable[[Site], End]:
-    request = write_transact(decides=[Decide(bytes(16), "alice", 1, commit=True)])
+    request = write_transact(decides=[DecisionMessage(bytes(16), "alice", 1, commit=True)])
     return lambda site: site.stream("BankService/Transact", [request], node="SBI", files=site.leaf(kind, name))
 
 
@@ -309,7 +309,7 @@ def test_A15_replayed_prepares_and_decisions_change_nothing(site):
     before = site.books()
     payment_id, epoch = bytes.fromhex(paid.payment_id.replace("-", "")), before[1].epoch
     prepare = Prepare(payment_id, "alice", epoch, "ICICI", "bob", "HDFC", 1234, "INR")
-    captured = write_transact([prepare], [Decide(payment_id, "alice", epoch, commit=True)])
+    captured = write_transact([prepare], [DecisionMessage(payment_id, "alice", epoch, commit=True)])
     for bank in ("ICICI", "HDFC"):
         end = site.stream("BankService/Transact", [captured], node=bank, files=site.leaf(GATEWAY))
         assert votes_from_proto(end) == [(epoch, bank_pb2.VOTE_KIND_COMMITTED)]
@@ -318,7 +318,7 @@ def test_A15_replayed_prepares_and_decisions_change_nothing(site):
 
 def test_A16_a_prepare_of_an_older_epoch_than_the_held_one_gets_no_answer(site):
     newer = site.authorise(Prepare(uuid4().bytes, "alice", 1000, "ICICI", "bob", "HDFC", 1, "INR"))
-    undo = Decide(newer.payment_id, "alice", 1000, commit=False)
+    undo = DecisionMessage(newer.payment_id, "alice", 1000, commit=False)
     requests = [
         write_transact([newer], keys=[site.token_key]),
         write_transact([newer._replace(epoch=999)], number=2),

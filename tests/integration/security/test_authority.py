@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.models import Decide, Prepare
+from nodes.core.models import DecisionMessage, Prepare
 from tests.integration.security.site import write_transact
 
 HOUR_US = 3_600_000_000
@@ -20,7 +20,7 @@ HOUR_US = 3_600_000_000
 
 def ask(site, bank, prepare, *, keys=None):
     """Send a prepare as the gateway, and then its abort; return the bank's vote, as (kind, reason)."""
-    undo = Decide(prepare.payment_id, prepare.payer, prepare.epoch, commit=False)
+    undo = DecisionMessage(prepare.payment_id, prepare.payer, prepare.epoch, commit=False)
     requests = [
         write_transact([prepare], keys=[site.token_key] if keys is None else keys),
         write_transact(decides=[undo], number=2),

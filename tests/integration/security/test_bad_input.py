@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2, registry_pb2
-from nodes.core.models import Decide, Prepare
+from nodes.core.models import DecisionMessage, Prepare
 from tests.integration.security.site import CODE, End, Site, write_transact
 
 pytestmark = pytest.mark.cluster
@@ -72,11 +72,13 @@ def prepare(**fields: Any) -> Attack:
 
 
 def decide(**fields: Any) -> Attack:
-    return transact(write_transact(decides=[Decide(uuid4().bytes, "alice", 1, commit=False)._replace(**fields)]))
+    return transact(
+        write_transact(decides=[DecisionMessage(uuid4().bytes, "alice", 1, commit=False)._replace(**fields)])
+    )
 
 
 def torn() -> Attack:
-    request = write_transact(decides=[Decide(uuid4().bytes, "alice", 1, commit=False)])
+    request = write_transact(decides=[DecisionMessage(uuid4().bytes, "alice", 1, commit=False)])
     request.decisions.epochs.append(1)
     return transact(request)
 

@@ -10,16 +10,7 @@ from typing import NamedTuple
 from nodes.bank import batch as bank_turn
 from nodes.core.coordinator import Coordinator, Decided
 from nodes.core.ledger import Account, Hold, Ledger
-from nodes.core.models import (
-    Decide,
-    Outcome,
-    Payment,
-    Prepare,
-    Reason,
-    TransactionKey,
-    Vote,
-    VoteKind,
-)
+from nodes.core.models import DecisionMessage, Outcome, Payment, Prepare, Reason, TransactionKey, Vote, VoteKind
 from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_turn
 from tests.simulation.model.stores import BankDisk, GatewayDisk, PlainBankStore, PlainGatewayStore
@@ -37,7 +28,7 @@ class Message(NamedTuple):
 
     sender: str
     to: str
-    content: "Prepare | Decide | Vote | Opening | Question"
+    content: "Prepare | DecisionMessage | Vote | Opening | Question"
 
 
 class Opening(NamedTuple):
@@ -104,8 +95,8 @@ def turn_gateway(
     if isinstance(event, Event) and event.what == "deadline":
         now_ms = TIMEOUT_MS
     spoken = gateway_turn.process_batch(rules, store, _gateway_events(event), gateway_turn.Now(now_ms, 0))
-    if spoken.contradictions:
-        raise Wrong(f"the gateway meets a contradiction: {spoken.contradictions[0]}")
+    if spoken.effects.contradictions:
+        raise Wrong(f"the gateway meets a contradiction: {spoken.effects.contradictions[0]}")
     told = {
         (answer.decision.payment, answer.decision.outcome)
         for _, answer in spoken.effects.answers
@@ -119,7 +110,7 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
     rules = Coordinator(epoch=state.epoch, last_sequence=state.last_sequence, timeout_ms=TIMEOUT_MS)
     rules.connected.update(dict.fromkeys(banks, True))
     for number, (payment, voters) in enumerate(state.open):
-        rules.tell_time(number, 0)
+        rules.set_clock(number, 0)
         rules.begin(payment, "client", None)
         for bank in voters:
             rules.count_vote(bank, Vote(*payment.key, state.epoch, VoteKind.YES, Reason.NONE))
@@ -149,16 +140,18 @@ def _read_coordinator(
 ) -> GatewayState:
     opened = tuple(
         (each.payment, tuple(bank for bank in each.payment.banks if not rules.awaits(bank, each.payment.key)))
-        for each in rules.open.values()
+        for each in rules.in_flight.values()
     )
     connected = tuple(sorted(bank for bank, is_connected in rules.connected.items() if is_connected))
     return GatewayState(store.disk, rules.epoch, rules.last_sequence, opened, connected, told)
 
 
-def _say_as_gateway(spoken: gateway_turn.Spoken) -> list[Message]:
+def _say_as_gateway(spoken: gateway_turn.BatchResult) -> list[Message]:
     effects = spoken.effects
     said = [Message(GATEWAY, bank, each) for bank, prepares in effects.prepares.items() for each in prepares]
-    said += [Message(GATEWAY, bank, each) for bank, decides in effects.decides.items() for each in decides]
+    said += [
+        Message(GATEWAY, bank, each) for bank, decides in effects.decision_messages.items() for each in decides
+    ]
     said += [Message(GATEWAY, inquiry.bank, each) for inquiry, decides in spoken.inquiries for each in decides]
     return said
 
@@ -186,7 +179,7 @@ def turn_bank(state: BankState, event: Event | Message) -> tuple[BankState, list
 def _build_ledger(state: BankState) -> tuple[PlainBankStore, Ledger]:
     store = PlainBankStore(state.disk)
     if state.memory is None:
-        return store, Ledger(store.find_account, store.holds())
+        return store, Ledger(store.load_account, store.holds())
     accounts = {row[0]: Account(*row) for row in state.memory[0]}
     return store, Ledger(accounts.get, state.memory[1])
 
@@ -194,11 +187,11 @@ def _build_ledger(state: BankState) -> tuple[PlainBankStore, Ledger]:
 def _bank_event(event: Event | Message) -> bank_turn.Event:
     match event:
         case Message(_, _, Prepare() as prepare):
-            return bank_turn.Received([prepare], [], "stream")
-        case Message(_, _, Decide() as decide):
-            return bank_turn.Received([], [decide], "stream")
+            return bank_turn.Received([prepare], [True], [], "stream")
+        case Message(_, _, DecisionMessage() as decide):
+            return bank_turn.Received([], [], [decide], "stream")
         case _:
-            return bank_turn.Opened("stream")
+            return bank_turn.StreamOpened("stream")
 
 
 def _read_ledger(before: BankState, ledger: Ledger, store: PlainBankStore) -> BankState:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Account, Changes, Entry, Hold
+from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Contradiction, Decision, PaymentKey
 
 
@@ -38,14 +38,14 @@ class PlainGatewayStore:
         """Return the sequence of the newest decision."""
         return max((decision.sequence for decision in self.disk.decisions), default=0)
 
-    def find_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
+    def load_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
         """Return the decisions by key, for those keys that have one."""
         wanted = set(keys)
         return {
             decision.payment.key: decision for decision in self.disk.decisions if decision.payment.key in wanted
         }
 
-    def write(
+    def commit(
         self,
         decisions: Collection[Decision],
         _: Collection[Contradiction],
@@ -74,7 +74,7 @@ class PlainBankStore:
     def __init__(self, disk: BankDisk) -> None:
         self.disk = disk
 
-    def find_account(self, name: str) -> Account | None:
+    def load_account(self, name: str) -> Account | None:
         """Return the account."""
         return next((Account(*row) for row in self.disk.accounts if row[0] == name), None)
 
@@ -82,7 +82,7 @@ class PlainBankStore:
         """Return all holds."""
         return list(self.disk.holds)
 
-    def find_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
+    def load_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
         """Return the newest epoch's entry by key, for those keys that have one."""
         wanted = set(keys)
         found: dict[PaymentKey, Entry] = {}
@@ -92,7 +92,7 @@ class PlainBankStore:
                 found[key] = entry
         return found
 
-    def write(self, changes: Changes, _now_us: int) -> None:
+    def commit(self, changes: LedgerChanges, _now_us: int) -> None:
         """Make a turn durable."""
         holds = {hold.key: hold for hold in self.disk.holds}
         for key in changes.released:

@@ -4,7 +4,7 @@ import apsw
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.core.ledger import Account, Changes, Entry, Hold
+from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
@@ -31,7 +31,7 @@ entries = st.builds(
     st.sampled_from([Outcome.COMMITTED, Outcome.DECLINED]),
 )
 changes = st.builds(
-    Changes,
+    LedgerChanges,
     st.lists(accounts, max_size=2, unique_by=lambda account: account.name),
     st.lists(holds, max_size=2),
     st.lists(keys, max_size=2),
@@ -74,10 +74,10 @@ def test_the_plain_bank_store_behaves_like_the_real_one(turns):
         assert attempt(None, plain.write, turn, 1) == is_written
         if not is_written:
             return  # the process ends
-        assert real.find_entries(KEYS) == plain.find_entries(KEYS)
+        assert real.load_entries(KEYS) == plain.load_entries(KEYS)
         assert sorted(real.holds()) == sorted(plain.holds())
         for name in ACCOUNTS:
-            assert show(real.find_account(name)) == show(plain.find_account(name))
+            assert show(real.load_account(name)) == show(plain.load_account(name))
 
 
 def show(account: Account | None) -> tuple | None:
@@ -96,5 +96,5 @@ def test_the_plain_gateway_store_behaves_like_the_real_one(turns, starts):
         assert attempt(None, plain.write, turn, [], 1) == is_written
         if not is_written:
             return
-        assert real.find_decisions(KEYS) == plain.find_decisions(KEYS)
+        assert real.load_decisions(KEYS) == plain.load_decisions(KEYS)
         assert real.last_sequence() == plain.last_sequence()

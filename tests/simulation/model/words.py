@@ -1,6 +1,6 @@
 """Describes events in words, for traces."""
 
-from nodes.core.models import Decide, Payment, Prepare, TransactionKey, Vote
+from nodes.core.models import DecisionMessage, Payment, Prepare, TransactionKey, Vote
 from tests.simulation.model.nodes import Event, Message, Opening, Question
 
 _HAPPENS = {
@@ -29,7 +29,7 @@ def _quote(content: object) -> str:
     match content:
         case Prepare():
             return f"prepare {_name((content.payment_id, content.payer, content.epoch))}"
-        case Decide():
+        case DecisionMessage():
             return f"{'commit' if content.commit else 'abort'} {_name(content[:3])}"
         case Vote():
             return f"{content.kind.name.lower()} to {_name(content[:3])}"

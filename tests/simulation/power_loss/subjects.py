@@ -13,7 +13,7 @@ from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_turn
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
-from nodes.core.models import Decide, Payment, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, Payment, Prepare, Reason, Vote, VoteKind
 from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_turn
 from nodes.storage.sqlite.bank import BankStore
@@ -38,7 +38,7 @@ class Subject(Protocol):
     def check_integrity(self) -> list[str]:
         """Have SQLite check its file."""
 
-    def find_faults(self) -> list[str]:
+    def check_ledger(self) -> list[str]:
         """Check the contents as the program itself does."""
 
     def weaken(self, synchronous: str) -> None:
@@ -76,21 +76,21 @@ class BankSubject(_Stored):
     def begin(self) -> None:
         """Open accounts, and load the holds in doubt."""
         self._store.open_accounts(dict.fromkeys(USERS, 100_000), "INR", now_us=1)
-        self._participant = Participant("HDFC", Ledger(self._store.find_account, self._store.holds()))
+        self._participant = Participant("HDFC", Ledger(self._store.load_account, self._store.holds()))
 
     def step(self, random: Random) -> None:
         """Take a turn over some prepares and some decisions."""
         held = self._participant.in_doubt()
         decided = random.sample(held, min(len(held), random.randrange(4)))
-        decides = [Decide(*transaction, commit=random.random() < 0.7) for transaction in decided]
+        decides = [DecisionMessage(*transaction, commit=random.random() < 0.7) for transaction in decided]
         if random.random() < 0.2:
-            decides.append(Decide(random.randbytes(16), "bob", 1, commit=False))
+            decides.append(DecisionMessage(random.randbytes(16), "bob", 1, commit=False))
         prepares = [_draw_prepare(random) for _ in range(random.randrange(4))]
         event = bank_turn.Received(prepares, decides, "stream")
         bank_turn.process_batch(self._participant, self._store, [event], random.randrange(10**15))
 
-    def find_faults(self) -> list[str]:
-        return [*self._store.find_faults(), *self._store.chain.find_breaks(whole=True)]
+    def check_ledger(self) -> list[str]:
+        return [*self._store.check_ledger(), *self._store.chain.check_links(whole=True)]
 
 
 class GatewaySubject(_Stored):
@@ -137,8 +137,8 @@ class GatewaySubject(_Stored):
             kind, reason = VoteKind.NO, Reason.INSUFFICIENT_FUNDS
         return Vote(payment.payment_id, payment.payer, self._rules.epoch, kind, reason)
 
-    def find_faults(self) -> list[str]:
-        return self._store.chain.find_breaks(whole=True)
+    def check_ledger(self) -> list[str]:
+        return self._store.chain.check_links(whole=True)
 
 
 class _TunedOutbox(Outbox):
@@ -191,7 +191,7 @@ class OutboxSubject:
         with self._outbox._open() as connection:
             return check_integrity(connection)
 
-    def find_faults(self) -> list[str]:
+    def check_ledger(self) -> list[str]:
         return []
 
     def weaken(self, synchronous: str) -> None:

@@ -26,7 +26,7 @@ def judge(kind: type[Subject], path: Path, files: dict[str, bytes], recording: R
 
 
 def _look(subject: Subject, states: list[str], acknowledged: int) -> str:
-    faults = [*subject.check_integrity(), *subject.find_faults()]
+    faults = [*subject.check_integrity(), *subject.check_ledger()]
     if faults:
         return f"is damaged: {faults[0]}"
     found = fingerprint(subject.rows())

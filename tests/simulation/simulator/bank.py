@@ -6,7 +6,7 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_turn
 from nodes.bank.codec import snapshot_to_proto
 from nodes.core import authorization as authority
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.ledger import Ledger
 from nodes.core.models import Prepare, TransactionKey
 from nodes.core.participant import Participant
@@ -24,8 +24,8 @@ LOGIN_ENDS_US = 2**62
 class Compared(NamedTuple):
     """A bank's response when its stream is opened, like `CompareHeadsResponse`."""
 
-    link: Head | None
-    heard: Heard | None
+    link: ChainHead | None
+    heard: PeerCheckpoint | None
     knows_committed: bool
     posted: TransactionKey | None
 
@@ -43,7 +43,7 @@ def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> Compared:
     """Return what a bank has recorded of the gateway's books, and what it knows itself."""
     link = store.chain.head_at(asked.heard.number) if asked.heard else None
     knows = asked.committed is None or bank_turn.knows_committed(ledger, store, asked.committed)
-    return Compared(link, store.chain.last_heard(GATEWAY), knows, store.newest_posted())
+    return Compared(link, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
 
 
 class Bank:
@@ -53,7 +53,7 @@ class Bank:
         self.name = name
         self._world = world
         self.store = BankStore(world.disks[name].connection)
-        self.ledger = Ledger(self.store.find_account, self.store.holds())
+        self.ledger = Ledger(self.store.load_account, self.store.holds())
         self.ledger._CACHED_ACCOUNTS_MAX = world.cached_accounts
         self.participant = Participant(name, self.ledger)
         self.inbox: list[bank_turn.Event] = []
@@ -62,18 +62,18 @@ class Bank:
 
     def open(self, message: Message) -> None:
         """Accept a stream from the gateway, which says what it has heard of this bank's chain."""
-        self.inbox.append(bank_turn.Opened(message.body))
+        self.inbox.append(bank_turn.StreamOpened(message.body))
 
     def receive(self, message: Message) -> None:
         """Receive a message on the gateway's stream. Each prepare is judged by the login that it names."""
         epoch, (prepares, decides, head, marker) = message.body
-        judged = [prepare._replace(is_rightful=_is_rightful(prepare)) for prepare in prepares]
+        authorized = list(map(_is_authorized, prepares))
         cut = marker or (0, False, False)
-        self.inbox.append(bank_turn.Received(judged, decides, epoch, 1, *cut, head))
+        self.inbox.append(bank_turn.Received(prepares, authorized, decides, epoch, 1, *cut, head))
 
     def receive_decisions(self, message: Message) -> None:
         """Receive the response to an inquiry."""
-        self.inbox.append(bank_turn.Received([], message.body, None))
+        self.inbox.append(bank_turn.Received([], [], message.body, None))
 
     def lose_stream(self) -> None:
         """Record that the stream is gone. Responses to earlier messages on it go nowhere."""
@@ -104,15 +104,14 @@ class Bank:
                 body = epoch, said.in_doubt, asked, compare(self.store, self.ledger, asked)
                 world.network.send(self.name, GATEWAY, "hear_opening", body)
             else:
-                cut = None if said.cut is None else snapshot_to_proto(said.cut, self.name)
+                cut = None if said.snapshot is None else snapshot_to_proto(said.snapshot, self.name)
                 answer = said.stream, cut, self.store.chain.head, said.votes, said.contradictions
                 world.network.send(self.name, GATEWAY, "hear", answer)
 
 
-def _is_rightful(prepare: Prepare) -> bool:
-    """Judge as `nodes.bank.codec` does. Here a login is its user's name, and is valid all day."""
-    fields, order = (*prepare[:2], *prepare[3:8]), prepare.authority
-    if order is None:
+def _is_authorized(prepare: Prepare) -> bool:
+    """Stand in for `nodes.bank.authorization`. Here a token is its user's name, and is valid throughout."""
+    if prepare.authorization is None:
         return False
-    grant = authority.Grant(order.login, 0, LOGIN_ENDS_US)
-    return authority.is_rightful(fields, order.fingerprint, order.accepted_at_us, grant)
+    claims = authority.TokenClaims(prepare.authorization.token, 0, LOGIN_ENDS_US)
+    return authority.is_authorized(prepare.payment_fields, prepare.authorization, claims)

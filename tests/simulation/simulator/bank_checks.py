@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from nodes.bank import batch as bank_turn
 from nodes.core import authorization as authority
 from nodes.core.ledger import Account, Hold, clearing_account
-from nodes.core.models import Decide, PaymentKey, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, PaymentKey, Prepare, Reason, Vote, VoteKind
 from tests.simulation.simulator.bank import LOGIN_ENDS_US, Bank
 from tests.simulation.simulator.network import CURRENCIES
 from tests.simulation.simulator.violation import demand
@@ -21,7 +21,7 @@ class BankTurn(NamedTuple):
     bank: Bank
     held: Mapping[PaymentKey, Hold]
     events: list[bank_turn.Event]
-    answers: list[bank_turn.Said]
+    answers: list[bank_turn.Response]
     world: "World"
 
     @property
@@ -30,10 +30,10 @@ class BankTurn(NamedTuple):
         return _list_prepares(self.events)
 
     @property
-    def decides(self) -> list[Decide]:
+    def decides(self) -> list[DecisionMessage]:
         """All decisions that it has received."""
         return [
-            decide for event in self.events if isinstance(event, bank_turn.Received) for decide in event.decides
+            decide for event in self.events if isinstance(event, bank_turn.Received) for decide in event.decisions
         ]
 
     def check(self) -> None:
@@ -83,7 +83,7 @@ class BankTurn(NamedTuple):
 
     def _is_ordered(self, vote: Vote) -> bool:
         """Return whether the payer has ordered this transaction."""
-        asked = [prepare for prepare in self.prepares if prepare[:3] == vote[:3] and prepare.authority]
+        asked = [prepare for prepare in self.prepares if prepare[:3] == vote[:3] and prepare.authorization]
         return vote[:3] not in self.world.witness.not_ordered and all(map(_is_ordered, asked))
 
     def _has_ground(self, vote: Vote) -> bool:
@@ -143,8 +143,8 @@ class BankTurn(NamedTuple):
     def _check_silence(self) -> None:
         """Check that the bank answers each message, votes on everything, and reports all holds in doubt."""
         name, held, holds = self.bank.name, self.held, self.bank.ledger.holds
-        markers = [event.cut if isinstance(event, bank_turn.Received) else 0 for event in self.events]
-        answered = [said.cut.number if said.cut else 0 for said in self.answers]
+        markers = [event.snapshot_number if isinstance(event, bank_turn.Received) else 0 for event in self.events]
+        answered = [said.snapshot.number if said.snapshot else 0 for said in self.answers]
         demand(answered == markers, f"I10 {name} answers each message once, and each marker", (markers, answered))
         prepares, voted = self.prepares, {vote[:3] for said in self.answers for vote in said.votes}
         for prepare in prepares:
@@ -191,7 +191,7 @@ def _list_prepares(events: list[bank_turn.Event]) -> list[Prepare]:
 
 def _is_ordered(prepare: Prepare) -> bool:
     """Return whether a prepare carries an order by its payer for exactly this payment."""
-    assert prepare.authority is not None
-    login, ordered, accepted_at_us = prepare.authority
+    assert prepare.authorization is not None
+    login, ordered, accepted_at_us = prepare.authorization
     is_same = ordered == authority.fingerprint((*prepare[:2], *prepare[3:8]))
     return login == prepare.payer and is_same and 0 <= accepted_at_us <= LOGIN_ENDS_US

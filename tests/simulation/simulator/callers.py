@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from nodes.core.coordinator import BankUnknown, Decided, Differs
+from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
 from nodes.core.models import Payment, PaymentKey
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GATEWAY, USERS, Message
@@ -89,7 +89,9 @@ class Callers:
         """Receive an answer."""
         call, answer = message.body
         key = call.payment.key
-        if self._wanted.get(key) == call.payment and isinstance(answer, Decided | Differs | BankUnknown):
+        if self._wanted.get(key) == call.payment and isinstance(
+            answer, Decided | IdempotencyConflict | BankUnknown
+        ):
             self._answered.add(key)
 
     def _send(self, payment: Payment) -> None:

@@ -43,7 +43,7 @@ class Calm:
         On days whose disks were copied, open all: that compares the books of both sides once more.
         """
         world, gateway = self._world, self._world.gateway
-        opens_all = gateway is not None and (world.is_copied or bool(gateway.coordinator.open))
+        opens_all = gateway is not None and (world.is_copied or bool(gateway.coordinator.in_flight))
         for bank in BANKS:
             if world.process(bank) is None:
                 world.start(bank)
@@ -58,11 +58,11 @@ class Calm:
             return
         cuts = self._world.witness.cuts
         taken = cuts.taken
-        gateway.begin_cut(keeps_books=True)
+        gateway.begin_cut(retain_state=True)
         self._world.turn(GATEWAY)
         while self._world.network.bag:
             self.play_on()
-        demand(cuts.taken > taken, "I10 a cut is taken when nothing fails", gateway.markers.silent)
+        demand(cuts.taken > taken, "I10 a cut is taken when nothing fails", gateway.markers.pending_banks)
 
     def play_on(self) -> None:
         """Deliver everything in transit. If there is nothing, let time pass and banks inquire."""

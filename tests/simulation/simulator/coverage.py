@@ -85,7 +85,7 @@ class Coverage(Counter[str]):
                 self["inquiry: " + _describe_inquiry(rules, store, transaction)] += 1
             case gateway_turn.Connected(bank, in_doubt):
                 self[f"connect: {'something' if in_doubt else 'nothing'} in doubt"] += 1
-                if any(rules.awaits(bank, key) for key in rules.open):
+                if any(rules.awaits(bank, key) for key in rules.in_flight):
                     self["connect: a missing vote is asked for again"] += 1
             case gateway_turn.Disconnected():
                 self["disconnect"] += 1
@@ -95,7 +95,7 @@ class Coverage(Counter[str]):
         if not self.is_on:
             return
         match events[0]:
-            case bank_turn.Received(_, [decide, *_]):
+            case bank_turn.Received(_, _, [decide, *_]):
                 known = _describe_known(ledger, store, decide[:2], decide.epoch)
                 self[f"{'commit' if decide.commit else 'abort'}: {known}"] += 1
             case bank_turn.Received([prepare, *_], _):
@@ -104,8 +104,8 @@ class Coverage(Counter[str]):
 
 
 def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -> str:
-    decision = store.find_decisions([payment.key]).get(payment.key)
-    opened = rules.open.get(payment.key)
+    decision = store.load_decisions([payment.key]).get(payment.key)
+    opened = rules.in_flight.get(payment.key)
     if decision is not None:
         outcome = decision.outcome.name.lower()
         is_same = decision.payment == payment
@@ -117,14 +117,16 @@ def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -
         return "nothing known, no such bank"
     if not all(connected):
         return "nothing known, a bank is away"
-    fullest = max(sum(bank in opened.payment.banks for opened in rules.open.values()) for bank in payment.banks)
-    is_full = len(rules.open) >= rules._capacity or fullest >= rules._bank_capacity
+    fullest = max(
+        sum(bank in opened.payment.banks for opened in rules.in_flight.values()) for bank in payment.banks
+    )
+    is_full = len(rules.in_flight) >= rules._capacity or fullest >= rules._bank_capacity
     return "nothing known, too many are open" if is_full else "nothing known -> open"
 
 
 def _describe_vote(rules: Coordinator, bank: str, vote: Vote) -> str:
     key = vote[:2]
-    opened = rules.open.get(key)
+    opened = rules.in_flight.get(key)
     if opened is None:
         return "nothing is open"
     if vote.epoch != rules.epoch:
@@ -139,20 +141,20 @@ def _describe_vote(rules: Coordinator, bank: str, vote: Vote) -> str:
 
 def _describe_inquiry(rules: Coordinator, store: GatewayStore, transaction: TransactionKey) -> str:
     key, epoch = transaction[:2], transaction[2]
-    decision = store.find_decisions([key]).get(key)
+    decision = store.load_decisions([key]).get(key)
     if decision is not None:
         if decision.epoch != epoch:
             return "decided in another epoch -> abort"
         said = "commit" if decision.is_committed else "abort"
         return f"{decision.outcome.name.lower()} in that epoch -> {said}"
-    if key in rules.open:
+    if key in rules.in_flight:
         return "open -> left out" if epoch == rules.epoch else "open, of an older epoch -> abort"
     return "nothing known -> abort"
 
 
 def _describe_known(ledger: Ledger, store: BankStore, key: PaymentKey, epoch: int) -> str:
     hold = ledger.holds.get(key)
-    entry = store.find_entries([key]).get(key)
+    entry = store.load_entries([key]).get(key)
     known = hold or entry
     if known is None:
         return "nothing"

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_turn
-from nodes.bank.snapshot import AccountsAtCut
 from nodes.core import settlement
-from nodes.core.hash_chain import Head
+from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, PaymentKey
 from nodes.core.settlement import Clearing
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
 from nodes.wire.codec import clearing_from_proto
 from tests.simulation.simulator.network import BANKS
 from tests.simulation.simulator.records import (
@@ -42,7 +42,7 @@ class BankAtCut(NamedTuple):
     ``accounts`` is what an auditor sees after the cut; None if the bank does not keep it, or has died.
     """
 
-    kept: bank_turn.Cut
+    kept: bank_turn.LedgerSnapshot
     accounts: dict[str, Sums] | None
     said: pb.BankSnapshot
     journal: list[Entry]
@@ -55,22 +55,24 @@ class Cuts:
         self.taken = 0
         self._decided: dict[CutNumber, int] = {}
         """How many decisions there were when the markers of each cut were sent."""
-        self._answers: dict[tuple[CutNumber, str], bank_turn.Cut] = {}
-        self._shown: dict[str, tuple[AccountsAtCut | None, dict[str, Sums]]] = {}
+        self._answers: dict[tuple[CutNumber, str], bank_turn.LedgerSnapshot] = {}
+        self._shown: dict[str, tuple[AccountsSnapshot | None, dict[str, Sums]]] = {}
         """What an auditor last saw of each bank."""
         self._world = world
 
-    def mark(self, number: CutNumber, head: Head) -> None:
+    def mark(self, number: CutNumber, head: ChainHead) -> None:
         """Record the number of decisions when the markers of a cut are sent."""
         self._decided[number] = len(self._world.witness.decided)
         demand(head.last_sequence == self._decided[number], "I13 a cut says up to where decisions go", head)
 
-    def answer(self, bank: str, epoch: int, cut: bank_turn.Cut) -> None:
+    def answer(self, bank: str, epoch: int, cut: bank_turn.LedgerSnapshot) -> None:
         """Record the state of a bank's books at a marker."""
         self._answers[(epoch, cut.number), bank] = cut
 
-    def finish(self, number: CutNumber, head: Head, said: list[pb.BankSnapshot], *, keeps_books: bool) -> None:
-        """Check a finished cut. With ``keeps_books``, as for an audit, banks must have kept their books."""
+    def finish(
+        self, number: CutNumber, head: ChainHead, said: list[pb.BankSnapshot], *, retain_state: bool
+    ) -> None:
+        """Check a finished cut. With ``retain_state``, as for an audit, banks must have kept their books."""
         self.taken += 1
         demand(number in self._decided, "I13 a cut is made of the answers to its own markers", number)
         decisions = self._world.witness.decided
@@ -85,7 +87,7 @@ class Cuts:
         _check_paid_in(positions, [entry for bank in banks.values() for entry in bank.journal])
         for name, bank in banks.items():
             is_kept = bank.kept.accounts is not None
-            demand(is_kept == keeps_books, f"I13 {name} keeps its books for an audit", bank.kept)
+            demand(is_kept == retain_state, f"I13 {name} keeps its books for an audit", bank.kept)
             _check_payments(name, bank, before)
             _check_dues(name, bank, before)
             _check_accounts(name, bank)
@@ -109,11 +111,11 @@ class Cuts:
         journal = read_journal(self._world.disks[cut.bank])[: kept.head.last_sequence]
         return BankAtCut(kept, self._read_accounts(cut.bank, kept.accounts), cut, journal)
 
-    def _read_accounts(self, bank: str, kept: AccountsAtCut | None) -> dict[str, Sums] | None:
+    def _read_accounts(self, bank: str, kept: AccountsSnapshot | None) -> dict[str, Sums] | None:
         """Read accounts as an auditor would, page by page, after whatever has happened since the cut."""
         process = self._world.banks[bank]
-        demand(kept is None or not kept.is_over, f"I13 {bank} keeps its books until they are read", kept)
-        if kept is None or process is None or kept not in process.store._kept:
+        demand(kept is None or not kept.is_expired, f"I13 {bank} keeps its books until they are read", kept)
+        if kept is None or process is None or kept not in process.store._snapshots:
             return None
         accounts: dict[str, Sums] = {}
         has_more = True
@@ -136,14 +138,14 @@ def _due_minor(bank: BankAtCut) -> Counter[tuple[str, str]]:
 
 def _check_settlement(positions: dict[str, dict[str, Clearing]]) -> None:
     """Check that balanced books are recognised as such, and that a debt changed by one unit is found."""
-    found = settlement.find_imbalances(positions)
+    found = settlement.check_positions(positions)
     demand(not found, "I13 banks that agree at a cut are found to", found)
     for bank, currencies in positions.items():
         for currency, clearing in currencies.items():
             for other, due_minor in clearing.due_to.items():
                 for wrong in (due_minor + 1, due_minor - 1):
                     altered = clearing._replace(due_to={**clearing.due_to, other: wrong})
-                    found = settlement.find_imbalances(positions | {bank: currencies | {currency: altered}})
+                    found = settlement.check_positions(positions | {bank: currencies | {currency: altered}})
                     demand(found, "I13 banks that do not agree at a cut are found not to", (bank, other))
 
 

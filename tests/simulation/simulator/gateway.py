@@ -8,14 +8,14 @@ from interbank.errors import NotFound, PermissionDenied
 from interbank.models import PaymentView
 from interbank.v1 import bank_pb2 as pb
 from nodes.core import authorization as authority
-from nodes.core.authorization import Authority
+from nodes.core.authorization import PayerAuthorization
 from nodes.core.coordinator import Coordinator
-from nodes.core.models import Decide, Outcome, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.models import DecisionMessage, Outcome, Payment, PaymentKey, Reason, TransactionKey
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_turn
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
-from nodes.gateway.markers import Markers
+from nodes.gateway.barrier import SnapshotBarrier
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.simulation.simulator.network import BANKS, GATEWAY, Message
 
@@ -52,7 +52,7 @@ class BankLine:
         self._bank = bank
         self._world = world
         self._epoch = epoch
-        self._waiting: list[Decide] = []
+        self._waiting: list[DecisionMessage] = []
         """Decisions that wait to be sent together with prepares."""
 
     def send(self, batch: Batch) -> None:
@@ -94,7 +94,7 @@ class Gateway:
         """Lookups that have found nothing yet, and are answered after the next turn."""
         epoch = self.coordinator.epoch
         self.lines = {bank: BankLine(bank, world, epoch) for bank in BANKS}
-        self.markers = Markers(self.coordinator, self.store.chain, self.lines)  # type: ignore[arg-type]
+        self.markers = SnapshotBarrier(self.coordinator, self.store.chain, self.lines)  # type: ignore[arg-type]
         self.is_cutting = False
         self.inquiring = 0
         """The number of unanswered inquiries by banks."""
@@ -108,7 +108,9 @@ class Gateway:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, PermissionDenied("suspended")))
         else:
             payment = call.payment
-            login = Authority(payment.payer, authority.fingerprint(payment[:-1]), self._world.now_ms * 1000)
+            login = PayerAuthorization(
+                payment.payer, authority.fingerprint(payment[:-1]), self._world.now_ms * 1000
+            )
             self.inbox.append(gateway_turn.Begin(payment, call, login))
 
     def look(self, message: Message) -> None:
@@ -117,7 +119,7 @@ class Gateway:
         found = self._find(call)
         if found is None:
             self._unfound.append(call)
-            self.inbox.append(gateway_turn.TurnDue())
+            self.inbox.append(gateway_turn.Tick())
         else:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, found))
 
@@ -125,8 +127,8 @@ class Gateway:
         key = call.payment.key
         if call.payment.payer in self._world.suspended:
             return PermissionDenied("suspended")
-        if key in self.coordinator.open:
-            return _view(self.coordinator.open[key].payment, Outcome.PENDING, Reason.NONE)
+        if key in self.coordinator.in_flight:
+            return _view(self.coordinator.in_flight[key].payment, Outcome.PENDING, Reason.NONE)
         for decision in self.store.decisions_of(call.payment.payment_id):
             if decision.payment.key == key:
                 return _view(decision.payment, decision.outcome, decision.reason)
@@ -149,11 +151,11 @@ class Gateway:
     def hear(self, message: Message) -> None:
         """Receive a bank's response on the stream, with the head of its chain."""
         epoch, cut, head, *said = message.body
-        self.store.chain.hear(message.sender, head)
+        self.store.chain.add_checkpoint(message.sender, head)
         self._world.witness.heard(GATEWAY, message.sender, head)
         if cut is not None and epoch == self.coordinator.epoch:
             # Responses on a stream of the previous gateway process are ignored.
-            self.markers.take_answer(message.sender, cut)
+            self.markers.acknowledge(message.sender, cut)
         self.inbox.append(gateway_turn.Voted(message.sender, *said))
 
     def inquire(self, message: Message) -> None:
@@ -163,29 +165,29 @@ class Gateway:
     def lose_stream(self, bank: str) -> None:
         """Notice that a bank's stream is gone."""
         self.lines[bank].lose()
-        self.markers.lose(bank)
+        self.markers.bank_disconnected(bank)
         self.inbox.append(gateway_turn.Disconnected(bank))
 
     # -- cuts -------------------------------------------------------------------
 
-    def begin_cut(self, *, keeps_books: bool) -> None:
+    def begin_cut(self, *, retain_state: bool) -> None:
         """Start a cut. An unfinished one is given up, as if it had taken too long."""
-        self.markers.give_up()
+        self.markers.abort()
         self.is_cutting = True
-        self.markers.begin(partial(self._end_cut, keeps_books), keeps_books=keeps_books)
+        self.markers.start(partial(self._end_cut, retain_state), retain_state=retain_state)
 
-    def _end_cut(self, keeps_books: bool, banks: list[pb.BankSnapshot], why: str) -> None:
+    def _end_cut(self, retain_state: bool, banks: list[pb.BankSnapshot], why: str) -> None:
         self.is_cutting = False
         self._world.note("cut", self.markers.number, why or "taken")
         if not why:
             number = self.coordinator.epoch, self.markers.number
-            self._world.witness.cuts.finish(number, self.markers.head, banks, keeps_books=keeps_books)
+            self._world.witness.cuts.finish(number, self.markers.head, banks, retain_state=retain_state)
 
     # -- a turn -----------------------------------------------------------------
 
     def count_waiting(self) -> int:
         """Return how many callers wait for open payments."""
-        return sum(len(opened.callers) for opened in self.coordinator.open.values())
+        return sum(len(opened.waiters) for opened in self.coordinator.in_flight.values())
 
     def turn(self) -> None:
         """Take a turn, and send the results."""
@@ -195,19 +197,19 @@ class Gateway:
         world.coverage.look_at_gateway(self.coordinator, self.store, events, now.monotonic_ms)
         asking = self.count_waiting() + sum(isinstance(event, gateway_turn.Begin) for event in events)
         away = {bank for bank, is_there in self.coordinator.connected.items() if not is_there}
-        before = Before({*self.coordinator.open}, away, asking)
+        before = Before({*self.coordinator.in_flight}, away, asking)
         spoken = gateway_turn.process_batch(self.coordinator, self.store, events, now)
         world.witness.gateway_turned(self, before, events, spoken)
         self._say(spoken)
 
-    def _say(self, spoken: gateway_turn.Spoken) -> None:
+    def _say(self, spoken: gateway_turn.BatchResult) -> None:
         """Tell everybody what they may know now. Any of these messages may be the last."""
         world, effects = self._world, spoken.effects
-        for bank in sorted({*effects.prepares, *effects.decides}):
+        for bank in sorted({*effects.prepares, *effects.decision_messages}):
             world.may_die(GATEWAY, "before telling a bank")
-            said = effects.prepares.get(bank, []), effects.decides.get(bank, [])
+            said = effects.prepares.get(bank, []), effects.decision_messages.get(bank, [])
             self.lines[bank].send(Batch(*said, self.store.chain.head))
-        self.markers.mark()
+        self.markers.send_barrier()
         for inquiry, decides in spoken.inquiries:
             world.may_die(GATEWAY, "before answering an inquiry")
             self.inquiring += 1
@@ -218,7 +220,7 @@ class Gateway:
             world.may_die(GATEWAY, "before answering a client")
             world.network.send(GATEWAY, call.client, "answer", (call, answer))
 
-    def _answer_inquiry(self, bank: str, decides: list[Decide]) -> None:
+    def _answer_inquiry(self, bank: str, decides: list[DecisionMessage]) -> None:
         self.inquiring -= 1
         self._world.network.send(GATEWAY, bank, "receive_decisions", decides)
 

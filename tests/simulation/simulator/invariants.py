@@ -32,7 +32,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from interbank.outbox import OutboxState
-from nodes.core.ledger import clearing_account, find_other_bank
+from nodes.core.ledger import clearing_account, counterparty_bank
 from nodes.core.models import Decision, Outcome, PaymentKey
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY
@@ -238,7 +238,7 @@ def i10_everything_comes_to_an_end(evidence: Evidence) -> None:
             if made.is_committed and name in made.payment.banks:
                 demand(key in posted, f"I10 {name} has posted its part of each payment that committed", made)
         for account, (posted_minor, *_) in books.accounts.items():
-            if other := find_other_bank(account):
+            if other := counterparty_bank(account):
                 due_minor[name][other, account.partition("/")[2]] += posted_minor
     unsettled = find_unsettled(due_minor)
     demand(not unsettled, "I10 two banks agree on what they owe each other", unsettled)

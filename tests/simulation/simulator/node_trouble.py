@@ -1,7 +1,7 @@
 """What goes wrong with gateway, banks and the links between them, while callers pay and repeat payments."""
 
 from nodes.core import authorization as authority
-from nodes.core.authorization import Authority
+from nodes.core.authorization import PayerAuthorization
 from nodes.core.models import Prepare
 from tests.simulation.simulator.bank import LOGIN_ENDS_US
 from tests.simulation.simulator.gateway import TIMEOUT_MS
@@ -98,7 +98,7 @@ class NodeTrouble:
             (payer, another, now_us),
         )
         login, ordered, accepted_at_us = dice.choice(wrong)
-        order = Authority(login, authority.fingerprint(ordered), accepted_at_us)
+        order = PayerAuthorization(login, authority.fingerprint(ordered), accepted_at_us)
         epoch = world.gateway.coordinator.epoch if world.gateway else 1
         prepare = Prepare(*fields[:2], epoch, *fields[2:], order)
         world.witness.not_ordered.add(prepare[:3])
@@ -108,9 +108,9 @@ class NodeTrouble:
         """Request a cut. Sometimes this replaces an unfinished one, as if that had taken too long."""
         gateway = self._world.gateway
         if gateway is not None and (not gateway.is_cutting or self._dice.random() < 0.2):
-            keeps_books = self._dice.random() < 0.5
-            self._world.note("want a cut", keeps_books)
-            gateway.begin_cut(keeps_books=keeps_books)
+            retain_state = self._dice.random() < 0.5
+            self._world.note("want a cut", retain_state)
+            gateway.begin_cut(retain_state=retain_state)
 
     # -- stories ----------------------------------------------------------------
 

@@ -70,7 +70,7 @@ def read_heard(disk: Disk) -> dict[str, tuple[int, bytes]]:
     """Return what a node has recorded of each other node's chain: the newest link that it heard of."""
     return {
         node: (number, hash_)
-        for node, number, hash_ in disk.rows("SELECT node, number, hash FROM heard ORDER BY link")
+        for node, number, hash_ in disk.rows("SELECT node, number, hash FROM peer_checkpoint ORDER BY link")
     }
 
 

@@ -29,7 +29,14 @@ from interbank.errors import (
 from interbank.models import PaymentRequest, PaymentResult, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, OutboxState
 from interbank.outbox_sender import DeliveryError, OutboxSender
-from nodes.core.coordinator import Answer, BankAway, BankUnknown, Contradicted, Decided, Differs
+from nodes.core.coordinator import (
+    Answer,
+    BankUnavailable,
+    BankUnknown,
+    Decided,
+    RecordConflict,
+)
+from nodes.core.coordinator import IdempotencyConflict as GatewayConflict
 from nodes.core.coordinator import Overloaded as GatewayOverloaded
 from nodes.core.models import Payment
 from nodes.core.validation import format_payment_id
@@ -205,15 +212,15 @@ class Shell(Client):
 def _explain(answer: Answer) -> ClientError:
     """Return the error that the client library would raise for this answer."""
     match answer:
-        case Differs(field):
+        case GatewayConflict(field):
             return IdempotencyConflict(f"{field} differs")
         case BankUnknown(bank, _):
             return NotFound(f"there is no bank {bank}")
-        case BankAway(bank):
+        case BankUnavailable(bank):
             return NotStarted(f"{bank} is away")
         case GatewayOverloaded():
             return Overloaded("too many payments are in flight")
-        case Contradicted(bank):
+        case RecordConflict(bank):
             return InternalError(f"{bank} has it otherwise")
         case _:
             raise AssertionError(answer)

@@ -6,7 +6,7 @@ Also checks that an old copy of a disk is noticed by any node that has heard of 
 import apsw
 
 from nodes.bank import batch as bank_turn
-from nodes.core.hash_chain import Heard, begin_chain, extend_chain
+from nodes.core.hash_chain import PeerCheckpoint, extend_chain, genesis_head
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision
 from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
@@ -44,7 +44,7 @@ def check_stores(world: World) -> int:
         if world.copies:  # as rarely as disks are copied: a bug here shows on most days
             _check_heard(world, node, chain)
             _check_aborted(world, node)
-            breaks = chain.find_breaks(whole=True)
+            breaks = chain.check_links(whole=True)
             demand(not breaks, f"I9 the chain of {node}'s records is whole", breaks)
     return sum(_check_old_copy(world, node, image) for node, image in world.copies.items())
 
@@ -58,7 +58,7 @@ def _find_store(world: World, node: str) -> GatewayStore | BankStore:
 def _check_history(store: GatewayStore, decisions: list[Decision], user: str) -> None:
     """Check the gateway's count of payments, and that a user's history is complete, newest first."""
     committed = sum(made.is_committed for made in decisions)
-    tally = store.tally()
+    tally = store.counters()
     demand(tally == (committed, len(decisions) - committed), "I8 as many have ended so as are counted", tally)
     found = _read_history(store, user, len(decisions))
     wanted = [made.sequence for made in reversed(decisions) if _concerns(made, user)]
@@ -104,10 +104,10 @@ def _check_aborted(world: World, node: str) -> None:
 def _check_heard(world: World, node: str, chain: ChainTable) -> None:
     """Check that a node records what it has heard of other nodes' chains in a later turn."""
     connection = world.disks[node].connection
-    heard = {other: told for (listener, other), told in world.witness.last_heard.items() if listener == node}
+    heard = {other: told for (listener, other), told in world.witness.last_checkpoint.items() if listener == node}
     known = [_recall_heard(chain, heard)]
     if node == GATEWAY:
-        chain.note_heard()  # as if it were stopped now
+        chain.flush_checkpoints()  # as if it were stopped now
     else:
         connection.execute("BEGIN")
         chain.append([], (world.now_ms + 10_000) * 1000)
@@ -117,7 +117,7 @@ def _check_heard(world: World, node: str, chain: ChainTable) -> None:
 
 
 def _recall_heard(chain: ChainTable, nodes: dict[str, tuple[int, bytes]]) -> dict[str, tuple[int, bytes] | None]:
-    told = {node: chain.last_heard(node) for node in nodes}
+    told = {node: chain.last_checkpoint(node) for node in nodes}
     return {node: link and (link.number, link.hash) for node, link in told.items()}
 
 
@@ -134,7 +134,9 @@ def _check_old_copy(world: World, node: str, image: bytes) -> int:
         _check_forgery(chain, copy.connection)
     _check_newest_payments(world, node, store, copy)
     told = {
-        listener: Heard(node, *link) for (listener, of), link in world.witness.last_heard.items() if of == node
+        listener: PeerCheckpoint(node, *link)
+        for (listener, of), link in world.witness.last_checkpoint.items()
+        if of == node
     }
     newer = {listener: link for listener, link in told.items() if link.number > chain.head.number}
     for listener, link in newer.items():
@@ -142,7 +144,7 @@ def _check_old_copy(world: World, node: str, image: bytes) -> int:
     if newer:
         newest = max(link.number for link in newer.values())
         while chain.head.number < newest:
-            chain.append([], 0, acts=["something else"])
+            chain.append([], 0, actions=["something else"])
         found = [check_gateway_checkpoint(chain, (), listener, link) for listener, link in told.items()]
         demand(any(found), f"I9 an old copy of {node} that went on is noticed", newest)
     if isinstance(store, BankStore):
@@ -153,7 +155,7 @@ def _check_old_copy(world: World, node: str, image: bytes) -> int:
 def _check_emptied(store: BankStore, copy: Disk) -> None:
     """Check that an emptied account still counts as open: opened again, it would start with money."""
     copy.connection.execute("UPDATE account SET held = 0, posted = 0")
-    unopened = store.find_unopened(dict.fromkeys(USERS, 1))
+    unopened = store.missing_accounts(dict.fromkeys(USERS, 1))
     demand(not unopened, "I1 no account is opened again that was emptied", unopened)
 
 
@@ -165,7 +167,7 @@ def _check_newest_payments(world: World, node: str, store: GatewayStore | BankSt
         books, decisions = read_books(copy), read_decisions(world.disks[GATEWAY])
         newest = find_committed(decisions, node)[-1:]
         known = {*find_posted(books.journal), *(hold[:3] for hold in books.holds)}
-        ledger = Ledger(store.find_account, store.holds())
+        ledger = Ledger(store.load_account, store.holds())
         difference = _compare_payments(world.gateway.heads, node, store, ledger)
         demand(bool(difference) != known.issuperset(newest), said, (newest, difference))
         return
@@ -193,7 +195,7 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     # Alter an id, a text and a number, since each is hashed in its own way, and what was heard, if anything.
     for change in (
-        "heard SET number = number + 1 WHERE link = 1",
+        "peer_checkpoint SET number = number + 1 WHERE link = 1",
         "decision SET payment_id = CAST('sixteen letters!' AS BLOB) WHERE sequence = 1",
         "decision SET payee = 'x' WHERE sequence = 1",
         "decision SET amount_minor = amount_minor + 1 WHERE sequence = 1",
@@ -201,11 +203,15 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         connection.execute(f"BEGIN; UPDATE {change}")
-        is_seen = not connection.changes() or chain.find_breaks()
+        is_seen = not connection.changes() or chain.check_links()
         demand(is_seen, "I9 a record that was changed is noticed", (change, first))
-    heard = [told for _, told in chain.heard_with(0, 1)]
-    forged = extend_chain(begin_chain(GATEWAY), chain._read(0, first.last_sequence), heard)
-    connection.execute("UPDATE link SET hash = ? WHERE number = 1", (forged.hash,))
-    is_seen = chain.head.number == 1 or chain.find_breaks()
+    heard = [told for _, told in chain.checkpoints_between(0, 1)]
+    forged = extend_chain(
+        genesis_head(GATEWAY),
+        connection.execute(chain._select_records, (0, first.last_sequence)).fetchall(),
+        heard,
+    )
+    connection.execute("UPDATE chain_link SET hash = ? WHERE number = 1", (forged.hash,))
+    is_seen = chain.head.number == 1 or chain.check_links()
     demand(is_seen, "I9 a link that was made anew is noticed", first)
     connection.execute("ROLLBACK")

@@ -11,7 +11,7 @@ from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome, PaymentKey, Reason
-from nodes.core.records import Told
+from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected
 from nodes.recovery import bank as recover_bank
@@ -80,19 +80,21 @@ def _settle(cluster: PaperCluster, decided: Mapping[PaymentKey, Decision]) -> No
     """Let banks inquire about their holds, and an operator who knows the truth settle the rest."""
     for bank, participant in cluster.participants.items():
         effects = cluster.process_batch([Connected(bank, participant.in_doubt())])
-        cluster.tell(bank, [], effects.decides[bank])
-    for payment_id, payer in sorted({transaction[:2] for transaction in cluster.coordinator.unknown}):
+        cluster.tell(bank, [], effects.decision_messages[bank])
+    for payment_id, payer in sorted({transaction[:2] for transaction in cluster.coordinator.unresolved}):
         decision = decided.get((payment_id, payer))
         is_committed = decision is not None and decision.is_committed
         assert not cluster.settle(UUID(bytes=payment_id), payer=payer, commit=is_committed)
 
 
-def _list_told(witness: Witness) -> Iterator[Told]:
+def _list_told(witness: Witness) -> Iterator[ClientReceipt]:
     """Yield what clients were told, except payments that no bank had heard of: repeated, they are tried again."""
     for payment, decision in witness.told_decisions:
         if decision.reason is not Reason.BANK_UNAVAILABLE:
             accounts = f"{payment.payer}@{payment.payer_bank}", f"{payment.payee}@{payment.payee_bank}"
-            yield Told(payment.key, *accounts, payment.amount_minor, payment.currency, Outcome(decision.outcome))
+            yield ClientReceipt(
+                payment.key, *accounts, payment.amount_minor, payment.currency, Outcome(decision.outcome)
+            )
 
 
 @pytest.mark.parametrize("comes_back", ["nothing", "an old copy"])
@@ -129,14 +131,14 @@ def test_a_gateway_with_an_old_file_aborts_nowhere_what_a_bank_has_carried_out(t
         heads, held = DivergenceCheck(gateway), {}
         for name, disk in disks.items():
             store, asked = BankStore(disk.connection), heads.challenge(name)
-            ledger = Ledger(store.find_account, store.holds())
+            ledger = Ledger(store.load_account, store.holds())
             heads.check(name, asked, compare(store, ledger, asked).write())
             held[name] = {hold[:3] for hold in ledger.holds.values()}
         coordinator = Coordinator(epoch=gateway.begin_epoch(), last_sequence=gateway.last_sequence(), timeout_ms=1)
         coordinator.may_lack_records = heads.may_lack_records(BANKS)
         posted = {key for disk in disks.values() for key in find_posted(read_journal(disk))}
         for name, keys in held.items():
-            answers = coordinator.answer_inquiry(name, keys, gateway.find_decisions(key[:2] for key in keys))
+            answers = coordinator.answer_inquiry(name, keys, gateway.load_decisions(key[:2] for key in keys))
             assert (seed, [each for each in answers if not each.commit and each[:3] in posted]) == (seed, [])
             spared += len((keys & posted).difference(each[:3] for each in answers))
     assert spared > 3

@@ -113,9 +113,9 @@ def test_schedules_reach_all_intended_situations():
         "commit=False",
         "want a cut True",
         "taken",
-        "is away",
-        "went away",
-        "it was given up",
+        "is unavailable",
+        "disconnected",
+        "the snapshot was aborted",
         "ask past markers",
     ):
         assert needed in text, needed

@@ -11,8 +11,8 @@ from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthentic
 from interbank.models import PaymentRequest
 from interbank.outbox import EXPIRES_AFTER_S, OutboxItem, OutboxState
 from nodes.bank import batch as bank_turn
-from nodes.core.coordinator import BankUnknown, Decided, Differs
-from nodes.core.hash_chain import Head
+from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
+from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Decision, Payment, PaymentKey, Reason, TransactionKey
 from nodes.core.validation import format_payment_id, parse_payment
@@ -52,7 +52,7 @@ class Witness:
         """Transactions that a bank knows are aborted."""
         self.not_ordered: set[TransactionKey] = set()
         """Transactions that a bank was asked for although no payer ordered them."""
-        self.last_heard: dict[tuple[str, str], tuple[int, bytes]] = {}
+        self.last_checkpoint: dict[tuple[str, str], tuple[int, bytes]] = {}
         """By (listener, node): the last link (number, hash) of a node's chain that another has heard of."""
         self.cuts = Cuts(world)
         self.promises: list[Payment] = []
@@ -88,14 +88,16 @@ class Witness:
         demand(since == sorted(since), f"I11 {bank.name} asks first about what it has held longest", since)
 
     def _look_at_start(self, node: str, store: GatewayStore | BankStore) -> None:
-        altered = store.find_alterations()
+        altered = store.check_tampering()
         demand(not altered, f"I9 {node} starts with records as it wrote them", altered)
         # After a start it only knows what is on its disk about other chains.
-        self.last_heard = {pair: told for pair, told in self.last_heard.items() if pair[0] != node}
-        self.last_heard |= {(node, other): told for other, told in read_heard(self._world.disks[node]).items()}
+        self.last_checkpoint = {pair: told for pair, told in self.last_checkpoint.items() if pair[0] != node}
+        self.last_checkpoint |= {
+            (node, other): told for other, told in read_heard(self._world.disks[node]).items()
+        }
 
     def gateway_turned(
-        self, gateway: Gateway, before: Before, events: list[gateway_turn.Event], spoken: gateway_turn.Spoken
+        self, gateway: Gateway, before: Before, events: list[gateway_turn.Event], spoken: gateway_turn.BatchResult
     ) -> None:
         """Check what the gateway has decided and is about to send."""
         GatewayTurn(gateway, before, events, spoken, self._world).check()
@@ -105,22 +107,22 @@ class Witness:
         bank: Bank,
         held: Mapping[PaymentKey, Hold],
         events: list[bank_turn.Event],
-        answers: list[bank_turn.Said],
+        answers: list[bank_turn.Response],
     ) -> None:
         """Check what a bank has done and is about to send. ``held`` are its holds from before the turn."""
         for event in events:
             if isinstance(event, bank_turn.Received) and event.head:
                 self.heard(bank.name, GATEWAY, event.head)
         for said in answers:
-            if said.cut is not None and said.stream is not None:
-                self.cuts.answer(bank.name, said.stream, said.cut)
-                is_known = said is not answers[-1] or said.cut.in_doubt == len(bank.ledger.holds)
-                demand(is_known, f"I13 {bank.name} says at a cut how much it holds", said.cut)
+            if said.snapshot is not None and said.stream is not None:
+                self.cuts.answer(bank.name, said.stream, said.snapshot)
+                is_known = said is not answers[-1] or said.snapshot.in_doubt == len(bank.ledger.holds)
+                demand(is_known, f"I13 {bank.name} says at a cut how much it holds", said.snapshot)
         BankTurn(bank, held, events, answers, self._world).check()
 
-    def heard(self, listener: str, node: str, head: Head) -> None:
+    def heard(self, listener: str, node: str, head: ChainHead) -> None:
         """Record what a node is told about another node's chain."""
-        self.last_heard[listener, node] = head.number, head.hash
+        self.last_checkpoint[listener, node] = head.number, head.hash
 
     def books_compared(self, difference: str) -> None:
         """Check that gateway and bank find no difference between their books: no disk was lost or replaced."""
@@ -132,7 +134,7 @@ class Witness:
         """Record what a client is told."""
         if isinstance(answer, Decided):
             self.told_decisions.add((call.payment, answer.decision))
-        elif isinstance(answer, Differs | BankUnknown | PermissionDenied):
+        elif isinstance(answer, IdempotencyConflict | BankUnknown | PermissionDenied):
             self.told_refusals.add(call.payment)
 
     @contextmanager

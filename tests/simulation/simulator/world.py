@@ -11,11 +11,11 @@ from typing import Protocol
 import apsw
 
 from interbank.outbox import IN_FLIGHT_MAX_S
-from nodes.bank import snapshot as accounts_at_cut
 from nodes.core import participant
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index
+from nodes.storage.sqlite import snapshot as accounts_at_cut
 from nodes.storage.sqlite.bank import BankStore
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.callers import Callers
@@ -86,13 +86,13 @@ class World:
         self._constants: list[tuple[ModuleType, str, float]] = []
         """The original values of changed constants, to restore at the end."""
         self.balance_max = self._vary(participant, "BALANCE_MAX", _LOW_BALANCE_MAX)
-        self._vary(bank_store, "_FOLDED_AT_START", 0)
-        self._vary(history_index, "_MERGED_FROM", 2)
+        self._vary(bank_store, "_FULL_CHECK_ROWS_MAX", 0)
+        self._vary(history_index, "_MERGE_THRESHOLD", 2)
         self._vary(history_index, "_SLICE_MIN", 1)
-        self._vary(history_index, "_ONE_USER_AT_ONCE", 1)
+        self._vary(history_index, "_ROWS_PER_USER_MAX", 1)
         # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
-        self._replace(accounts_at_cut, "_WAITS_S", inf)
-        self._replace(accounts_at_cut, "_LINGERS_S", inf)
+        self._replace(accounts_at_cut, "_IDLE_TIMEOUT_S", inf)
+        self._replace(accounts_at_cut, "_LINGER_S", inf)
 
         self.crash_rate = 0.0
         """The probability that a process dies, in each turn and before each message that it sends."""

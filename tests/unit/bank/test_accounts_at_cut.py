@@ -2,10 +2,10 @@
 
 import pytest
 
-from nodes.bank import snapshot as accounts_at_cut
-from nodes.bank.snapshot import AccountsAtCut
-from nodes.core.ledger import Account, Changes
+from nodes.core.ledger import Account, LedgerChanges
+from nodes.storage.sqlite import snapshot as accounts_at_cut
 from nodes.storage.sqlite.database import SnapshotExpired
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
 from tests.support.memory_stores import make_bank_store
 
 USERS = [f"user{number}" for number in range(10)]
@@ -17,7 +17,7 @@ def store():
 
 
 def change(store, *names, posted):
-    store.write(Changes([Account(name, "INR", posted, 0, 0) for name in names], [], [], []), 0)
+    store.commit(LedgerChanges([Account(name, "INR", posted, 0, 0) for name in names], [], [], []), 0)
 
 
 def read(kept, size, meanwhile=lambda _: None):
@@ -33,7 +33,7 @@ def read(kept, size, meanwhile=lambda _: None):
 @pytest.mark.parametrize("size", [1, 3, 10, 11, 50])
 def test_changes_after_the_cut_are_never_seen_whenever_they_happen(store, size):
     wanted = sorted((account.name, account.posted) for account in store.accounts())
-    kept = store.keep_accounts()
+    kept = store.snapshot_accounts()
     change(store, "user3", "user7", posted=1)
     store.open_accounts({"another": 5, "user33": 5, "zoe": 5}, "INR", 0)
 
@@ -42,26 +42,26 @@ def test_changes_after_the_cut_are_never_seen_whenever_they_happen(store, size):
 
     assert read(kept, size, pay) == wanted
     assert read(kept, size) == wanted, "whoever shares the cut reads the same"
-    assert store.find_account("user3").posted != 100
+    assert store.load_account("user3").posted != 100
 
 
 def test_two_cuts_are_independent(store):
-    first = store.keep_accounts()
+    first = store.snapshot_accounts()
     change(store, "user1", posted=1)
-    second = store.keep_accounts()
+    second = store.snapshot_accounts()
     change(store, "user1", posted=2)
     assert [dict(read(kept, 4))["user1"] for kept in (first, second)] == [100, 1]
 
 
 def test_a_page_out_of_order_is_refused(store):
     with pytest.raises(SnapshotExpired):
-        store.keep_accounts().page(5, 5)
+        store.snapshot_accounts().page(5, 5)
 
 
 @pytest.mark.parametrize(("size", "kept_s"), [(5, accounts_at_cut._WAITS_S), (50, accounts_at_cut._LINGERS_S)])
 def test_accounts_that_nobody_reads_any_more_are_released(store, size, kept_s):
     now_s = 0.0
-    kept = AccountsAtCut(store._connection, lambda: now_s)
+    kept = AccountsSnapshot(store._connection, lambda: now_s)
     kept.page(0, size)
     now_s = kept_s
     kept.note(["user1"])
@@ -78,7 +78,7 @@ def test_accounts_that_nobody_reads_any_more_are_released(store, size, kept_s):
 
 
 def test_the_store_records_nothing_for_a_reader_that_has_stopped(store):
-    kept = store.keep_accounts()
+    kept = store.snapshot_accounts()
     change(store, "user1", posted=1)
     assert store._kept == [kept]
     kept._until_s = 0.0

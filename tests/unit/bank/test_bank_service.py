@@ -9,8 +9,8 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService, _merge
 from nodes.common import failpoints as crash_points
-from nodes.core.hash_chain import Heard
-from nodes.core.soundness import EPOCH_MAX, Unsound
+from nodes.core.hash_chain import PeerCheckpoint
+from nodes.core.validation import EPOCH_MAX, ProtocolError
 from nodes.rpc.errors import RpcError
 from tests.support.memory_stores import make_bank_store
 
@@ -90,9 +90,9 @@ async def test_the_head_of_the_gateways_chain_is_heard():
         is_answered = asyncio.Event()
         loop.receive(pb.TransactRequest(number=1, head=head), lambda _, done=is_answered: done.set())
         await is_answered.wait()
-        heard.append(store.chain.last_heard("gateway"))
+        heard.append(store.chain.last_checkpoint("gateway"))
     running.cancel()
-    assert heard == [None, Heard("gateway", 7, bytes(32))]
+    assert heard == [None, PeerCheckpoint("gateway", 7, bytes(32))]
 
 
 async def test_an_operator_is_told_when_the_gateway_cannot_be_asked():
@@ -130,12 +130,12 @@ async def test_only_a_decision_reaches_the_banks_crash_points_for_decisions(monk
 
 
 def test_an_impossible_decision_is_refused_before_any_rule_sees_it():
-    store = SimpleNamespace(find_account=lambda _: None, holds=list)
+    store = SimpleNamespace(load_account=lambda _: None, holds=list)
     loop = BankEngine("HDFC", store, SimpleNamespace(find=None), lambda _: None)
     decides = pb.Decisions(payment_ids=[bytes(16)], payers=["alice"], epochs=[EPOCH_MAX + 1], commits=[True])
-    with pytest.raises(Unsound):
+    with pytest.raises(ProtocolError):
         loop.receive_decisions(decides)
-    with pytest.raises(Unsound):
+    with pytest.raises(ProtocolError):
         loop.receive(pb.TransactRequest(number=1, decisions=decides), lambda _: None)
 
 
@@ -143,7 +143,7 @@ def test_logins_are_checked_with_the_keys_that_arrive_with_them():
     """Otherwise the first payments after a start or a key rollover would be declined for good."""
     known, known_then = [], []
     grants = SimpleNamespace(use_keys=known.extend, find=lambda _: known_then.extend(known))
-    store = SimpleNamespace(find_account=lambda _: None, holds=list)
+    store = SimpleNamespace(load_account=lambda _: None, holds=list)
     loop = BankEngine("HDFC", store, grants, lambda _: None)
     fields = {"payment_ids": [bytes(16)], "payers": ["alice"], "payer_banks": ["HDFC"], "payees": ["bob"]}
     fields |= {"payee_banks": ["SBI"], "amounts_minor": [5], "currencies": ["INR"], "tokens": ["a login"]}

@@ -7,9 +7,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from nodes.bank.authorization import Grants
-from nodes.core.authorization import Grant
-from nodes.core.soundness import Unsound
+from nodes.bank.authorization import TokenVerifier
+from nodes.core.authorization import TokenClaims
+from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role
@@ -23,13 +23,13 @@ def give(key=KEY, cluster="payments.test", role=Role.CUSTOMER):
 
 
 def knowing(*keys):
-    grants = Grants("payments.test")
+    grants = TokenVerifier("payments.test")
     grants.use_keys([public_key_to_pem(key.public_key()) for key in keys])
     return grants
 
 
 def test_a_login_is_valid_from_start_to_end_and_a_little_longer_because_clocks_differ():
-    assert knowing(KEY).find(give()) == Grant("alice", (NOW - 5) * 1_000_000, (NOW + 3605) * 1_000_000)
+    assert knowing(KEY).find(give()) == TokenClaims("alice", (NOW - 5) * 1_000_000, (NOW + 3605) * 1_000_000)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_any_other_login_is_refused_however_often_it_is_shown(login):
 
 
 def test_no_login_is_accepted_before_a_key_is_known():
-    assert Grants("payments.test").find(give()) is None
+    assert TokenVerifier("payments.test").find(give()) is None
 
 
 def test_after_a_key_rollover_the_logins_of_a_forgotten_key_are_refused():
@@ -73,7 +73,7 @@ def test_after_a_key_rollover_the_logins_of_a_forgotten_key_are_refused():
 
 def test_an_invalid_key_is_refused():
     with pytest.raises(ValueError, match=r"."):
-        Grants("payments.test").use_keys(["x"])
+        TokenVerifier("payments.test").use_keys(["x"])
 
 
 def test_a_gateway_lists_the_keys_of_all_valid_logins():
@@ -107,7 +107,7 @@ def on_another_curve():
 
 @pytest.mark.parametrize("pem", ["", "x", on_an_unknown_curve(), on_another_curve()])
 def test_a_key_of_another_type_is_refused_every_time(pem):
-    grants = Grants("payments.test")
+    grants = TokenVerifier("payments.test")
     for _ in range(2):
-        with pytest.raises(Unsound, match="token_keys"):
+        with pytest.raises(ProtocolError, match="token_keys"):
             grants.use_keys([pem])

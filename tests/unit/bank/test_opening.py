@@ -56,8 +56,8 @@ def test_new_accounts_are_opened_in_many_steps_and_only_once(path, store, opener
     assert sum(opened) == store.count_customers() == len(MANY)
     assert max(opened) < 100
     assert sum(opener.open_new(write(path, {**MANY, "carol": 7}))) == 1
-    assert store.find_account("carol").posted == 7
-    assert store.find_faults() == []
+    assert store.load_account("carol").posted == 7
+    assert store.check_ledger() == []
 
 
 def test_an_unchanged_part_is_not_read_again(path, opener, monkeypatch):

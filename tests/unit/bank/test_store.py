@@ -4,7 +4,7 @@ import apsw
 import pytest
 
 from interbank.v1.operator_pb2 import BankStatus
-from nodes.core.ledger import BALANCE_MAX, Account, Changes, Entry, Hold
+from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Outcome, Reason
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import BankStore
@@ -32,7 +32,7 @@ def store(path):
 
 
 def write(store, *, accounts=(), holds=(), released=(), entries=()):
-    store.write(Changes(list(accounts), list(holds), list(released), list(entries)), now_us=7)
+    store.commit(LedgerChanges(list(accounts), list(holds), list(released), list(entries)), now_us=7)
 
 
 def reopened(store, path):
@@ -47,9 +47,9 @@ def test_holds_balances_and_entries_survive_a_restart(store, path):
     write(store, entries=[REFUSED])
     again = reopened(store, path)
     assert again.holds() == [HOLD]
-    assert again.find_account("alice").held == 400
-    assert again.find_entries([(ID, "alice"), (ID, "bob")]) == {(ID, "alice"): REFUSED}
-    assert again.find_faults() == []
+    assert again.load_account("alice").held == 400
+    assert again.load_entries([(ID, "alice"), (ID, "bob")]) == {(ID, "alice"): REFUSED}
+    assert again.check_ledger() == []
     again.close()
 
 
@@ -58,7 +58,7 @@ def test_the_turnover_of_an_account_may_exceed_what_it_can_hold(store, path):
     back = largest._replace(debit_account="bob", credit_account="alice")
     write(store, entries=[(largest, back)[epoch % 2]._replace(epoch=epoch) for epoch in range(6)])
     again = reopened(store, path)
-    assert again.find_faults() == []
+    assert again.check_ledger() == []
     again.close()
 
 
@@ -70,7 +70,7 @@ def test_a_bank_that_owes_the_most_possible_does_not_keep_another_from_reporting
 
 def test_the_entry_of_the_newest_epoch_counts(store):
     write(store, entries=[PAID._replace(epoch=5), REFUSED])
-    assert store.find_entries([(ID, "alice")])[ID, "alice"].epoch == 5
+    assert store.load_entries([(ID, "alice")])[ID, "alice"].epoch == 5
     assert [entry.epoch for entry in store.entries_of(ID)] == [2, 5]
 
 
@@ -85,9 +85,9 @@ def test_no_query_of_a_turn_scans_a_table(store):
             entries=[PAID],
             accounts=[Account("alice", "INR", 600), Account("@ICICI/INR", "INR", 400)],
         )
-        assert store.find_entries([(ID, "alice"), (bytes(16), "bob")])
+        assert store.load_entries([(ID, "alice"), (bytes(16), "bob")])
         assert store.entries_of(ID)
-        assert store.find_account("alice")
+        assert store.load_account("alice")
         BankStore(store._connection)
 
     at_start = ["SELECT name FROM bank", "SELECT payment_id, payer, number FROM hold"]
@@ -97,8 +97,8 @@ def test_no_query_of_a_turn_scans_a_table(store):
 def test_opening_an_account_again_keeps_its_balance(store):
     write(store, accounts=[Account("alice", "INR", 600), Account("@ICICI/INR", "INR", 400)], entries=[PAID])
     assert store.open_accounts({"alice": 1000, "carol": 50}, "INR", now_us=2) == 1
-    assert store.find_account("alice").posted == 600
-    assert store.find_faults() == []
+    assert store.load_account("alice").posted == 600
+    assert store.check_ledger() == []
 
 
 def test_opening_balances_are_paid_in_from_outside_so_that_the_books_sum_to_zero(store):
@@ -137,7 +137,7 @@ def test_a_file_that_is_not_a_database_is_named(path):
 
 def test_a_hold_without_its_account_is_found(store):
     write(store, holds=[HOLD])
-    faults = store.find_faults()
+    faults = store.check_ledger()
     assert any(fault.startswith("account alice has") for fault in faults)
     assert "account @ICICI/INR is missing, but the journal or a hold names it" in faults
 
@@ -152,12 +152,12 @@ ALTERATIONS = [
     ("an entry is altered", "UPDATE journal SET amount_minor = 500 WHERE sequence = 3", "records 3 to 3 were altered", "records 3 to 3 were altered"),
     ("an entry is gone", "DELETE FROM journal WHERE sequence = 3", "records 3 to 3: 0 found", "records 3 to 3: 0 found"),
     ("an entry is planted", "INSERT INTO journal VALUES (9, zeroblob(16), 'bob', 3, 3, 0, '', '', 0, '', 7)", "records 4 to 9 were never", "records 4 to 9 were never"),
-    ("a link is gone", "DELETE FROM link WHERE number = 1", "links 1 to 1 of the chain are missing", "links 1 to 1 of the chain are missing"),
-    ("a reported head is planted", "INSERT INTO heard VALUES ('gateway', 9, 9, zeroblob(32))", "reported heads after link 2 were never", "reported heads after link 2 were never"),
+    ("a link is gone", "DELETE FROM chain_link WHERE number = 1", "chain entries 1 to 1 are missing", "chain entries 1 to 1 are missing"),
+    ("a reported head is planted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "reported heads after link 2 were never", "reported heads after link 2 were never"),
     ("a payment that has ended is held", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, 'bob', '@HDFC/INR', 5, 'INR', 7 FROM journal WHERE sequence = 3; UPDATE account SET held = 5 WHERE name = 'bob'; UPDATE account SET incoming = 5 WHERE name = '@HDFC/INR'", "1 payments are still held although they have ended", "1 payments are still held although they have ended"),
     ("a rule", "PRAGMA writable_schema = 1; UPDATE sqlite_schema SET sql = replace(sql, 'posted >= held OR', 'true OR') WHERE name = 'account'", "account in its schema was not made by this program", "account in its schema was not made by this program"),
-    ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM heard; END')", "sqlite_t in its schema was not made by this program", "sqlite_t in its schema was not made by this program"),
-    ("the end is cut off", "DELETE FROM journal WHERE sequence = 3; DELETE FROM link WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
+    ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "sqlite_t in its schema was not made by this program", "sqlite_t in its schema was not made by this program"),
+    ("the end is cut off", "DELETE FROM journal WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
 ]  # fmt: skip
 """Name, statement, and the error at startup: for a short journal, which is checked whole, and for a long one.
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from nodes.core.authorization import Grant, fingerprint, is_rightful
+from nodes.core.authorization import TokenClaims, fingerprint, is_authorized
 
 FIELDS = (bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR")
 SAID = fingerprint(FIELDS)
-GRANT = Grant("alice", 1_000, 2_000)
+GRANT = TokenClaims("alice", 1_000, 2_000)
 
 
 def change(position, value):
@@ -32,7 +32,7 @@ def change(position, value):
     ],
 )  # fmt: skip
 def test_a_debit_needs_its_own_fingerprint_and_a_valid_login_of_the_payer(grant, accepted_at_us, said, is_right):
-    assert is_rightful(FIELDS, said, accepted_at_us, grant) is is_right
+    assert is_authorized(FIELDS, said, accepted_at_us, grant) is is_right
 
 
 @pytest.mark.parametrize(

@@ -4,12 +4,20 @@ from itertools import pairwise
 
 import pytest
 
-from nodes.core.hash_chain import Found, Head, Heard, Unchainable, begin_chain, extend_chain, find_break
+from nodes.core.hash_chain import (
+    ChainEncodingError,
+    ChainHead,
+    LinkContent,
+    PeerCheckpoint,
+    check_link,
+    extend_chain,
+    genesis_head,
+)
 
-START = begin_chain("HDFC")
+START = genesis_head("HDFC")
 RECORDS = [(bytes([n]) * 16, f"user{n}", n, "INR") for n in range(1, 8)]
 SIZES = (1, 3, 1, 2, 0)
-HEARD = {3: [Heard("gateway", 9, b"h" * 32)]}
+HEARD = {3: [PeerCheckpoint("gateway", 9, b"h" * 32)]}
 ACTS = {2: ["paid"], 5: ["resolved", "restored"]}
 
 
@@ -27,8 +35,10 @@ def breaks(records=RECORDS, links=None, heard=HEARD, start=START, acts=ACTS):
     found = []
     for before, link in pairwise([start, *(chain() if links is None else links)]):
         read = records[before.last_sequence : link.last_sequence]
-        there = Found(zip(*read, strict=True), len(read), heard.get(link.number, ()), acts.get(link.number, ()))
-        found.append(find_break(before, link, there))
+        there = LinkContent(
+            zip(*read, strict=True), len(read), heard.get(link.number, ()), acts.get(link.number, ())
+        )
+        found.append(check_link(before, link, there))
     return [*filter(None, found)]
 
 
@@ -72,23 +82,23 @@ def test_altered_records_are_detected(records, found):
 def test_bytes_cannot_move_between_ids():
     first, second = RECORDS[:2]
     moved = [(first[0][:-1], *first[1:]), (first[0][-1:] + second[0], *second[1:])]
-    with pytest.raises(Unchainable):
+    with pytest.raises(ChainEncodingError):
         extend_chain(START, moved)
 
 
 def test_numbers_that_no_chain_reaches_are_a_break():
-    beyond = Head(1, 2**64 - 1, bytes(32))
-    assert "were altered" in find_break(beyond, beyond._replace(number=2), Found([], 0))
+    beyond = ChainHead(1, 2**64 - 1, bytes(32))
+    assert "were altered" in check_link(beyond, beyond._replace(number=2), LinkContent([], 0))
 
 
 def test_a_missing_link_is_named():
     links = chain()
-    assert breaks(links=[links[0], *links[2:]])[0] == "links 2 to 2 of the chain are missing"
+    assert breaks(links=[links[0], *links[2:]])[0] == "chain entries 2 to 2 are missing"
 
 
 def test_a_forged_link_is_detected_even_with_the_later_links_intact():
     links = chain()
-    links[1] = Head(2, 4, b"x" * 32)
+    links[1] = ChainHead(2, 4, b"x" * 32)
     assert [found.partition(" (")[0] for found in breaks(links=links)] == [
         "records 2 to 4 were altered",
         "records 5 to 5 were altered",
@@ -105,40 +115,40 @@ def test_characters_cannot_move_between_texts():
     "heard",
     [
         {},
-        {3: [Heard("SBI", 9, b"h" * 32)]},
-        {3: [Heard("gateway", 8, b"h" * 32)]},
-        {3: [Heard("gateway", 9, b"g" * 32)]},
-        {3: [*HEARD[3], Heard("SBI", 1, b"h" * 32)]},
+        {3: [PeerCheckpoint("SBI", 9, b"h" * 32)]},
+        {3: [PeerCheckpoint("gateway", 8, b"h" * 32)]},
+        {3: [PeerCheckpoint("gateway", 9, b"g" * 32)]},
+        {3: [*HEARD[3], PeerCheckpoint("SBI", 1, b"h" * 32)]},
     ],
 )
 def test_heard_heads_are_part_of_the_links_hash(heard):
-    assert breaks(heard=heard) == ["records 5 to 5 were altered (link 3)"]
+    assert breaks(heard=heard) == ["records 5 to 5 were altered (chain entry 3)"]
 
 
 @pytest.mark.parametrize(
     "acts", [{}, {2: ["paid"]}, {2: ["paid"], 5: ["resolved"]}, {2: ["paid"], 5: ["resolved\nrestored"]}]
 )
 def test_acts_of_operators_are_part_of_the_links_hash(acts):
-    assert "operator actions after record 7 were altered (link 5)" in breaks(acts=acts)
+    assert "operator actions after record 7 were altered (chain entry 5)" in breaks(acts=acts)
 
 
 def test_a_planted_act_is_detected():
-    assert breaks(acts={**ACTS, 3: ["planted"]}) == ["records 5 to 5 were altered (link 3)"]
+    assert breaks(acts={**ACTS, 3: ["planted"]}) == ["records 5 to 5 were altered (chain entry 3)"]
 
 
 def test_link_numbers_may_be_skipped_only_by_a_recovery():
     before = extend_chain(START, RECORDS[:1])
     link = extend_chain(before._replace(number=7), [], [], ["recovered"])
-    there = Found((), 0, acts=["recovered"], follows=1)
+    there = LinkContent((), 0, acts=["recovered"], follows=1)
     assert link.number == 8
-    assert find_break(before, link, there) == ""
-    assert find_break(before, link, there._replace(follows=None)) == "links 2 to 7 of the chain are missing"
-    assert find_break(before, link, there._replace(follows=2)) == "links 2 to 7 of the chain are missing"
-    assert find_break(before._replace(hash=bytes(32)), link, there).startswith("operator actions after record 1")
+    assert check_link(before, link, there) == ""
+    assert check_link(before, link, there._replace(follows=None)) == "chain entries 2 to 7 are missing"
+    assert check_link(before, link, there._replace(follows=2)) == "chain entries 2 to 7 are missing"
+    assert check_link(before._replace(hash=bytes(32)), link, there).startswith("operator actions after record 1")
 
 
 def test_each_node_has_its_own_chain():
-    assert extend_chain(begin_chain("SBI"), RECORDS) != extend_chain(START, RECORDS)
+    assert extend_chain(genesis_head("SBI"), RECORDS) != extend_chain(START, RECORDS)
 
 
 def test_a_changed_record_changes_every_later_head():

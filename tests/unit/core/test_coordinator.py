@@ -4,22 +4,22 @@ import pytest
 
 from nodes.core import coordinator as coordinator_module
 from nodes.core.coordinator import (
-    BankAway,
+    BankUnavailable,
     BankUnknown,
-    Contradicted,
     Coordinator,
     Decided,
-    Differs,
     Effects,
+    IdempotencyConflict,
     Overloaded,
+    RecordConflict,
 )
-from nodes.core.heuristic import Resolution, State
+from nodes.core.heuristic import Resolution, TransactionState
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
     Contradiction,
-    Decide,
     Decision,
+    DecisionMessage,
     Outcome,
     Payment,
     Reason,
@@ -50,7 +50,7 @@ class Gateway:
         for key in effects.decisions:
             assert key not in self.disk, "a payment is decided once"
         self.disk.update(effects.decisions)
-        self.coordinator.tell_time(self.now_ms, self.now_ms * 1000)
+        self.coordinator.set_clock(self.now_ms, self.now_ms * 1000)
         return effects
 
     def begin(self, payment: Payment = PAYMENT, caller: str = "caller") -> Effects:
@@ -70,18 +70,18 @@ class Gateway:
 
     def wait(self, ms: int) -> Effects:
         self.now_ms += ms
-        self.coordinator.tell_time(self.now_ms, self.now_ms * 1000)
+        self.coordinator.set_clock(self.now_ms, self.now_ms * 1000)
         self.coordinator.expire()
         return self.end_turn()
 
-    def ask(self, bank: str, epoch: int = 5) -> list[Decide]:
+    def ask(self, bank: str, epoch: int = 5) -> list[DecisionMessage]:
         answers = self.coordinator.answer_inquiry(bank, [(*KEY, epoch)], self.disk)
         self.end_turn()
         return answers
 
-    def resolve(self, commit: bool, epoch: int, **states: State) -> tuple[str, Effects]:
+    def resolve(self, commit: bool, epoch: int, **states: TransactionState) -> tuple[str, Effects]:
         word = Resolution(*KEY, epoch, commit, "eve", "restored", 1)
-        banks = {"HDFC": State.PREPARED, "ICICI": State.PREPARED} | states
+        banks = {"HDFC": TransactionState.PREPARED, "ICICI": TransactionState.PREPARED} | states
         objection = self.coordinator.resolve(word, by_hand(commit, epoch), banks, self.disk.get(KEY))
         return objection, self.end_turn()
 
@@ -95,8 +95,8 @@ def by_hand(commit: bool, epoch: int) -> Decision:
     return Decision(0, epoch, PAYMENT._replace(memo=LOST_MEMO), *outcome, 1, 1)
 
 
-def decide(commit: bool, epoch: int = 5) -> Decide:
-    return Decide(*KEY, epoch, commit)
+def decide(commit: bool, epoch: int = 5) -> DecisionMessage:
+    return DecisionMessage(*KEY, epoch, commit)
 
 
 def test_a_new_payment_is_prepared_at_both_banks_and_nothing_is_written():
@@ -115,7 +115,7 @@ def test_the_second_yes_vote_commits_and_answers_the_caller():
     [(caller, answer)] = effects.answers
     assert (caller, answer.replayed) == ("caller", False)
     assert answer.decision == Decision(1, 5, PAYMENT, COMMITTED, Reason.NONE, 0, 0)
-    assert effects.decides == {"HDFC": [decide(True)], "ICICI": [decide(True)]}
+    assert effects.decision_messages == {"HDFC": [decide(True)], "ICICI": [decide(True)]}
 
 
 def test_a_payment_within_one_bank_commits_with_one_vote():
@@ -130,7 +130,7 @@ def test_a_no_vote_declines_at_once_and_only_the_other_bank_is_told():
     gateway.begin()
     effects = gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
     assert gateway.recorded() == (DECLINED, Reason.INSUFFICIENT_FUNDS)
-    assert effects.decides == {"ICICI": [decide(False)]}
+    assert effects.decision_messages == {"ICICI": [decide(False)]}
 
 
 def test_a_payment_past_its_deadline_is_declined_as_bank_unavailable():
@@ -140,7 +140,7 @@ def test_a_payment_past_its_deadline_is_declined_as_bank_unavailable():
     assert not gateway.wait(TIMEOUT_MS - 1).decisions
     effects = gateway.wait(1)
     assert gateway.recorded() == (DECLINED, Reason.BANK_UNAVAILABLE)
-    assert effects.decides == {"HDFC": [decide(False)], "ICICI": [decide(False)]}
+    assert effects.decision_messages == {"HDFC": [decide(False)], "ICICI": [decide(False)]}
 
 
 def test_a_late_vote_changes_nothing():
@@ -157,7 +157,7 @@ def test_a_vote_and_a_deadline_in_the_same_turn_decide_once():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC")
-    gateway.coordinator.tell_time(TIMEOUT_MS, 0)
+    gateway.coordinator.set_clock(TIMEOUT_MS, 0)
     gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
     gateway.coordinator.expire()
     assert [d.outcome for d in gateway.end_turn().decisions.values()] == [COMMITTED]
@@ -227,7 +227,7 @@ def test_an_id_reused_with_another_body_is_refused_and_the_field_named(changed, 
         gateway.vote("HDFC")
         gateway.vote("ICICI")
     effects = gateway.begin(PAYMENT._replace(**changed), "other")
-    assert effects == Effects(answers=[("other", Differs(field))])
+    assert effects == Effects(answers=[("other", IdempotencyConflict(field))])
 
 
 def test_a_repeat_in_the_turn_of_the_decision_gets_that_decision():
@@ -251,7 +251,7 @@ def test_two_users_may_use_the_same_payment_id():
 def test_no_payment_begins_while_its_bank_is_away():
     gateway = Gateway()
     gateway.coordinator.disconnect("ICICI")
-    assert gateway.begin() == Effects(answers=[("caller", BankAway("ICICI"))])
+    assert gateway.begin() == Effects(answers=[("caller", BankUnavailable("ICICI"))])
 
 
 def test_a_payment_with_an_unknown_bank_is_refused_and_the_account_named():
@@ -363,7 +363,7 @@ def test_a_resolution_answers_everyone_and_cannot_be_reversed(commit):
     gateway = Gateway()
     objection, effects = gateway.resolve(commit, 9)
     assert objection == ""
-    assert effects.decides == {bank: [decide(commit, epoch=9)] for bank in ("HDFC", "ICICI")}
+    assert effects.decision_messages == {bank: [decide(commit, epoch=9)] for bank in ("HDFC", "ICICI")}
     assert gateway.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
     decision = by_hand(commit, 9)._replace(sequence=1)
     assert gateway.begin().answers == [("caller", Decided(decision, replayed=True))]
@@ -388,12 +388,12 @@ def test_a_hold_of_a_declined_payment_commits_by_hand_only_if_the_other_bank_pos
     gateway.wait(TIMEOUT_MS)
     assert "the payment was declined in epoch 5" in gateway.resolve(True, 9)[0]
     # What one bank has posted, the other must post too, whatever the payer was told.
-    for commit, states in ((True, {"ICICI": State.COMMITTED}), (False, {})):
+    for commit, states in ((True, {"ICICI": TransactionState.COMMITTED}), (False, {})):
         again = Gateway()
         again.disk = dict(gateway.disk)
         objection, effects = again.resolve(commit, 9, **states)
         assert (objection, effects.decisions, len(effects.resolutions)) == ("", {}, 1)
-        assert effects.decides["HDFC"] == again.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
+        assert effects.decision_messages["HDFC"] == again.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
 
 
 def test_a_resolution_in_the_turn_of_a_decision_does_not_replace_it():
@@ -410,11 +410,11 @@ def test_while_records_may_be_missing_nothing_counts_as_aborted_for_lack_of_a_de
     gateway.coordinator.may_lack_records = True
     for epoch in (4, 5):
         assert gateway.ask("HDFC", epoch) == []
-        assert gateway.coordinator.judge((*KEY, epoch), None).commit is None
+        assert gateway.coordinator.in_doubt_status((*KEY, epoch), None).commit is None
     gateway.begin()
-    assert gateway.coordinator.judge((*KEY, 5), None).is_open, "no operator may settle it"
+    assert gateway.coordinator.in_doubt_status((*KEY, 5), None).is_open, "no operator may settle it"
     gateway.coordinator.may_lack_records = False
-    assert gateway.ask("HDFC", 4) == [Decide(*KEY, 4, commit=False)]
+    assert gateway.ask("HDFC", 4) == [DecisionMessage(*KEY, 4, commit=False)]
 
 
 def test_an_inquiry_about_a_later_epoch_raises_an_alarm_and_gets_no_answer():
@@ -451,14 +451,14 @@ def test_invented_contradictions_neither_fill_the_disk_nor_hide_those_of_other_b
 
 def test_a_payment_with_lost_records_waits_for_an_operator():
     gateway = Gateway()
-    gateway.coordinator.recall_unknown([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
+    gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     assert gateway.ask("HDFC", epoch=3) == []
-    assert gateway.ask("HDFC", epoch=2) == [Decide(*KEY, 2, commit=False)]
-    assert gateway.begin().answers == [("caller", Contradicted("HDFC"))]
+    assert gateway.ask("HDFC", epoch=2) == [DecisionMessage(*KEY, 2, commit=False)]
+    assert gateway.begin().answers == [("caller", RecordConflict("HDFC"))]
     assert gateway.resolve(False, 3)[0] == ""
     assert "contradicts" in gateway.resolve(True, 3)[0]
     assert "nothing to resolve" in gateway.resolve(False, 3)[0]
-    assert gateway.ask("HDFC", epoch=3) == [Decide(*KEY, 3, commit=False)]
+    assert gateway.ask("HDFC", epoch=3) == [DecisionMessage(*KEY, 3, commit=False)]
     [(_, answer)] = gateway.begin().answers
     assert answer.decision.outcome is DECLINED
 
@@ -466,12 +466,14 @@ def test_a_payment_with_lost_records_waits_for_an_operator():
 def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inquiry():
     gateway = Gateway()
     gateway.commit()
-    gateway.coordinator.recall_unknown([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
+    gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     gateway.coordinator.may_lack_records = True
     not_decided, aborted = (b"x" * 16, "alice", 4), (*KEY, 2)
     asked = [(*KEY, 3), not_decided, (*KEY, 5), aborted]
-    assert gateway.coordinator.answer_inquiry("SBI", asked, gateway.disk) == [Decide(*aborted, commit=False)]
-    assert gateway.coordinator.judge(aborted, gateway.disk[KEY]).commit is False
+    assert gateway.coordinator.answer_inquiry("SBI", asked, gateway.disk) == [
+        DecisionMessage(*aborted, commit=False)
+    ]
+    assert gateway.coordinator.in_doubt_status(aborted, gateway.disk[KEY]).commit is False
 
 
 @pytest.mark.parametrize(
@@ -479,7 +481,7 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
     [
         (PAYMENT._replace(memo=LOST_MEMO), PAYMENT, None),
         (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(memo="other"), None),
-        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(amount_minor=5), Differs("amount_minor")),
+        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(amount_minor=5), IdempotencyConflict("amount_minor")),
         (PAYMENT._replace(memo=LOST_MEMO, payee=UNKNOWN_USER, amount_minor=0), PAYMENT, None),
     ],
 )
@@ -506,13 +508,13 @@ def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted
     gateway.coordinator.disconnect("HDFC")
     gateway.coordinator.connect("HDFC", [(old.payment_id, "alice", 3)], {})
     effects = gateway.end_turn()
-    assert effects.decides["HDFC"] == [Decide(old.payment_id, "alice", 3, False)]
+    assert effects.decision_messages["HDFC"] == [DecisionMessage(old.payment_id, "alice", 3, False)]
     assert [p.payment_id for p in effects.prepares["HDFC"]] == [ID]
     gateway.vote("HDFC")
     gateway.coordinator.connect("HDFC", [(*KEY, 5)], {})
     effects = gateway.end_turn()
     assert effects.prepares["HDFC"] == []
-    assert effects.decides["HDFC"] == []
+    assert effects.decision_messages["HDFC"] == []
 
 
 def test_an_open_payment_already_committed_at_a_bank_raises_an_alarm_and_has_no_outcome():
@@ -520,10 +522,10 @@ def test_an_open_payment_already_committed_at_a_bank_raises_an_alarm_and_has_no_
     gateway.begin()
     gateway.vote("ICICI")
     effects = gateway.vote("HDFC", VoteKind.COMMITTED)
-    assert effects.answers == [("caller", Contradicted("HDFC"))]
+    assert effects.answers == [("caller", RecordConflict("HDFC"))]
     assert effects.contradictions
     assert gateway.recorded() is None
-    assert gateway.begin(caller="again").answers == [("again", Contradicted("HDFC"))]
+    assert gateway.begin(caller="again").answers == [("again", RecordConflict("HDFC"))]
 
 
 def test_an_abort_on_record_at_a_bank_declines_the_payment():

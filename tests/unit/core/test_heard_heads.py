@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 
 from nodes.audit.checks import audit
-from nodes.core.hash_chain import Heard, begin_chain, extend_chain
+from nodes.core.hash_chain import PeerCheckpoint, extend_chain, genesis_head
 from nodes.core.records import BankRecords, Chain, GatewayRecords
 
 
@@ -14,11 +14,11 @@ class Node:
 
     def __init__(self, name):
         self.name = name
-        self.links = [begin_chain(name)]
+        self.links = [genesis_head(name)]
         self.heard = []
 
     def hear(self, *others):
-        told = [Heard(other.name, *other.links[-1][::2]) for other in others]
+        told = [PeerCheckpoint(other.name, *other.links[-1][::2]) for other in others]
         self.links.append(extend_chain(self.links[-1], [], told))
         self.heard += [(self.links[-1].number, each) for each in told]
 
@@ -37,7 +37,7 @@ def nodes():
     return nodes
 
 
-def find_faults(gateway, *banks):
+def check_ledger(gateway, *banks):
     books = [BankRecords(bank.name, [], [], lambda: iter(()), bank.chain) for bank in banks]
     return [
         found.said for found in audit(GatewayRecords(1, lambda: iter(()), [], [], gateway.chain), books).findings
@@ -48,7 +48,7 @@ def test_the_heard_heads_are_never_all_in_memory(nodes):
     """With three banks, a year of them is 40 million rows, and an audit used 400 bytes for each."""
     tracemalloc.start()
     try:
-        assert find_faults(*nodes) == []
+        assert check_ledger(*nodes) == []
         assert tracemalloc.get_traced_memory()[1] < 200_000
     finally:
         tracemalloc.stop()
@@ -56,10 +56,10 @@ def test_the_heard_heads_are_never_all_in_memory(nodes):
 
 def test_a_head_heard_late_is_no_fault(nodes):
     gateway, hdfc, _ = nodes
-    late = Heard("gateway", *gateway.links[700][::2])
+    late = PeerCheckpoint("gateway", *gateway.links[700][::2])
     hdfc.links.append(extend_chain(hdfc.links[-1], [], [late]))
     hdfc.heard.append((hdfc.links[-1].number, late))
-    assert find_faults(*nodes) == []
+    assert check_ledger(*nodes) == []
 
 
 def test_a_cut_or_rebuilt_chain_is_detected_by_the_nodes_that_heard_of_it(nodes):
@@ -69,9 +69,9 @@ def test_a_cut_or_rebuilt_chain_is_detected_by_the_nodes_that_heard_of_it(nodes)
     for _ in range(2_000):
         other.hear(hdfc)
     other.heard = [(link, told) for link, told in other.heard if told.node in ("gateway", "HDFC")]
-    assert find_faults(gateway, hdfc, sbi) == [
-        "its chain was truncated: gateway has heard of link 1500, which is missing"
+    assert check_ledger(gateway, hdfc, sbi) == [
+        "its chain was truncated: gateway has a checkpoint of entry 1500, which is missing"
     ]
-    assert "its chain was rewritten: link 1 is not the one that gateway has heard of" in find_faults(
+    assert "its chain was rewritten: entry 1 does not match the checkpoint at gateway" in check_ledger(
         gateway, hdfc, other
     )

@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.ledger import BALANCE_MAX, Account, Ledger
-from nodes.core.models import Contradiction, Decide, Outcome, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import Contradiction, DecisionMessage, Outcome, Prepare, Reason, Vote, VoteKind
 from nodes.core.participant import Participant
 
 ID = bytes(range(16))
@@ -21,7 +21,7 @@ class Bank:
 
     def turn(self, *messages):
         recorded = {(entry.payment_id, entry.payer): entry for entry in self.journal}
-        self.participant.start_turn(recorded, now_us=7)
+        self.participant.start_batch(recorded, now_us=7)
         said = [
             self.participant.prepare(m) if isinstance(m, Prepare) else self.participant.decide(m) for m in messages
         ]
@@ -41,12 +41,12 @@ def prepare(epoch: int = 1, amount_minor: int = 100, **fields) -> Prepare:
     return asked._replace(**fields)
 
 
-def commit(epoch: int = 1) -> Decide:
-    return Decide(ID, "alice", epoch, commit=True)
+def commit(epoch: int = 1) -> DecisionMessage:
+    return DecisionMessage(ID, "alice", epoch, commit=True)
 
 
-def abort(epoch: int = 1) -> Decide:
-    return Decide(ID, "alice", epoch, commit=False)
+def abort(epoch: int = 1) -> DecisionMessage:
+    return DecisionMessage(ID, "alice", epoch, commit=False)
 
 
 def vote(kind: VoteKind, epoch: int = 1, reason: Reason = Reason.NONE) -> Vote:
@@ -183,7 +183,7 @@ def test_every_reason_for_a_refusal_is_found_at_prepare(asked, reason):
 )
 def test_a_refused_payment_opens_no_account(asked):
     bank = Bank()
-    bank.participant.start_turn({}, now_us=7)
+    bank.participant.start_batch({}, now_us=7)
     assert bank.participant.prepare(asked).kind is NO
     assert bank.ledger.take_changes().accounts == []
 

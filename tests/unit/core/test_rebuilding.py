@@ -2,12 +2,11 @@
 
 import pytest
 
-from nodes.core.heuristic import Resolution
+from nodes.core.heuristic import Resolution, heuristic_decision
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, Outcome, Payment, Reason
-from nodes.core.records import BankRecords, Chain
-from nodes.core.recovery import RECORDS_LOST
-from nodes.recovery.rebuilding import Unrecoverable, decide_by_hand, rebuild
+from nodes.core.records import RECORDS_LOST, BankRecords, Chain
+from nodes.recovery.rebuilding import Unrecoverable, rebuild
 
 ID = bytes(15) + b"a"
 KEY = ID, "alice"
@@ -98,9 +97,9 @@ def test_of_two_attempts_held_by_all_their_banks_the_newer_stays_unknown():
 def test_a_resolution_decides_the_payment_that_banks_hold():
     word = Resolution(*KEY, 3, True, "eve", "the shop has delivered", 9)
     committed = Decision(0, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 6, 9)
-    assert decide_by_hand(word, {"SBI": HELD, "HDFC": HELD_TOO}) == committed
-    assert decide_by_hand(word, {"HDFC": HELD_TOO, "SBI": HELD}) == committed
-    declined = decide_by_hand(word._replace(commit=False), {"SBI": HELD})
+    assert heuristic_decision(word, {"SBI": HELD, "HDFC": HELD_TOO}) == committed
+    assert heuristic_decision(word, {"HDFC": HELD_TOO, "SBI": HELD}) == committed
+    declined = heuristic_decision(word._replace(commit=False), {"SBI": HELD})
     assert declined[2:5] == (PAYMENT._replace(payee=UNKNOWN_USER), Outcome.DECLINED, Reason.ABORTED_BY_BANK)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.ledger import Account, Ledger
-from nodes.core.models import Decide, Decision, Outcome, Payment, Prepare, Reason
+from nodes.core.models import Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
 from nodes.core.participant import Participant
 from nodes.recovery.rebuilding import Unrecoverable
 from nodes.recovery.replaying import replay
@@ -26,7 +26,7 @@ class Bank:
         disk = {"alice": Account("alice", "INR", balance_minor)}
         self.ledger = Ledger(disk.get)
         self.participant = Participant("HDFC", self.ledger)
-        self.participant.start_turn({}, 7)
+        self.participant.start_batch({}, 7)
         for each in messages:
             (self.participant.prepare if isinstance(each, Prepare) else self.participant.decide)(each)
         self.recorded = next(reversed(self.ledger.take_changes().entries), None)
@@ -40,11 +40,11 @@ class Bank:
 
 
 def commit(epoch=3):
-    return Decide(ID, "alice", epoch, commit=True)
+    return DecisionMessage(ID, "alice", epoch, commit=True)
 
 
 def abort(epoch=3):
-    return Decide(ID, "alice", epoch, commit=False)
+    return DecisionMessage(ID, "alice", epoch, commit=False)
 
 
 OLDER = ASKED._replace(epoch=2)

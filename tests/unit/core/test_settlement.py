@@ -1,6 +1,6 @@
 """Net positions: two banks must agree on what they owe each other."""
 
-from nodes.core.settlement import Clearing, find_imbalances, subtract, sum_paid_in
+from nodes.core.settlement import Clearing, check_positions, subtract, sum_paid_in
 
 SOUND = {
     "HDFC": {"INR": Clearing(1000, {"ICICI": 300, "SBI": -50})},
@@ -10,18 +10,18 @@ SOUND = {
 
 
 def test_books_that_mirror_each_other_balance():
-    assert find_imbalances(SOUND) == []
+    assert check_positions(SOUND) == []
     assert sum_paid_in(SOUND) == {"INR": 2000, "USD": 9}
 
 
 def test_a_payment_posted_at_only_one_bank_is_reported_with_its_amount():
     torn = SOUND | {"ICICI": {"INR": Clearing(500, {"HDFC": -290})}}
-    assert find_imbalances(torn) == ["HDFC and ICICI disagree by 10 INR on what they owe each other"]
+    assert check_positions(torn) == ["HDFC and ICICI disagree by 10 INR on what they owe each other"]
 
 
 def test_imbalances_that_cancel_out_in_the_total_are_found():
     torn = SOUND | {"ICICI": {"INR": Clearing(500, {"HDFC": -290, "SBI": -10})}}
-    assert len(find_imbalances(torn)) == 2
+    assert len(check_positions(torn)) == 2
 
 
 def test_imbalances_in_two_currencies_do_not_cancel_out():
@@ -29,7 +29,7 @@ def test_imbalances_in_two_currencies_do_not_cancel_out():
         "HDFC": {"INR": Clearing(0, {"SBI": 7}), "USD": Clearing(0, {"SBI": 3})},
         "SBI": {"INR": Clearing(0, {"HDFC": -3}), "USD": Clearing(0, {"HDFC": -7})},
     }
-    assert find_imbalances(torn) == [
+    assert check_positions(torn) == [
         f"HDFC and SBI disagree by 4 {currency} on what they owe each other" for currency in ("INR", "USD")
     ]
 

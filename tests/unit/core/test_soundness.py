@@ -3,9 +3,9 @@
 import pytest
 
 from interbank.money import AMOUNT_MAX
-from nodes.core import soundness
-from nodes.core.models import Decide, Prepare
-from nodes.core.soundness import EPOCH_MAX, Unsound, require_sound_keys, require_sound_prepares
+from nodes.core import validation as soundness
+from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys, validate_prepares
 
 ID = bytes(range(16))
 GOOD = Prepare(ID, "alice", 1, "ICICI", "bob", "HDFC", 100, "INR")
@@ -22,7 +22,7 @@ GOOD = Prepare(ID, "alice", 1, "ICICI", "bob", "HDFC", 100, "INR")
     ],
 )
 def test_valid_prepares_are_accepted(good):
-    require_sound_prepares("ICICI", [GOOD, good])
+    validate_prepares("ICICI", [GOOD, good])
 
 
 @pytest.mark.parametrize(
@@ -48,29 +48,29 @@ def test_valid_prepares_are_accepted(good):
 )
 def test_one_unsound_prepare_fails_its_message_every_time(wrong, field):
     for _ in range(2):
-        with pytest.raises(Unsound, match=f"^{field}"):
-            require_sound_prepares("ICICI", [GOOD, GOOD._replace(**wrong), GOOD])
+        with pytest.raises(ProtocolError, match=f"^{field}"):
+            validate_prepares("ICICI", [GOOD, GOOD._replace(**wrong), GOOD])
 
 
 @pytest.mark.parametrize(
     ("wrong", "field"), [({"payment_id": b"x"}, "payment_id"), ({"epoch": 2**64 - 1}, "epoch")]
 )
 def test_decisions_and_keys_are_checked_the_same_way(wrong, field):
-    good = Decide(ID, "alice", 7, commit=True)
-    require_sound_keys([good])
-    with pytest.raises(Unsound, match=f"^{field}"):
-        require_sound_keys([good, good._replace(**wrong)])
-    with pytest.raises(Unsound, match=f"^{field}"):
-        require_sound_keys([good._replace(**wrong)[:3]])
+    good = DecisionMessage(ID, "alice", 7, commit=True)
+    validate_keys([good])
+    with pytest.raises(ProtocolError, match=f"^{field}"):
+        validate_keys([good, good._replace(**wrong)])
+    with pytest.raises(ProtocolError, match=f"^{field}"):
+        validate_keys([good._replace(**wrong)[:3]])
 
 
 def test_an_empty_message_is_sound():
-    require_sound_prepares("ICICI", [])
-    require_sound_keys([])
+    validate_prepares("ICICI", [])
+    validate_keys([])
 
 
 def test_remembered_names_are_bounded(monkeypatch):
     monkeypatch.setattr(soundness, "_REMEMBERED_MAX", 3)
     for number in range(20):
-        require_sound_keys([(ID, f"user{number}", 1)])
+        validate_keys([(ID, f"user{number}", 1)])
     assert len(soundness._sound_users) <= 4

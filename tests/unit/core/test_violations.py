@@ -5,7 +5,7 @@ import pytest
 from interbank.money import PAYMENT_MAX
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.validation import Malformed, format_payment_id, parse_payment, parse_payment_id
+from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 GOOD = {
@@ -18,7 +18,7 @@ GOOD = {
 
 
 def violations(**changed) -> list[str]:
-    with pytest.raises(Malformed) as caught:
+    with pytest.raises(ValidationError) as caught:
         parse_payment(**{**GOOD, **changed})
     return [field for field, _ in caught.value.violations]
 
@@ -45,7 +45,7 @@ def test_a_well_formed_request_is_a_payment():
 )
 def test_a_payment_id_must_be_a_uuid_in_canonical_form(payment_id):
     assert violations(payment_id=payment_id) == ["payment_id"]
-    with pytest.raises(Malformed):
+    with pytest.raises(ValidationError):
         parse_payment_id(payment_id)
 
 

@@ -12,20 +12,20 @@ import pytest
 from interbank.v1 import bank_pb2 as pb
 from nodes.common import failpoints as crash_points
 from nodes.common.tasks import cancel_all
-from nodes.core.hash_chain import Head
-from nodes.core.models import Decide, Prepare
+from nodes.core.hash_chain import ChainHead
+from nodes.core.models import DecisionMessage, Prepare
 from nodes.gateway.banks import connection as bank_link
 from nodes.gateway.banks import stream as bank_stream
 from nodes.gateway.banks.stream import BankStream, Barrier, Batch, _messages
 from tests.support.silent_log import SILENT
 from tests.support.watching import until
 
-HEADS = [Head(number, number, bytes([number]) * 32) for number in range(9)]
-MARKER = Barrier(7, keeps_books=True)
+HEADS = [ChainHead(number, number, bytes([number]) * 32) for number in range(9)]
+MARKER = Barrier(7, retain_state=True)
 
 
 def batch(number, marker=None):
-    decide = Decide(bytes([number]) * 16, "alice", 1, commit=True)
+    decide = DecisionMessage(bytes([number]) * 16, "alice", 1, commit=True)
     prepare = Prepare(bytes([number + 100]) * 16, "alice", 1, "HDFC", "bob", "ICICI", 5, "INR")
     return Batch([prepare], [decide], HEADS[number]) if marker is None else Batch([], [], HEADS[number], marker)
 

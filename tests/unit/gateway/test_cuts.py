@@ -23,7 +23,7 @@ class FakeLink:
 
     def send(self, batch):
         self.cuts.append(batch.marker.cut)
-        self.keeps.append(batch.marker.keeps_books)
+        self.keeps.append(batch.marker.retain_state)
         self.is_marked.set()
 
 
@@ -39,11 +39,11 @@ class Taken:
         self.cuts = SnapshotManager(self.coordinator, self.store.chain, self.links, self._take_a_turn)
 
     def _take_a_turn(self):
-        asyncio.get_running_loop().call_soon(self.cuts.mark)
+        asyncio.get_running_loop().call_soon(self.cuts.send_barrier)
 
     def answer(self, *banks):
         for name in banks:
-            self.cuts.take_answer(name, cut_of(self.cuts.number, name))
+            self.cuts.acknowledge(name, cut_of(self.cuts.number, name))
 
     async def take_until_marked(self):
         """Start taking a cut; return its task once the markers are sent."""
@@ -68,7 +68,7 @@ async def test_a_cut_is_complete_once_every_bank_has_answered_its_marker(taken):
     taken.answer("HDFC")
     await asyncio.sleep(0)
     assert not taking.done()
-    taken.cuts.take_answer("SBI", cut_of(taken.cuts.number - 1, "SBI"))
+    taken.cuts.acknowledge("SBI", cut_of(taken.cuts.number - 1, "SBI"))
     await asyncio.sleep(0)
     assert not taking.done()
     taken.answer("SBI")
@@ -93,7 +93,7 @@ async def test_a_bank_that_answers_before_it_is_asked_does_not_complete_a_cut(ta
 async def test_a_cut_shows_the_moment_of_its_markers_whatever_is_decided_later(taken):
     head = taken.store.chain.head
     taking = await taken.take_until_marked()
-    taken.store.chain.append([], 0, acts=["something later"])
+    taken.store.chain.append([], 0, actions=["something later"])
     taken.answer(*BANKS)
     assert (await taking).head == head
 
@@ -101,7 +101,7 @@ async def test_a_cut_shows_the_moment_of_its_markers_whatever_is_decided_later(t
 async def test_a_bank_gets_no_marker_before_it_has_told_what_is_in_doubt(taken, monkeypatch):
     monkeypatch.setattr(cuts_module, "_BACK_WITHIN_S", 0)
     taken.coordinator.disconnect("HDFC")
-    with pytest.raises(SnapshotUnavailable, match="HDFC is away"):
+    with pytest.raises(SnapshotUnavailable, match="HDFC is unavailable"):
         await taken.cuts.take()
     assert taken.links["SBI"].cuts == []
 
@@ -139,7 +139,7 @@ async def test_a_bank_that_disconnects_is_awaited_and_gets_a_new_marker(taken):
     taking = await taken.take_until_marked()
     taken.answer("HDFC")
     taken.coordinator.disconnect("SBI")
-    taken.cuts.lose("SBI")
+    taken.cuts.bank_disconnected("SBI")
     taken.links["SBI"].is_marked.clear()
     await asyncio.sleep(0)
     taken.coordinator.connect("SBI", [], {})
@@ -186,6 +186,6 @@ async def test_there_is_no_cut_before_all_banks_have_registered(taken, monkeypat
 async def test_a_bank_may_disconnect_once_it_has_answered_its_marker(taken):
     taking = await taken.take_until_marked()
     taken.answer("SBI")
-    taken.cuts.lose("SBI")
+    taken.cuts.bank_disconnected("SBI")
     taken.answer("HDFC")
     assert (await taking).number == 1

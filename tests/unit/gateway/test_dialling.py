@@ -11,9 +11,9 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import first_to_end
-from nodes.core.hash_chain import Head
-from nodes.core.models import Decide
-from nodes.core.soundness import Unsound
+from nodes.core.hash_chain import ChainHead
+from nodes.core.models import DecisionMessage
+from nodes.core.validation import ProtocolError
 from nodes.gateway import __main__ as gateway_main
 from nodes.gateway.banks import connection as bank_link
 from nodes.gateway.banks import stream as bank_stream
@@ -29,12 +29,12 @@ class Gateway:
     """A gateway that ignores everything."""
 
     def __init__(self, heads=None):
-        self.heads = heads
+        self.divergence = heads
 
     def bank_connected(self, *_):
         pass
 
-    bank_said = bank_left = bank_connected
+    bank_responded = bank_disconnected = bank_connected
 
 
 class Line(BankConnection):
@@ -186,7 +186,7 @@ class Absurd(Refused):
     async def _hold_streams(self):
         with suppress(ConnectionError):
             await super()._hold_streams()
-        raise Unsound("it begins with nonsense")
+        raise ProtocolError("it begins with nonsense")
 
 
 @pytest.mark.parametrize("line", [Fickle, Absurd])
@@ -289,7 +289,7 @@ async def test_a_gateway_that_stops_closes_its_links_once_the_banks_have_its_dec
     monkeypatch.setattr(gateway_main, "_LAST_DECISIONS_WITHIN_S", 0.01 if is_silent else 20)
     line = Refused()
     stream = line._stream = BankStream(Channel(), lambda _: None, SILENT, list)
-    stream.send(Batch([], [Decide(bytes(16), "alice", 1, commit=True)], Head(1, 1, bytes(32))))
+    stream.send(Batch([], [DecisionMessage(bytes(16), "alice", 1, commit=True)], ChainHead(1, 1, bytes(32))))
     banks = gateway_main.Banks(SimpleNamespace(links={"HDFC": line}), None, SILENT, None)
     leaving = asyncio.create_task(banks.leave())
     if not is_silent:
@@ -366,7 +366,7 @@ async def test_a_stream_that_was_opening_when_its_bank_was_revoked_is_not_used(l
 async def test_a_stream_that_was_opening_when_banks_found_the_gateways_file_old_is_not_used(line, bank):
     dialling = asyncio.create_task(line.run())
     await asyncio.wait_for(bank._is_asked.wait(), 30)
-    line._gateway.heads.gateway_error = "its file is an old copy"
+    line._gateway.divergence.gateway_error = "its file is an old copy"
     await bank.let_open()
     await asyncio.wait_for(line.is_tried.wait(), 30)
     assert not line.is_connected

@@ -3,17 +3,17 @@
 import pytest
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.models import Decision, Outcome, Payment, Reason
-from nodes.core.soundness import Unsound
+from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import handshake as heads_module
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.wire.codec import head_from_proto, head_to_proto, key_to_proto
 
-LINK = Head(3, 30, b"h" * 32)
+LINK = ChainHead(3, 30, b"h" * 32)
 PAID = bytes(16), "alice", 1
-ASKED = Challenge(Heard("HDFC", LINK.number, LINK.hash), PAID)
+ASKED = Challenge(PeerCheckpoint("HDFC", LINK.number, LINK.hash), PAID)
 NOTHING = Challenge(None, None)
 
 
@@ -21,9 +21,9 @@ NOTHING = Challenge(None, None)
 def store(tmp_path):
     """Open a gateway's file with one decision, written after link 3 of HDFC was heard of."""
     store = GatewayStore.open(tmp_path / "gateway.db")
-    store.chain.hear("HDFC", LINK)
+    store.chain.add_checkpoint("HDFC", LINK)
     payment = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
-    store.write([Decision(1, 1, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)], [], 0)
+    store.commit([Decision(1, 1, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)], [], 0)
     yield store
     store.close()
 
@@ -54,26 +54,26 @@ def test_matching_heads_are_no_difference(store):
         (
             pb.CompareHeadsResponse(),
             "HDFC's",
-            "its chain was truncated: the gateway has heard of link 3, which is missing",
+            "its chain was truncated: the gateway has a checkpoint of entry 3, which is missing",
         ),
         (
             pb.CompareHeadsResponse(entry=head_to_proto(LINK._replace(hash=b"x" * 32))),
             "HDFC's",
-            "its chain was rewritten: link 3 is not the one that the gateway has heard of",
+            "its chain was rewritten: entry 3 does not match the checkpoint at the gateway",
         ),
         (
             pb.CompareHeadsResponse(
                 entry=head_to_proto(LINK), knows_committed=True, peer_checkpoint=heard(2, b"h" * 32)
             ),
             "its",
-            "its chain was truncated: HDFC has heard of link 2, which is missing",
+            "its chain was truncated: HDFC has a checkpoint of entry 2, which is missing",
         ),
         (
             pb.CompareHeadsResponse(
                 entry=head_to_proto(LINK), knows_committed=True, peer_checkpoint=heard(1, b"h" * 32)
             ),
             "its",
-            "its chain was rewritten: link 1 is not the one that HDFC has heard of",
+            "its chain was rewritten: entry 1 does not match the checkpoint at HDFC",
         ),
         (
             pb.CompareHeadsResponse(entry=head_to_proto(LINK)),
@@ -101,7 +101,7 @@ def test_the_gateway_deals_with_no_bank_once_two_have_found_its_file_old(store):
     heads = DivergenceCheck(store, give_up=told.append)
     accuses = pb.CompareHeadsResponse(peer_checkpoint=heard(9, b"h" * 32))
     for _ in range(2):
-        assert "ICICI has heard of link 9" in heads.check("ICICI", NOTHING, accuses)
+        assert "ICICI has a checkpoint of entry 9" in heads.check("ICICI", NOTHING, accuses)
     assert heads.check("SBI", NOTHING, pb.CompareHeadsResponse()) == ""
     assert told == []
     assert "`cluster recover gateway --reason WHY`" in heads.check("AXIS", NOTHING, accuses)
@@ -136,11 +136,11 @@ def test_a_bank_that_is_away_is_not_awaited_for_long(store, monkeypatch):
 
 def test_an_objection_that_names_an_impossible_payment_is_refused(store):
     nonsense = pb.CompareHeadsResponse(posted=key_to_proto((b"short", "alice", 1)))
-    with pytest.raises(Unsound, match="payment_id"):
+    with pytest.raises(ProtocolError, match="payment_id"):
         DivergenceCheck(store).check("ICICI", NOTHING, nonsense)
 
 
 @pytest.mark.parametrize("head", [heard(1, b"short"), heard(2**63, b"h" * 32), heard(1, b"")])
 def test_an_impossible_head_is_refused(head):
-    with pytest.raises(Unsound, match="head: must have a hash of 32 bytes"):
+    with pytest.raises(ProtocolError, match="head: must have a hash of 32 bytes"):
         head_from_proto(head)

@@ -36,7 +36,7 @@ def test_a_users_history_is_complete_and_in_order_also_after_restarts(seed, monk
     written: list[Decision] = []
     for _ in range(120):
         turn = list(decisions(random, len(written) + 1, random.choice([1, 3, 40])))
-        store.write(turn, [], 7)
+        store.commit(turn, [], 7)
         written += turn
         if random.random() < 0.1:
             store = GatewayStore(connection)  # a restart: what was in memory is gone
@@ -47,7 +47,7 @@ def test_a_users_history_is_complete_and_in_order_also_after_restarts(seed, monk
         )
         expected = [d for d in reversed(written) if d.sequence < before and concerns(d, user)]
         assert store.history(user, before, limit) == expected[:limit]
-    assert connection.execute("SELECT sequence FROM concern_until").get > 400
+    assert connection.execute("SELECT sequence FROM user_payment_progress").get > 400
 
 
 def test_the_part_in_memory_is_bounded_however_long_the_history(monkeypatch):

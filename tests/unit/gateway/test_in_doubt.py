@@ -7,7 +7,7 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import operator_pb2
-from nodes.core.heuristic import State
+from nodes.core.heuristic import TransactionState
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Payment
 from nodes.gateway.in_doubt import resolve_in_doubt
 from nodes.rpc.errors import RpcError
@@ -22,11 +22,11 @@ def key(epoch=2):
 class Bank:
     """A bank with the records that a test gives it."""
 
-    def __init__(self, accounts, records=((2, State.PREPARED),)):
+    def __init__(self, accounts, records=((2, TransactionState.PREPARED),)):
         debit, credit = accounts
         moved = {"debit_account": debit, "credit_account": credit, "amount_minor": 5, "currency": "INR"}
         self.records = [
-            pb.BankTransaction(key=key(epoch), state=state, **({} if state is State.ABORTED else moved))
+            pb.BankTransaction(key=key(epoch), state=state, **({} if state is TransactionState.ABORTED else moved))
             for epoch, state in records
         ]
 
@@ -65,17 +65,17 @@ async def resolve(links, bank):
 @pytest.mark.parametrize(
     ("records", "state"),
     [
-        ([(2, State.PREPARED)], State.PREPARED),
-        ([(1, State.ABORTED), (2, State.COMMITTED)], State.COMMITTED),
-        ([(1, State.ABORTED)], None),
-        ([(2, State.ABORTED)], State.ABORTED),
+        ([(2, TransactionState.PREPARED)], TransactionState.PREPARED),
+        ([(1, TransactionState.ABORTED), (2, TransactionState.COMMITTED)], TransactionState.COMMITTED),
+        ([(1, TransactionState.ABORTED)], None),
+        ([(2, TransactionState.ABORTED)], TransactionState.ABORTED),
     ],
 )
 async def test_the_other_banks_record_of_this_attempt_counts_whichever_side_holds_it(bank, other, records, state):
     links = {bank: Bank(ACCOUNTS[bank]), other: Bank(ACCOUNTS[other], records)}
     payment, banks = await resolve(links, bank)
-    assert banks == {bank: State.PREPARED, other: state}
-    is_payee_known = bank == "SBI" or state in (State.PREPARED, State.COMMITTED)
+    assert banks == {bank: TransactionState.PREPARED, other: state}
+    is_payee_known = bank == "SBI" or state in (TransactionState.PREPARED, TransactionState.COMMITTED)
     payee = "bob" if is_payee_known else UNKNOWN_USER
     assert payment == Payment(*KEY[:2], "HDFC", payee, "SBI", 5, "INR", LOST_MEMO)
 
@@ -94,7 +94,7 @@ async def test_nothing_is_resolved_while_an_involved_bank_cannot_be_asked(links,
     assert refused.value.code is grpc.StatusCode.UNAVAILABLE
 
 
-@pytest.mark.parametrize("records", [[], [(2, State.COMMITTED)], [(3, State.PREPARED)]])
+@pytest.mark.parametrize("records", [[], [(2, TransactionState.COMMITTED)], [(3, TransactionState.PREPARED)]])
 async def test_a_bank_can_only_resolve_what_it_holds_in_doubt(records):
     with pytest.raises(RpcError, match="HDFC does not hold this transaction in doubt"):
         await resolve({"HDFC": Bank(ACCOUNTS["HDFC"], records)}, "HDFC")

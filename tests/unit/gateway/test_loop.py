@@ -9,13 +9,13 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
-from nodes.core.authorization import Authority
+from nodes.core.authorization import PayerAuthorization
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Contradiction, Decide, Outcome, Payment, Reason, Vote, VoteKind
-from nodes.core.recovery import RECORDS_LOST
-from nodes.core.soundness import Unsound
+from nodes.core.models import Contradiction, DecisionMessage, Outcome, Payment, Reason, Vote, VoteKind
+from nodes.core.records import RECORDS_LOST
+from nodes.core.validation import ProtocolError
 from nodes.gateway import engine as loop_module
 from nodes.gateway import snapshots as cuts
 from nodes.gateway.api.payments import PaymentService
@@ -27,7 +27,7 @@ from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto
 from tests.support.memory_stores import make_gateway_store
 from tests.unit.gateway.callers import ALICE
 
-AUTHORITY = Authority("a token", 0, 0)
+AUTHORITY = PayerAuthorization("a token", 0, 0)
 WITHIN_S = 60
 CALLERS = 24
 PAYMENT = Payment(b"1" * 16, "alice", "HDFC", "bob", "ICICI", 1, "INR", "")
@@ -85,7 +85,7 @@ class Gateway:
 
     def compare(self, bank):
         """Let a bank say that it knows of nothing that is missing here."""
-        self.loop.heads.check(bank, Challenge(None, None), pb.CompareHeadsResponse())
+        self.loop.divergence.check(bank, Challenge(None, None), pb.CompareHeadsResponse())
 
     def _record(self, decisions):
         for decision in decisions:
@@ -95,7 +95,7 @@ class Gateway:
         said = pb.TransactResponse(
             votes=rows_to_proto(pb.Votes, votes), contradictions=map(contradiction_to_proto, contradictions)
         )
-        self.loop.bank_said(bank, said)
+        self.loop.bank_responded(bank, said)
 
     def hear_yes(self, *banks):
         for bank in banks:
@@ -132,7 +132,7 @@ async def test_what_a_bank_holds_is_aborted_only_once_no_bank_may_know_of_a_deci
     assert not any(batch.decides for batch in gateway.banks[0].batches)
     gateway.compare("AXIS")
     await gateway.loop.catch_up()
-    assert gateway.banks[0].batches[-1].decides == [Decide(*PAYMENT.key, 1, commit=False)]
+    assert gateway.banks[0].batches[-1].decides == [DecisionMessage(*PAYMENT.key, 1, commit=False)]
 
 
 @pytest.mark.parametrize("is_single", [True, False], ids=["a payment that came alone", "one of a batch"])
@@ -185,27 +185,27 @@ async def test_a_contradiction_is_reported_even_without_a_vote(gateway):
 
 
 async def test_a_contradiction_that_the_database_cannot_store_is_refused_before_a_turn(gateway):
-    with pytest.raises(Unsound, match="epoch"):
+    with pytest.raises(ProtocolError, match="epoch"):
         gateway.hear("HDFC", contradictions=[FOUND._replace(epoch=2**63)])
 
 
 async def test_any_bank_may_register_until_there_is_a_list_then_only_those_on_it(gateway):
-    assert gateway.loop.expects("AXIS")
-    gateway.loop.expect(["AXIS"])
-    assert [gateway.loop.expects(bank) for bank in ("AXIS", "HDFC", "YES")] == [True, True, False]
-    assert gateway.loop.awaited_banks() == {"AXIS"}
+    assert gateway.loop.is_allowed("AXIS")
+    gateway.loop.allow_banks(["AXIS"])
+    assert [gateway.loop.is_allowed(bank) for bank in ("AXIS", "HDFC", "YES")] == [True, True, False]
+    assert gateway.loop.unregistered_banks() == {"AXIS"}
 
 
 async def test_the_head_of_a_banks_chain_is_heard(gateway):
-    head = Head(3, 30, b"h" * 32)
-    gateway.loop.bank_said("HDFC", pb.TransactResponse(head=head_to_proto(head)))
-    assert gateway.store.chain.last_heard("HDFC") == Heard("HDFC", head.number, head.hash)
+    head = ChainHead(3, 30, b"h" * 32)
+    gateway.loop.bank_responded("HDFC", pb.TransactResponse(head=head_to_proto(head)))
+    assert gateway.store.chain.last_checkpoint("HDFC") == PeerCheckpoint("HDFC", head.number, head.hash)
 
 
 async def test_all_streams_end_when_the_gateways_file_turns_out_to_be_old(gateway):
     accuses = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
     for bank in ("HDFC", "ICICI"):
-        gateway.loop.heads.check(bank, Challenge(None, None), accuses)
+        gateway.loop.divergence.check(bank, Challenge(None, None), accuses)
     assert all("has heard of link 9" in bank.left_for for bank in gateway.banks)
 
 
@@ -222,18 +222,18 @@ async def test_a_turn_sends_prepares_to_some_banks_and_decisions_to_others(gatew
 
 async def test_the_markers_of_a_cut_follow_the_decisions_of_their_turn(gateway):
     await gateway.begin()
-    gateway.loop.cuts.begin(lambda *_: None, keeps_books=False)
+    gateway.loop.snapshots.begin(lambda *_: None, retain_state=False)
     gateway.hear_yes("HDFC", "ICICI")
     for bank in gateway.banks:
         await asyncio.wait_for(bank.is_marked.wait(), WITHIN_S)
     for bank in gateway.banks[:2]:
         assert [(len(batch.decides), bool(batch.marker)) for batch in bank.batches[-2:]] == [(1, False), (0, True)]
-    assert gateway.loop.cuts.head.last_sequence == 1
+    assert gateway.loop.snapshots.head.last_sequence == 1
 
 
 async def test_inquiries_wait_for_the_end_of_a_cut_which_ends_when_a_bank_disconnects(gateway, monkeypatch):
     monkeypatch.setattr(cuts, "_ANSWERS_WITHIN_S", 3600.0)
-    taking = asyncio.create_task(gateway.loop.cuts.take())
+    taking = asyncio.create_task(gateway.loop.snapshots.take())
     for bank in gateway.banks:
         await asyncio.wait_for(bank.is_marked.wait(), WITHIN_S)
     key = (*PAYMENT.key, 1)
@@ -243,7 +243,7 @@ async def test_inquiries_wait_for_the_end_of_a_cut_which_ends_when_a_bank_discon
     gateway.loop.begin([Begin(OTHER, lambda _: None, AUTHORITY)])
     await asyncio.wait_for(gateway.banks[2].is_asked.wait(), WITHIN_S)
     assert not any(each.done() for each in asking)
-    gateway.loop.bank_left("SBI")
+    gateway.loop.bank_disconnected("SBI")
     for answers in asking:
         assert [decide.commit for decide in await asyncio.wait_for(answers, WITHIN_S)] == [False]
     taking.cancel()
@@ -252,8 +252,8 @@ async def test_inquiries_wait_for_the_end_of_a_cut_which_ends_when_a_bank_discon
 async def test_resolutions_and_payments_that_need_one_survive_a_restart(gateway):
     settled = Resolution(b"s" * 16, "alice", 1, False, "eve", "restored", 5)
     lost = Contradiction(b"l" * 16, "alice", 1, "HDFC holds it for epoch 1", RECORDS_LOST)
-    gateway.store.write([], [], 0, [settled])
-    gateway.store.write([], [lost, FOUND], 5)
+    gateway.store.commit([], [], 0, [settled])
+    gateway.store.commit([], [lost, FOUND], 5)
     again = Gateway(gateway.store)
     assert again.coordinator.resolved == {settled.transaction: False}
     assert again.coordinator.unknown == {lost[:3]}

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import begin_chain
+from nodes.core.hash_chain import genesis_head
 from nodes.gateway import balance_monitor as money_check
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.snapshots import Snapshot, SnapshotUnavailable
@@ -19,7 +19,7 @@ def cut(hdfc_owes_icici, icici_owes_hdfc):
         )
         for bank, other, due in (("HDFC", "ICICI", hdfc_owes_icici), ("ICICI", "HDFC", icici_owes_hdfc))
     ]
-    return Snapshot(1, begin_chain("gateway"), banks)
+    return Snapshot(1, genesis_head("gateway"), banks)
 
 
 class FakeCuts:

@@ -37,7 +37,7 @@ async def service():
     )
     ended = Outcome.COMMITTED, Reason.NONE, 5, 6
     declined = Decision(5, 1, payment(5, "dave", "alice"), Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS, 5, 6)
-    store.write([*(Decision(number, 1, each, *ended) for number, each in enumerate(paid, 1)), declined], [], 0)
+    store.commit([*(Decision(number, 1, each, *ended) for number, each in enumerate(paid, 1)), declined], [], 0)
     coordinator = Coordinator(epoch=2, last_sequence=5, timeout_ms=1000)
     loop = PaymentEngine(coordinator, store, record=lambda _: None, report=lambda _: None)
     running = asyncio.create_task(loop.run())
@@ -71,7 +71,7 @@ async def test_a_bank_that_does_not_answer_delays_no_balance_at_others(service):
     answer = pb.GetBalanceResponse(balances=[balance])
     mute = SimpleNamespace(name="AXIS", balances=lambda _: asyncio.Event().wait())
     sound = SimpleNamespace(name="HDFC", balances=lambda _: asyncio.sleep(0, answer))
-    service._loop.links.update({each.name: each for each in (mute, sound)})
+    service._loop.connections.update({each.name: each for each in (mute, sound)})
     waiting = [
         asyncio.create_task(service.GetBalance(pb.GetBalanceRequest(bank=bank), Call()))
         for bank in ("AXIS", "") * 20
@@ -97,7 +97,7 @@ async def test_a_page_token_must_be_a_payment_of_the_users_own(service):
 
 async def test_a_request_for_anothers_payment_never_shows_ones_own_with_the_same_id(service):
     in_flight = payment(4, "alice", "carol")
-    service._loop.coordinator.open[in_flight.key] = SimpleNamespace(payment=in_flight, created_at_us=5)
+    service._loop.coordinator.in_flight[in_flight.key] = SimpleNamespace(payment=in_flight, created_at_us=5)
     request = pb.GetPaymentRequest(payment_id=str(UUID(int=4)))
     assert (await service.GetPayment(request, None)).payment.outcome == pb.OUTCOME_PENDING
     request.payer = "dave"

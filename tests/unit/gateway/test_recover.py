@@ -5,13 +5,13 @@ import shutil
 import pytest
 
 from nodes.bank import batch as bank_turn
-from nodes.core.coordinator import Contradicted, Coordinator, Decided, Differs
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.coordinator import Coordinator, Decided, IdempotencyConflict, RecordConflict
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Ledger
-from nodes.core.models import Decide, Outcome, Payment, Reason
+from nodes.core.models import DecisionMessage, Outcome, Payment, Reason
 from nodes.core.participant import Participant
-from nodes.core.records import Told
+from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.recovery.gateway import main, recover
 from nodes.recovery.rebuilding import Unrecoverable
@@ -58,9 +58,9 @@ def ask(store, payment_id, amount_minor, memo="rent"):
     coordinator = Coordinator(epoch=store.begin_epoch(), last_sequence=store.last_sequence(), timeout_ms=1000)
     for name in BANKS:
         coordinator.connect(name, [], {})
-    coordinator.recall_unknown(store.contradictions())
+    coordinator.restore_unresolved(store.contradictions())
     payment = Payment(payment_id.bytes, "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", memo)
-    coordinator.begin(payment, "client", store.find_decisions([payment.key]).get(payment.key))
+    coordinator.begin(payment, "client", store.load_decisions([payment.key]).get(payment.key))
     [(_, answer)] = coordinator.take_effects().answers
     return answer
 
@@ -86,16 +86,19 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
         answer = ask(store, payment_id, amount_minor, "" if is_old and payment_id == cluster.first else "rent")
         assert isinstance(answer, Decided)
         assert (answer.decision.outcome, answer.replayed) == (Outcome.COMMITTED, True)
-        assert ask(store, payment_id, 5) == Differs("amount_minor")
+        assert ask(store, payment_id, 5) == IdempotencyConflict("amount_minor")
     assert ask(store, cluster.refused, 99_999).decision[3:5] == (Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)
-    assert isinstance(ask(store, cluster.lost, 9), Contradicted)
+    assert isinstance(ask(store, cluster.lost, 9), RecordConflict)
     store.close()
 
 
 @pytest.mark.parametrize(
     ("made_up", "said"),
     [
-        (f"UPDATE heard SET number = {2**56} WHERE link = (SELECT max(link) FROM heard)", "link"),
+        (
+            f"UPDATE peer_checkpoint SET number = {2**56} WHERE link = (SELECT max(link) FROM peer_checkpoint)",
+            "link",
+        ),
         (f"UPDATE journal SET epoch = {2**56} WHERE payment_id IS NOT NULL", "epoch"),
     ],
 )
@@ -125,9 +128,13 @@ def test_a_resolution_after_the_recovery_is_final_for_the_payer_too(cluster, tmp
     again = PaperCluster(tmp_path)
     half = cluster.half.bytes, "alice", 1
     held = cluster.lost.bytes, "alice", 1
-    recorded = again.gateway.find_decisions([held[:2], half[:2]])
-    assert again.coordinator.answer_inquiry("HDFC", [held, half], recorded) == [Decide(*half, commit=True)]
-    assert again.coordinator.judge(held, None).said.startswith("the gateway's records of epoch 1 were lost")
+    recorded = again.gateway.load_decisions([held[:2], half[:2]])
+    assert again.coordinator.answer_inquiry("HDFC", [held, half], recorded) == [
+        DecisionMessage(*half, commit=True)
+    ]
+    assert again.coordinator.in_doubt_status(held, None).explanation.startswith(
+        "the gateway's records of epoch 1 were lost"
+    )
     again.settle(cluster.lost, commit=commit)
     again.stop()
 
@@ -137,7 +144,7 @@ def test_a_resolution_after_the_recovery_is_final_for_the_payer_too(cluster, tmp
     answer = ask(store, cluster.lost, 9)
     assert isinstance(answer, Decided)
     assert (answer.decision.is_committed, answer.replayed) == (commit, True)
-    assert ask(store, cluster.lost, 5) == Differs("amount_minor")
+    assert ask(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
     assert store.history("alice", 99, 1) == [answer.decision]
     assert store.history("bob", 99, 1)[0].payment.payment_id == (cluster.lost if commit else cluster.half).bytes
     store.close()
@@ -150,7 +157,7 @@ def test_a_resolution_against_what_the_payer_was_told_is_reported_but_fails_no_a
     again = PaperCluster(tmp_path)
     again.settle(cluster.lost, commit=False)
     again.stop()
-    told = Told((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
+    told = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
     report = cluster.audit((told,))
     assert report.findings == []
     assert [found.said for found in report.alarms] == ["was told committed; on record: declined"]
@@ -161,17 +168,17 @@ def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(clus
     run(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     [recovery] = store.recoveries()
-    assert recovery.link > max(told.number for told in recovery.given_up().values())
+    assert recovery.link > max(told.number for told in recovery.superseded().values())
     assert store.chain.head.number > recovery.link
-    assert store.chain.find_breaks(whole=True) == []
+    assert store.chain.check_links(whole=True) == []
 
     def explain(bank, told):
         return check_gateway_checkpoint(store.chain, [recovery], bank, told)
 
-    for bank, told in recovery.given_up().items():
+    for bank, told in recovery.superseded().items():
         assert explain("other", told)
         assert explain(bank, told) == ""
-        assert explain(bank, told._replace(hash=bytes(32))).startswith(f"{bank} has heard of link")
+        assert explain(bank, told._replace(hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
         assert "was truncated" in explain(bank, told._replace(number=store.chain.head.number + 1))
         link = store.chain.head_at(recovery.link)
         assert explain(bank, told._replace(number=link.number, hash=link.hash)) == ""
@@ -182,7 +189,7 @@ def test_the_recovered_file_knows_the_newest_link_of_each_bank(cluster):
     cluster.paths["gateway"].unlink()
     run(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
-    heard = {name: store.chain.last_heard(name).number for name in BANKS}
+    heard = {name: store.chain.last_checkpoint(name).number for name in BANKS}
     store.close()
     for name in BANKS:
         books = BankStore.open(cluster.paths[name], name)
@@ -226,7 +233,7 @@ def test_a_payment_declined_before_any_bank_had_heard_of_it_is_no_finding_after_
     cluster.pay()
     unheard = cluster.pay(5, payer_bank="HDFC", away="HDFC")
     cluster.stop()
-    told = Told((unheard.bytes, "alice"), "alice@HDFC", "bob@HDFC", 5, "INR", Outcome.DECLINED)
+    told = ClientReceipt((unheard.bytes, "alice"), "alice@HDFC", "bob@HDFC", 5, "INR", Outcome.DECLINED)
     cluster.paths["gateway"].unlink()
     run(cluster)
     assert cluster.audit((told,)).findings == []
@@ -270,13 +277,15 @@ def test_an_old_head_that_a_bank_heard_late_is_not_taken_for_the_newest(cluster)
     late = store.chain.head_at(1)
     store.close()
     hdfc = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    hdfc.chain.hear("gateway", late)
+    hdfc.chain.add_checkpoint("gateway", late)
     hdfc.close()
     cluster.paths["gateway"].unlink()
     run(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     assert (
-        check_gateway_checkpoint(store.chain, store.recoveries(), "HDFC", Heard("gateway", late.number, late.hash))
+        check_gateway_checkpoint(
+            store.chain, store.recoveries(), "HDFC", PeerCheckpoint("gateway", late.number, late.hash)
+        )
         == ""
     )
     store.close()
@@ -290,7 +299,7 @@ def test_heads_heard_since_the_recovery_are_checked_from_its_own_link_on(cluster
     store.close()
     before = findings(cluster)
     hdfc = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    hdfc.chain.hear("gateway", Head(recovery.link, 0, bytes(32)))
+    hdfc.chain.add_checkpoint("gateway", ChainHead(recovery.link, 0, bytes(32)))
     hdfc.chain.append([], 10**12)
     hdfc.close()
     said = f"its chain was rewritten: link {recovery.link} is not the one that HDFC has heard of"
@@ -314,14 +323,14 @@ def test_an_earlier_commit_by_hand_without_a_decision_is_no_fault(cluster):
     run(cluster)
     word = Resolution(cluster.lost.bytes, "alice", 1, True, "eve", "the shop has delivered", 5)
     store = GatewayStore.open(cluster.paths["gateway"])
-    store.write([], [], 5, [word])
+    store.commit([], [], 5, [word])
     store.close()
     in_transit = cluster.audit().money["INR"].in_transit
     for bank, change in (("ICICI", 9), ("HDFC", 0)):
         books = BankStore.open(cluster.paths[bank], bank)
-        participant = Participant(bank, Ledger(books.find_account, books.holds()))
+        participant = Participant(bank, Ledger(books.load_account, books.holds()))
         bank_turn.process_batch(
-            participant, books, [bank_turn.Received([], [Decide(*word[:3], commit=True)], None)], 7
+            participant, books, [bank_turn.Received([], [], [DecisionMessage(*word[:3], commit=True)], None)], 7
         )
         books.close()
         report = cluster.audit()
@@ -415,7 +424,7 @@ def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
     [first] = store.decisions_since(0)
     payment = first.payment._replace(payment_id=cluster.second.bytes, amount_minor=7)
     declined = first._replace(sequence=2, payment=payment, outcome=Outcome.DECLINED)
-    store.write([declined], [], 0)
+    store.commit([declined], [], 0)
     store.close()
     with pytest.raises(Unrecoverable, match=r"contradict each other: .* the gateway's decision is: declined"):
         run(cluster)

@@ -41,7 +41,7 @@ class Gateway:
     def note(self, *_, **__):
         pass
 
-    def find_decisions(self, _):
+    def load_decisions(self, _):
         return self.recorded
 
     async def inquire(self, *_):
@@ -97,10 +97,10 @@ async def test_a_bank_may_keep_asking_even_after_a_refusal(monkeypatch):
 
 
 async def test_a_bank_learns_nothing_about_payments_between_others(gateway):
-    gateway.coordinator.open[PAYMENT.key] = SimpleNamespace(payment=PAYMENT)
+    gateway.coordinator.in_flight[PAYMENT.key] = SimpleNamespace(payment=PAYMENT)
     assert [await gateway.ask(bank, EPOCH) for bank in ("HDFC", "SBI")] == [CODE.PERMISSION_DENIED, CODE.OK]
     assert await gateway.ask("HDFC", EPOCH - 1) is CODE.OK, "it may hold an older try, which is over"
-    gateway.coordinator.open.clear()
+    gateway.coordinator.in_flight.clear()
     gateway.recorded[PAYMENT.key] = Decision(1, EPOCH, PAYMENT, Outcome.COMMITTED, Reason.NONE, 5, 6)
     assert [await gateway.ask(bank, EPOCH) for bank in ("HDFC", "SBI")] == [CODE.PERMISSION_DENIED, CODE.OK]
     rebuilt = PAYMENT._replace(payee=UNKNOWN_USER, payee_bank="ICICI")

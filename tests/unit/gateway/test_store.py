@@ -5,11 +5,10 @@ from collections import Counter
 import apsw
 import pytest
 
-from nodes.core.hash_chain import Head, Heard
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, Payment, Reason
-from nodes.core.recovery import Recovery
-from nodes.recovery.rebuilding import Rebuilt
+from nodes.core.records import RebuiltRecords, Recovery
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
@@ -42,7 +41,7 @@ def test_each_start_begins_a_new_epoch(tmp_path):
 def test_decisions_survive_a_restart(store, tmp_path):
     decisions = [decision(1), decision(2, Outcome.DECLINED)]
     store.begin_epoch()
-    store.write(decisions, [], 0)
+    store.commit(decisions, [], 0)
     store.close()
     again = GatewayStore.open(tmp_path / "gateway.db")
     assert list(again.decisions_since(0)) == decisions
@@ -52,34 +51,34 @@ def test_decisions_survive_a_restart(store, tmp_path):
 
 
 def test_a_second_decision_on_a_payment_is_refused_with_its_whole_turn(store):
-    store.write([decision(1)], [], 0)
+    store.commit([decision(1)], [], 0)
     second = decision(2, Outcome.DECLINED, payment_id=bytes([1]) * 16)
     with pytest.raises(apsw.ConstraintError):
-        store.write([decision(3), second], [], 0)
+        store.commit([decision(3), second], [], 0)
     store._execute("ROLLBACK")
-    assert store.find_decisions([second.payment.key, decision(3).payment.key]) == {second.payment.key: decision(1)}
+    assert store.load_decisions([second.payment.key, decision(3).payment.key]) == {second.payment.key: decision(1)}
 
 
 @pytest.mark.parametrize("statement", ["UPDATE decision SET outcome = 3", "DELETE FROM decision"])
 def test_the_database_itself_refuses_to_change_a_decision(store, statement):
-    store.write([decision(1)], [], 0)
+    store.commit([decision(1)], [], 0)
     with pytest.raises(apsw.ConstraintError, match="written once"):
         store._execute(statement)
 
 
 def test_two_users_may_use_the_same_payment_id(store):
     mine, theirs = decision(1), decision(2, payer="carol", payment_id=bytes([1]) * 16)
-    store.write([mine, theirs], [], 0)
-    assert store.find_decisions([theirs.payment.key]) == {theirs.payment.key: theirs}
+    store.commit([mine, theirs], [], 0)
+    assert store.load_decisions([theirs.payment.key]) == {theirs.payment.key: theirs}
     assert store.decisions_of(bytes([1]) * 16) == [mine, theirs]
 
 
 def test_no_query_for_a_payment_or_its_user_scans_a_table(store):
-    store.write([decision(n) for n in range(1, 8)], [], 0)
+    store.commit([decision(n) for n in range(1, 8)], [], 0)
 
     def work():
-        store.write([decision(8), decision(9, Outcome.DECLINED)], [Contradiction(b"x" * 16, "a", 1, "b", "c")], 0)
-        assert store.find_decisions([decision(n).payment.key for n in range(1, 10)])
+        store.commit([decision(8), decision(9, Outcome.DECLINED)], [Contradiction(b"x" * 16, "a", 1, "b", "c")], 0)
+        assert store.load_decisions([decision(n).payment.key for n in range(1, 10)])
         assert store.decisions_of(decision(3).payment.payment_id)
         assert store.history("alice", 2**63 - 1, 3)
         assert store.history("bob", 2**63 - 1, 3)
@@ -87,27 +86,27 @@ def test_no_query_for_a_payment_or_its_user_scans_a_table(store):
         GatewayStore(store._connection)
 
     assert find_scans(store._connection, work) == [
-        "UPDATE tally SET committed = committed + ?, declined = declined + ?"
+        "UPDATE counters SET committed = committed + ?, declined = declined + ?"
     ]
 
 
 def test_decisions_are_found_whether_or_not_their_ids_come_in_order(store):
     newest, older, newer = decision(7), decision(3), decision(9)
-    store.write([newest, older], [], 0)
+    store.commit([newest, older], [], 0)
     keys = [newest.payment.key, older.payment.key, newer.payment.key]
-    assert set(store.find_decisions(keys)) == set(keys[:2])
-    assert set(GatewayStore(store._connection).find_decisions(keys)) == set(keys[:2])
+    assert set(store.load_decisions(keys)) == set(keys[:2])
+    assert set(GatewayStore(store._connection).load_decisions(keys)) == set(keys[:2])
 
 
 RESOLVED = Resolution(b"x" * 16, "alice", 9, True, "eve", "restored", 5)
 
 
 def test_resolutions_are_kept_and_written_once(store):
-    store.write([], [], 0, [RESOLVED])
+    store.commit([], [], 0, [RESOLVED])
     assert store.resolutions() == [(1, RESOLVED)]
-    assert store.chain.find_breaks(whole=True) == []
+    assert store.chain.check_links(whole=True) == []
     with pytest.raises(apsw.ConstraintError):
-        store.write([], [], 0, [RESOLVED._replace(commit=False)])
+        store.commit([], [], 0, [RESOLVED._replace(commit=False)])
     for statement in ("UPDATE resolution SET is_commit = 0", "DELETE FROM resolution"):
         with pytest.raises(apsw.ConstraintError, match="written once"):
             store._execute(statement)
@@ -115,7 +114,7 @@ def test_resolutions_are_kept_and_written_once(store):
 
 def test_a_transaction_is_committed_by_its_own_decision_or_resolution_only(store):
     aborted = RESOLVED._replace(payer="carol", commit=False)
-    store.write([decision(1), decision(2, Outcome.DECLINED)], [], 0, [RESOLVED, aborted])
+    store.commit([decision(1), decision(2, Outcome.DECLINED)], [], 0, [RESOLVED, aborted])
     one, two = bytes([1]) * 16, bytes([2]) * 16
     asked = [(one, "alice", 1), (one, "alice", 0), (one, "alice", 2), (two, "alice", 1)]
     asked += [RESOLVED.transaction, aborted.transaction, (RESOLVED.payment_id, "alice", 8)]
@@ -138,7 +137,7 @@ def test_a_transaction_is_committed_by_its_own_decision_or_resolution_only(store
 def test_a_file_with_an_altered_missing_or_planted_resolution_is_not_opened(tmp_path, statement, said):
     path = tmp_path / "gateway.db"
     store = GatewayStore.open(path)
-    store.write([], [], 0, [RESOLVED])
+    store.commit([], [], 0, [RESOLVED])
     store.close()
     alter(path, statement)
     with pytest.raises(TamperDetected, match=said):
@@ -148,13 +147,13 @@ def test_a_file_with_an_altered_missing_or_planted_resolution_is_not_opened(tmp_
 def test_the_chain_continues_after_a_resolution(tmp_path):
     store = GatewayStore.open(tmp_path / "gateway.db")
     store.begin_epoch()
-    store.write([decision(1)], [], 0)
-    store.write([], [], 0, [RESOLVED])
-    store.write([decision(2)], [], 0)
+    store.commit([decision(1)], [], 0)
+    store.commit([], [], 0, [RESOLVED])
+    store.commit([decision(2)], [], 0)
     store.close()
     store = GatewayStore.open(tmp_path / "gateway.db")
     assert store.chain.head[:2] == (3, 2)
-    assert store.chain.find_breaks(whole=True) == []
+    assert store.chain.check_links(whole=True) == []
     store.close()
 
 
@@ -164,10 +163,10 @@ def test_a_recovery_writes_every_decision_and_never_lowers_the_epoch(store, monk
     for _ in range(3):
         store.begin_epoch()
     made = [decision(sequence) for sequence in range(1, count + 1)]
-    store.recover(Recovery(7, 0, "eve", "disk lost", 5, "[]"), Rebuilt(made, Counter(), [], 1))
+    store.recover(Recovery(7, 0, "eve", "disk lost", 5, "[]"), RebuiltRecords(made, Counter(), [], 1))
     assert list(store.decisions_since(0)) == made
     assert store.epoch() == 3
-    assert store.find_alterations() == []
+    assert store.check_tampering() == []
 
 
 OF_BEFORE = """
@@ -187,36 +186,36 @@ PRAGMA user_version = 7;
 
 def test_a_recovery_in_a_file_of_the_previous_release_counts_as_the_gateways(store, tmp_path):
     made = Recovery(7, 0, "eve", "disk lost", 5, "[]")
-    store.recover(made, Rebuilt([], Counter(), [], 1))
+    store.recover(made, RebuiltRecords([], Counter(), [], 1))
     store._execute(OF_BEFORE)
     store.close()
     again = GatewayStore.open(tmp_path / "gateway.db")
     assert again.recoveries() == [made]
-    assert again.chain.find_breaks(whole=True) == []
+    assert again.chain.check_links(whole=True) == []
     with pytest.raises(apsw.ConstraintError, match="a recovery is written once"):
         again._execute("DELETE FROM recovery")
     again.close()
 
 
 def test_a_recovered_bank_is_heard_of_from_its_newest_link_on(store):
-    older, newer = Head(9, 90, b"a" * 32), Head(3, 30, b"b" * 32)
-    store.chain.hear("HDFC", older)
-    store.write([decision(1)], [], 0)
-    store.accept_bank("eve", "disk lost", "HDFC", newer, 10**7)
+    older, newer = ChainHead(9, 90, b"a" * 32), ChainHead(3, 30, b"b" * 32)
+    store.chain.add_checkpoint("HDFC", older)
+    store.commit([decision(1)], [], 0)
+    store.record_bank_recovery("eve", "disk lost", "HDFC", newer, 10**7)
     [recovery] = store.recoveries()
-    assert recovery.given_up() == {"HDFC": Heard("HDFC", 9, older.hash)}
+    assert recovery.superseded() == {"HDFC": PeerCheckpoint("HDFC", 9, older.hash)}
     assert (recovery.node, recovery.link, recovery.follows) == ("HDFC", 2, 1)
-    assert store.chain.heard_with(1, 2) == [(2, Heard("HDFC", 3, newer.hash))]
-    assert store.chain.find_breaks(whole=True) == []
+    assert store.chain.checkpoints_between(1, 2) == [(2, PeerCheckpoint("HDFC", 3, newer.hash))]
+    assert store.chain.check_links(whole=True) == []
 
 
 def test_a_contradiction_is_kept_once_whatever_else_was_on_record(store):
     found = Contradiction(b"x" * 16, "alice", 9, "HDFC holds it", "epoch 1")
     for epoch in range(1, 4):
-        store.write([], [found._replace(recorded=f"epoch {epoch}")], 5)
+        store.commit([], [found._replace(recorded=f"epoch {epoch}")], 5)
     assert store.contradictions() == [found]
     other = found._replace(said="ICICI holds it")
-    store.write([], [found, other], 5)
+    store.commit([], [found, other], 5)
     assert store.contradictions() == [found, other]
 
 
@@ -239,17 +238,17 @@ ALTERATIONS = [
     ),
     (
         "the end is cut off",
-        "DELETE FROM decision WHERE sequence = 3; DELETE FROM link WHERE number = 2",
+        "DELETE FROM decision WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2",
         "3 decisions were counted, but the newest is number 2",
     ),
-    ("a count", "UPDATE tally SET declined = 0", "2 decisions were counted, but the newest is number 3"),
+    ("a count", "UPDATE counters SET declined = 0", "2 decisions were counted, but the newest is number 3"),
     ("the epoch", "UPDATE epoch SET number = 0", "the newest decision is of epoch 1, which has not begun"),
     ("the epoch, upwards", f"UPDATE epoch SET number = {2**63 - 1}", "is impossibly high"),
     ("the epoch is gone", "DELETE FROM epoch", "its table epoch has 0 rows, not one"),
-    ("a second count", "INSERT INTO tally VALUES (2, 1)", "its table tally has 2 rows, not one"),
+    ("a second count", "INSERT INTO counters VALUES (2, 1)", "its table counters has 2 rows, not one"),
     (
         "how far histories are on disk",
-        "UPDATE concern_until SET sequence = 3",
+        "UPDATE user_payment_progress SET sequence = 3",
         "the index of users' histories is incomplete",
     ),
     ("an index", "DROP INDEX decision_by_payment", "its schema lacks decision_by_payment"),
@@ -265,8 +264,8 @@ ALTERATIONS = [
 @pytest.mark.parametrize(("statement", "found"), [a[1:] for a in ALTERATIONS], ids=[a[0] for a in ALTERATIONS])
 def test_a_file_altered_by_hand_is_not_opened(store, tmp_path, statement, found):
     store.begin_epoch()
-    store.write([decision(1), decision(2, Outcome.DECLINED)], [], 0)
-    store.write([decision(3)], [], 0)
+    store.commit([decision(1), decision(2, Outcome.DECLINED)], [], 0)
+    store.commit([decision(3)], [], 0)
     store.close()
     GatewayStore.open(tmp_path / "gateway.db").close()
     alter(tmp_path / "gateway.db", statement)
@@ -279,7 +278,7 @@ def test_a_file_altered_by_hand_is_not_opened(store, tmp_path, statement, found)
 def test_a_file_with_a_damaged_index_is_not_opened(store, tmp_path, monkeypatch, is_large):
     """Otherwise a payment would be carried out again when its client repeats it."""
     store.begin_epoch()
-    store.write([decision(1), decision(2)], [], 0)
+    store.commit([decision(1), decision(2)], [], 0)
     store.close()
     if is_large:
         monkeypatch.setattr("nodes.storage.sqlite.integrity._CHECKED_PAGES", 0)
@@ -295,7 +294,7 @@ def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(store):
     paid = decision(1)
     refused = decision(2, Outcome.DECLINED)
     refused = refused._replace(payment=refused.payment._replace(payee_bank="SBI"))
-    store.write([paid, refused], [], 0)
+    store.commit([paid, refused], [], 0)
     assert {paid.payment.payer_bank, paid.payment.payee_bank} == {"HDFC", "ICICI"}
     assert store.forget_banks(["AXIS"]) == ["SBI"]
     assert list(store.banks()) == ["AXIS", "HDFC", "ICICI"]

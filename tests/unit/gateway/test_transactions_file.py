@@ -43,7 +43,7 @@ def decisions(*sequences):
 def opened(path, store, *new):
     file = TransactionLog(path, store)
     if new:
-        store.write(decisions(*new), [], 0)
+        store.commit(decisions(*new), [], 0)
         file.append(decisions(*new))
     file.close()
     return [json.loads(line)["sequence"] for line in path.read_text().splitlines()]
@@ -74,7 +74,7 @@ def test_a_lost_file_is_written_again(path, store):
 
 def test_missing_lines_are_added(path, store):
     opened(path, store, 1)
-    store.write(decisions(2, 3), [], 0)
+    store.commit(decisions(2, 3), [], 0)
     assert opened(path, store) == [1, 2, 3]
 
 
@@ -83,7 +83,7 @@ def test_a_torn_end_is_cut_off_and_completed(path, store, torn):
     opened(path, store, 1, 2)
     with path.open("ab") as file:
         file.write(torn)
-    store.write(decisions(3), [], 0)
+    store.commit(decisions(3), [], 0)
     assert opened(path, store) == [1, 2, 3]
 
 
@@ -97,7 +97,7 @@ def test_repairing_a_torn_end_keeps_the_rest_of_a_long_file(path, store, monkeyp
 
 def test_missing_lines_are_written_once_however_many_there_are(path, store, monkeypatch):
     monkeypatch.setattr(transactions_file, "_CHUNK_LINES", 2)
-    store.write(decisions(1, 2, 3, 4, 5), [], 0)
+    store.commit(decisions(1, 2, 3, 4, 5), [], 0)
     assert opened(path, store) == [1, 2, 3, 4, 5]
 
 
@@ -138,7 +138,7 @@ def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, sto
     monkeypatch.setattr(transactions_file, "_LOOK_EVERY_S", 0.0)
     file = TransactionLog(path, store)
     for sequence in (1, 2, 3, 4):
-        store.write(decisions(sequence), [], 0)
+        store.commit(decisions(sequence), [], 0)
         limit = path.stat().st_size + 100 if sequence in (2, 3) else resource.RLIM_INFINITY
         with file_size_limit(limit):  # there is room for half a line
             file.append(decisions(sequence))
@@ -151,14 +151,14 @@ def test_a_file_that_is_removed_or_moved_while_it_is_used_is_written_again(path,
     monkeypatch.setattr(transactions_file, "_LOOK_EVERY_S", 0.0)
     file = TransactionLog(path, store)
     for sequence, take_away in ((1, path.unlink), (2, lambda: path.rename(path.with_suffix(".old"))), (3, str)):
-        store.write(decisions(sequence), [], 0)
+        store.commit(decisions(sequence), [], 0)
         file.append(decisions(sequence))
         assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [
             *range(1, sequence + 1)
         ]
         take_away()
     path.parent.rename(path.parent.with_name("moved"))
-    store.write(decisions(4), [], 0)
+    store.commit(decisions(4), [], 0)
     file.append(decisions(4))
     file.close()
     assert (file.error, path.exists()) == ("", False)

@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.coordinator import Coordinator
-from nodes.core.heuristic import Resolution, State
+from nodes.core.heuristic import Resolution, TransactionState
 from nodes.core.models import LOST_MEMO, Contradiction, Decision, Outcome, Payment, Reason, Vote, VoteKind
 from nodes.gateway.batch import Begin, Connected, Now, Resolve, Voted, process_batch
 from tests.support.memory_stores import make_gateway_store
@@ -30,7 +30,7 @@ class Gateway:
 
     def resolve(self, commit, transaction):
         word = Resolution(*transaction, commit, "eve", "restored", 5)
-        banks = dict.fromkeys(PAYMENT.banks, State.PREPARED)
+        banks = dict.fromkeys(PAYMENT.banks, TransactionState.PREPARED)
         [(_, objection)] = self.turn(Resolve(word, settled(word), banks, lambda _: None)).objections
         return objection
 
@@ -55,7 +55,7 @@ def test_a_contradiction_is_recorded_before_it_is_reported_even_without_a_decisi
 def test_votes_count_even_beside_a_contradiction_of_another_payment(gateway):
     gateway.turn(Begin(PAYMENT, "caller"))
     gateway.turn(Voted("HDFC", [YES], [FOUND]), Voted("ICICI", [YES], []))
-    assert gateway.store.find_decisions([PAYMENT.key])[PAYMENT.key].outcome is Outcome.COMMITTED
+    assert gateway.store.load_decisions([PAYMENT.key])[PAYMENT.key].outcome is Outcome.COMMITTED
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -64,10 +64,10 @@ def test_a_resolution_is_recorded_with_its_decision_before_it_is_announced(gatew
     assert gateway.resolve(commit, (b"x" * 16, "alice", 9)) == ""
     [(_, word)] = gateway.store.resolutions()
     assert word.commit is commit
-    assert gateway.store.find_decisions([(b"x" * 16, "alice")]) == {
+    assert gateway.store.load_decisions([(b"x" * 16, "alice")]) == {
         (b"x" * 16, "alice"): settled(word)._replace(sequence=2)
     }
-    assert gateway.store.find_alterations() == []
+    assert gateway.store.check_tampering() == []
 
 
 def test_a_resolution_is_recorded_even_if_the_payment_has_a_decision_already(gateway):

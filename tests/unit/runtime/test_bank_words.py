@@ -4,7 +4,7 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
-from nodes.core.soundness import Unsound
+from nodes.core.validation import ProtocolError
 from nodes.wire.validation import (
     validate_balances,
     validate_bank_snapshot,
@@ -98,5 +98,5 @@ def test_what_a_bank_says_about_itself_is_believed(demand, said):
 
 @pytest.mark.parametrize(("demand", "said"), BAD)
 def test_what_it_says_about_others_or_with_impossible_values_is_refused(demand, said):
-    with pytest.raises(Unsound):
+    with pytest.raises(ProtocolError):
         demand(*said)

@@ -5,12 +5,12 @@ import time
 import apsw
 import pytest
 
-from nodes.core.hash_chain import Head, begin_chain
+from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.storage.sqlite import chain_table
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 
 NOTES = CHAIN_SCHEMA + "CREATE TABLE note (sequence INTEGER PRIMARY KEY, id BLOB, said TEXT, at INTEGER) STRICT;"
-HEAD = Head(4, 40, b"a" * 32)
+HEAD = ChainHead(4, 40, b"a" * 32)
 
 
 @pytest.fixture
@@ -36,16 +36,16 @@ def test_a_chain_continues_after_a_restart(connection):
     chain = open_chain(connection)
     assert (chain.head.number, chain.head.last_sequence) == (2, 3)
     assert chain.head_at(2) == chain.head
-    assert chain.head_at(0) == begin_chain("HDFC")
+    assert chain.head_at(0) == genesis_head("HDFC")
     assert chain.head_at(3) is None
-    assert chain.find_breaks(whole=True) == []
+    assert chain.check_links(whole=True) == []
 
 
 def test_a_record_that_bypassed_the_chain_is_found(connection):
     chain = open_chain(connection)
     write(connection, chain, "a")
     connection.execute("INSERT INTO note VALUES (NULL, zeroblob(16), 'planted', 0)")
-    assert chain.find_breaks() == ["records 2 to 2 were never chained"]
+    assert chain.check_links() == ["records 2 to 2 were never chained"]
 
 
 def test_a_start_checks_the_end_of_the_chain_and_an_audit_all_of_it(connection, monkeypatch):
@@ -54,67 +54,67 @@ def test_a_start_checks_the_end_of_the_chain_and_an_audit_all_of_it(connection, 
     for word in "abcdef":
         write(connection, chain, word)
     connection.execute("UPDATE note SET at = 5 WHERE said = 'a'")
-    assert chain.find_breaks() == []
-    assert chain.find_breaks(whole=True) == ["records 1 to 1 were altered (link 1)"]
+    assert chain.check_links() == []
+    assert chain.check_links(whole=True) == ["records 1 to 1 were altered (chain entry 1)"]
     connection.execute("UPDATE note SET at = 5 WHERE said = 'd'")
-    assert chain.find_breaks() == ["records 4 to 4 were altered (link 4)"]
+    assert chain.check_links() == ["records 4 to 4 were altered (chain entry 4)"]
 
 
 def on_record(connection):
-    told = open_chain(connection).last_heard("ICICI")
+    told = open_chain(connection).last_checkpoint("ICICI")
     return [told.number] if told else []
 
 
 def test_heard_heads_are_known_at_once_and_recorded_now_and_then(connection):
     chain = open_chain(connection)
-    chain.hear("ICICI", HEAD)
-    assert chain.last_heard("ICICI") == ("ICICI", 4, b"a" * 32)
-    assert chain.last_heard("HDFC") is None
+    chain.add_checkpoint("ICICI", HEAD)
+    assert chain.last_checkpoint("ICICI") == ("ICICI", 4, b"a" * 32)
+    assert chain.last_checkpoint("HDFC") is None
     assert on_record(connection) == []
     write(connection, chain, "a", now_us=1)
     assert on_record(connection) == [4]
-    chain.hear("ICICI", HEAD._replace(number=5))
+    chain.add_checkpoint("ICICI", HEAD._replace(number=5))
     write(connection, chain, "b", now_us=2)
-    assert (chain.last_heard("ICICI").number, on_record(connection)) == (5, [4])
-    chain.hear("ICICI", HEAD._replace(number=6))
+    assert (chain.last_checkpoint("ICICI").number, on_record(connection)) == (5, [4])
+    chain.add_checkpoint("ICICI", HEAD._replace(number=6))
     write(connection, chain, "c", now_us=6_000_000)
     assert on_record(connection) == [6]
-    assert chain.find_breaks(whole=True) == []
+    assert chain.check_links(whole=True) == []
 
 
 def test_the_last_heard_head_is_recorded_when_the_process_ends(connection):
     chain = open_chain(connection)
     for number in (4, 5):
-        chain.hear("ICICI", HEAD._replace(number=number))
+        chain.add_checkpoint("ICICI", HEAD._replace(number=number))
         write(connection, chain, "a", now_us=1)
-    chain.note_heard()
+    chain.flush_checkpoints()
     before = chain.head
-    chain.note_heard()
+    chain.flush_checkpoints()
     assert (on_record(connection), chain.head) == ([5], before)
-    assert open_chain(connection).find_breaks(whole=True) == []
+    assert open_chain(connection).check_links(whole=True) == []
 
 
 def test_a_clock_set_back_does_not_delay_the_recording_of_heard_heads(connection):
     chain = open_chain(connection)
     for number, now_us in ((4, 10_000_000), (5, 0)):
-        chain.hear("ICICI", HEAD._replace(number=number))
+        chain.add_checkpoint("ICICI", HEAD._replace(number=number))
         write(connection, chain, f"note {number}", now_us=now_us)
         assert on_record(connection) == [number]
 
 
 def test_a_head_heard_once_is_recorded_once(connection):
     chain = open_chain(connection)
-    chain.hear("ICICI", HEAD)
+    chain.add_checkpoint("ICICI", HEAD)
     for now_us in (1, 10_000_000):
         write(connection, chain, "a", now_us=now_us)
-    assert len(chain.heard_with(0, 2)) == 1
+    assert len(chain.checkpoints_between(0, 2)) == 1
 
 
-@pytest.mark.parametrize("table", ["link", "heard"])
+@pytest.mark.parametrize("table", ["chain_link", "peer_checkpoint"])
 @pytest.mark.parametrize("statement", ["UPDATE {} SET number = 9", "DELETE FROM {}"])
 def test_the_database_itself_refuses_to_change_the_chain(connection, table, statement):
     chain = open_chain(connection)
-    chain.hear("ICICI", HEAD)
+    chain.add_checkpoint("ICICI", HEAD)
     write(connection, chain, "a")
     with pytest.raises(apsw.ConstraintError, match="written once"):
         connection.execute(statement.format(table))
@@ -136,7 +136,7 @@ def _time(work):
 def test_the_last_heard_head_is_found_without_scanning_earlier_ones(connection):
     chain, banks = open_chain(connection), ["HDFC", "ICICI", "SBI"]
     heard = [(node, link, link, bytes(32)) for node in banks for link in range(1, 300)]
-    connection.executemany("INSERT INTO heard VALUES (?, ?, ?, ?)", heard)
-    assert [chain.last_heard(bank)[:2] for bank in banks] == [(bank, 299) for bank in banks]
+    connection.executemany("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", heard)
+    assert [chain.last_checkpoint(bank)[:2] for bank in banks] == [(bank, 299) for bank in banks]
     plan = [row[3] for row in connection.execute(f"EXPLAIN QUERY PLAN {chain_table._HEARD}", ("HDFC",))]
     assert not [step for step in plan if step.startswith(("SCAN heard", "USE TEMP B-TREE"))]

@@ -6,7 +6,7 @@ from google.protobuf.message import DecodeError
 
 from interbank.v1 import bank_pb2, registry_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.soundness import IN_DOUBT_MAX, INQUIRY_MAX
+from nodes.core.validation import IN_DOUBT_MAX, INQUIRY_MAX
 from nodes.rpc.decoding import STREAM, STREAM_ANSWER, UNARY, UNARY_ANSWER, guard, guard_answer
 from nodes.rpc.errors import RpcError
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.core.validation import Malformed, parse_payment
+from nodes.core.validation import ValidationError, parse_payment
 from orchestrator.shell import commands
 from orchestrator.shell.parser import COMMAND_WORDS, HELP, Mistake, complete, name_as_typed, parse
 from orchestrator.shell.statement import Period
@@ -130,7 +130,7 @@ def test_a_password_typed_after_a_command_is_not_repeated(line):
 
 
 def test_payment_errors_use_the_words_that_the_user_typed():
-    with pytest.raises(Malformed) as refused:
+    with pytest.raises(ValidationError) as refused:
         parse_payment("x", ("alice", "bob"), 0, "inr", "\n")
     said = name_as_typed(str(refused.value))
     assert [part.partition(":")[0] for part in said.split("; ")] == [

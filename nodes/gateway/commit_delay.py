@@ -1,0 +1,103 @@
+"""Commit delay: a short wait before a batch, so that more payments share its group commit.
+
+Unary Pay calls arrive one by one, and a batch of three costs as much as a batch of twenty. When many such
+clients are active, the engine therefore waits until they have all called again, or until nothing more
+arrives. Votes from many banks are collected in the same way: a payment needs two, so the first few decide
+little. With few clients, or with clients that use PayMany, there is no delay.
+
+Source: PostgreSQL's commit_delay and commit_siblings.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sized
+
+_SIBLINGS_MIN = 6
+"""With fewer concurrent calls, or fewer banks about to vote, waiting gains nothing."""
+_DELAY_PER_SIBLING_S = 0.0002
+_DELAY_MAX_S = 0.015
+_QUIET_S = 0.001
+"""The wait ends when nothing has arrived for this long."""
+_WINDOW_S = 0.125
+
+
+class CommitDelay:
+    """Decides how long the events in ``queue`` wait. ``count_awaited_banks`` counts the banks about to vote."""
+
+    def __init__(
+        self, queue: Sized, count_awaited_banks: Callable[[], int], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._queue = queue
+        self._count_awaited_banks = count_awaited_banks
+        self._clock = clock
+        self._calls = 0
+        """Unary Pay calls in flight."""
+        self._peak = _SustainedPeak()
+        self._expected_calls = 0
+        """The number of calls that ends the current wait, or 0 if no number does."""
+        self._wakeup: asyncio.Future[None] | None = None
+
+    def call_started(self) -> None:
+        """Count a unary Pay call whose payment has been queued."""
+        self._calls += 1
+        self._peak.record(self._calls)
+        if self._calls == self._expected_calls:
+            self._wake()
+
+    def call_ended(self) -> None:
+        """Count the end of a unary Pay call."""
+        self._calls -= 1
+
+    async def wait(self) -> None:
+        """Return when the queued events should be processed, after at most about 15 ms."""
+        started_s = self._clock()
+        # Busy clients call again as soon as they have their answers, so the recent peak predicts their number.
+        regulars = self._peak.value(started_s)
+        banks = self._count_awaited_banks()
+        siblings = max(regulars, self._calls, banks)
+        if siblings < _SIBLINGS_MIN:
+            return
+        deadline_s, queued = started_s + min(_DELAY_MAX_S, _DELAY_PER_SIBLING_S * siblings), 0
+        self._expected_calls = regulars if banks < _SIBLINGS_MIN else 0
+        while queued < len(self._queue) and self._clock() < deadline_s:
+            if 0 < self._expected_calls <= self._calls:
+                break
+            queued = len(self._queue)
+            await self._sleep()
+        self._expected_calls = 0
+
+    async def _sleep(self) -> None:
+        """Return after `_QUIET_S`, or as soon as the last expected call arrives."""
+        loop = asyncio.get_running_loop()
+        self._wakeup = loop.create_future()
+        timer = loop.call_later(_QUIET_S, self._wake)
+        try:
+            await self._wakeup
+        finally:
+            timer.cancel()
+
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+
+class _SustainedPeak:
+    """The highest value that was reached in both of the last two windows.
+
+    An occasional payer raises the peak of one window only. If it counted, every batch in the next window
+    would wait for a call that does not come.
+    """
+
+    def __init__(self) -> None:
+        self._current = self._last = self._before_last = 0
+        self._window_ends_s = 0.0
+
+    def record(self, value: int) -> None:
+        self._current = max(self._current, value)
+
+    def value(self, now_s: float) -> int:
+        if now_s >= self._window_ends_s:
+            was_idle = now_s >= self._window_ends_s + _WINDOW_S
+            self._before_last, self._last = self._last, 0 if was_idle else self._current
+            self._current, self._window_ends_s = 0, now_s + _WINDOW_S
+        return min(self._last, self._before_last)
