@@ -13,8 +13,8 @@ from orchestrator.config.files import atomic_write
 from orchestrator.config.folder import ClusterFolder, require_certificates
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted
-from orchestrator.pki.certificates import find_fault, list_leaves
-from orchestrator.pki.pem import certificate_pem
+from orchestrator.pki.certificates import diagnose_leaf, list_leaves
+from orchestrator.pki.x509 import certificate_pem
 from orchestrator.supervisor.planning import command_bank
 
 START = "start"
@@ -66,7 +66,7 @@ def _choose_trusted(config: ClusterConfig) -> bytes:
     if (
         signs is None
         or config.folder.next_authority.exists()
-        or any(find_fault(leaf, signs.certificate) for leaf in here)
+        or any(diagnose_leaf(leaf, signs.certificate) for leaf in here)
     ):
         return certificate_pem(*load_trusted(config.folder))
     return certificate_pem(signs.certificate)

@@ -120,7 +120,7 @@ def _check_users(config: ClusterConfig) -> Iterator[Finding]:
 
 def _check_certificates(config: ClusterConfig) -> Iterator[Finding]:
     from interbank.tls import CertificateError
-    from orchestrator.pki.certificates import RENEWED_BEFORE, REVOKED, list_certificates
+    from orchestrator.pki.certificates import RENEWAL_WINDOW, REVOKED, list_certificates
 
     if not config.folder.certs.exists():
         yield Finding("certificates", "ok", "none yet", "`cluster up` creates them")
@@ -131,11 +131,11 @@ def _check_certificates(config: ClusterConfig) -> Iterator[Finding]:
         yield Finding("revocations", "fail", str(error), "until this is fixed, no node starts")
         return
     for row in listed:
-        found = f"{row.name}: {row.fault or f'{row.days_left} days left'}"
+        found = f"{row.name}: {row.problem or f'{row.days_left} days left'}"
         rotate = f"`cluster certs rotate {'--ca' if row.name == 'ca' else row.name}`"
-        if row.fault == REVOKED:
+        if row.problem == REVOKED:
             yield Finding("certificates", "warn", found, f"{rotate} issues a successor")
-        elif row.fault or row.days_left < RENEWED_BEFORE.days:
+        elif row.problem or row.days_left < RENEWAL_WINDOW.days:
             advice = f"{rotate} replaces it, or `cluster up` if the cluster is down"
             yield Finding("certificates", "warn", found, advice)
         else:

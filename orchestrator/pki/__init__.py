@@ -1,1 +1,1 @@
-"""Certificates: the authority, what it signs, and their replacement and revocation."""
+"""The cluster's public key infrastructure: its CA, and issuing, renewing, rotating and revoking certificates."""

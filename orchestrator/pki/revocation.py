@@ -1,34 +1,26 @@
-"""Cuts off a bank or a client: every certificate that was ever issued to it becomes invalid.
+"""Writes the revocation list, ``ca/revoked.json``. `interbank.tls` defines its format and reads it.
 
-Revocations are recorded in ``ca/revoked.json`` (`nodes.security.revocation` defines their meaning), beside
-the authority's key, whose holder alone decides on identities. A record is never removed: to readmit somebody,
-issue a successor with ``certs rotate NAME``.
+An entry is never removed. To readmit a bank or client, ``cluster certs rotate NAME`` issues a newer certificate.
 """
 
 import json
 import time
-from collections.abc import Iterator
 
 from interbank.names import Identity, PeerKind, parse_identity
-from interbank.tls import NO_REVOCATIONS, RevocationList, load_revocations
+from interbank.tls import RevocationList, certificate_identity, load_revocations
 from orchestrator.config.config import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.pem import find_uri, load_certificates
+from orchestrator.pki.x509 import load_certificates, valid_from
 
 
-def read_revoked(folder: ClusterFolder) -> RevocationList:
-    """Return the recorded revocations; raises `interbank.tls.CertificateError` if broken."""
-    return load_revocations(folder.revoked) if folder.revoked.exists() else NO_REVOCATIONS
-
-
-def find_identity(config: ClusterConfig, name: str) -> Identity:
-    """Return the identity that ``HDFC``, ``shell`` or ``client/till`` refers to; raises `CommandError`."""
+def resolve_identity(config: ClusterConfig, name: str) -> Identity:
+    """Return the bank or client that ``HDFC``, ``shell`` or ``client/till`` refers to; raises `CommandError`."""
     if name in ("gateway", "operator"):
         raise CommandError(
-            f"nothing works without a certificate of the {name}: "
-            f"use `cluster certs rotate {name} --revoke`, which first puts a successor in its place"
+            f"the cluster cannot work without a certificate of the {name}: "
+            f"use `cluster certs rotate {name} --revoke`, which issues a new one first"
         )
     path = name if "/" in name else f"bank/{name}" if name in config.banks else f"client/{name}"
     try:
@@ -46,34 +38,31 @@ def find_identity(config: ClusterConfig, name: str) -> Identity:
     return identity
 
 
-def revoke(folder: ClusterFolder, identity: Identity) -> int:
-    """Revoke every existing certificate of ``identity``; return the time from which new ones are valid."""
-    # Times are whole seconds: to cover a certificate that was issued in this second, revoke from the next.
-    since = max([int(time.time()), *(begins + 1 for begins in _find_beginnings(folder, identity))])
-    record_revocation(folder, identity, since)
-    return since
+def revoke_all(folder: ClusterFolder, identity: Identity) -> int:
+    """Revoke every existing certificate of ``identity``; return the Unix time from which new ones are valid."""
+    # Times are whole seconds, so a certificate that became valid in this second is revoked as of the next.
+    after_local_ones = [
+        valid_from(certificate) + 1
+        for path in folder.certs.glob("*/*.crt")
+        for certificate in load_certificates(path)
+        if certificate_identity(certificate) == identity
+    ]
+    before = max([int(time.time()), *after_local_ones])
+    revoke_before(folder, identity, before)
+    return before
 
 
-def record_revocation(folder: ClusterFolder, identity: Identity, since: int) -> None:
-    """Record certificates of ``identity`` from before ``since`` as revoked; never weaken an earlier record.
+def revoke_before(folder: ClusterFolder, identity: Identity, before: int) -> None:
+    """Revoke the certificates of ``identity`` that are valid from before a Unix time. Never shortens an entry.
 
-    Raises `interbank.tls.CertificateError`, even if the file is missing: a new one would readmit
-    everybody else.
+    Raises `CertificateError` if the list is invalid or missing, since a new one would readmit everybody else.
     """
-    known = dict(load_revocations(folder.revoked))
-    known[identity] = max(since, known.get(identity, 0))
-    write_revoked(folder, known)
+    revoked = dict(load_revocations(folder.revoked))
+    revoked[identity] = max(before, revoked.get(identity, 0))
+    write_revocations(folder, revoked)
 
 
-def write_revoked(folder: ClusterFolder, revoked: RevocationList) -> None:
-    """Write the file that the nodes read."""
-    rows = [{"identity": identity.uri, "before": since} for identity, since in revoked.items()]
+def write_revocations(folder: ClusterFolder, revoked: RevocationList) -> None:
+    """Replace the revocation list."""
+    rows = [{"identity": identity.uri, "before": before} for identity, before in revoked.items()]
     atomic_write(folder.revoked, (json.dumps({"revoked": rows}, indent=2) + "\n").encode(), mode=0o644)
-
-
-def _find_beginnings(folder: ClusterFolder, identity: Identity) -> Iterator[int]:
-    """Yield the start of validity of each local certificate of ``identity``, in seconds since 1970."""
-    for path in folder.certs.glob("*/*.crt"):
-        for certificate in load_certificates(path):
-            if find_uri(certificate) == identity.uri:
-                yield int(certificate.not_valid_before_utc.timestamp())

@@ -1,17 +1,19 @@
-"""Replaces certificates, keys or the authority of a running cluster, waiting for the nodes after each step.
+"""Rotates certificates, the CA or the token key of a running cluster, waiting for the nodes after each step.
 
-Nothing is withdrawn before its successor is in use everywhere. If a step fails, the rotation stops there
-with everything still working, and the same command continues from that point
-(`orchestrator.pki.authority` has the table).
+Nothing is withdrawn before its replacement is in use everywhere. If a step fails, the cluster keeps working, and
+the same command resumes the rotation.
 """
 
+import socket
+import ssl
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from cryptography import x509
 
+from interbank.names import Identity, PeerKind
 from nodes.security.signing_keys import (
     RetiredKey,
     encode_retired_keys,
@@ -21,158 +23,231 @@ from nodes.security.signing_keys import (
     retired_keys_path,
 )
 from nodes.security.tokens import LIFETIME_S_MAX
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.config import ClusterConfig, advise_export
 from orchestrator.config.files import atomic_write
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.authority import (
-    Authority,
-    begin_change,
-    drop_old,
-    explain_broken,
-    find_authority_fault,
-    load_trusted,
-    promote_next,
-    require_key,
-    trust_next,
+from orchestrator.pki import authority
+from orchestrator.pki.certificates import (
+    REVOKED,
+    LeafSpec,
+    diagnose_leaf,
+    is_leaf_revoked,
+    issue_leaf,
+    list_leaves,
 )
-from orchestrator.pki.certificates import REVOKED, Leaf, find_fault, list_leaves, make_leaf
-from orchestrator.pki.pem import key_pem, load_certificate, new_key
-from orchestrator.pki.revocation import record_revocation
-from orchestrator.pki.running_nodes import RunningNodes
+from orchestrator.pki.revocation import revoke_before
+from orchestrator.pki.x509 import KeyPair, generate_key, key_pem, load_certificate, serial_of, valid_from
+from orchestrator.proxy.addresses import GATEWAY, split_address
 
-_TAKEN_WITHIN_S = 60
-"""How long a gateway that is slow to reload may go on signing with the old key."""
+NodeReport = Mapping[str, Any]
+"""A node's status as the supervisor reports it."""
+
+_RELOAD_S_MAX = 60
+"""How long a slow gateway may continue to sign with the old token key."""
+_POLL_INTERVAL_S = 0.1
+_HANDSHAKE_TIMEOUT_S = 2.0
+_RUN_AGAIN = ", then run the same command again"
 
 
-class Step(NamedTuple):
-    """A completed step: ``certificate`` now has this ``serial``; ``said`` explains it in a sentence."""
+class RotationStep(NamedTuple):
+    """A completed step, after which ``certificate`` has this ``serial``."""
 
     certificate: str
     serial: str
-    said: str
+    message: str
 
 
-def find_leaves(config: ClusterConfig, names: Iterable[str]) -> list[Leaf]:
-    """Return the leaf certificates with these names; raises `CommandError` for an unknown name.
+def served_serial(folder: ClusterFolder, address: str, identity: Identity) -> str | None:
+    """Return the serial that a TLS handshake with ``address`` presents; None unless ``identity`` answers there.
 
-    Without names, return all except the revoked ones: to be readmitted, these must be named.
+    A node's status or log could be wrong, whereas this is what its clients see.
+    """
+    try:
+        context = ssl.create_default_context(cafile=folder.ca_certificate)
+        context.load_cert_chain(folder.certificate("operator"), folder.key("operator"))
+        context.set_alpn_protocols(["h2"])
+        with (
+            socket.create_connection(split_address(address), timeout=_HANDSHAKE_TIMEOUT_S) as plain,
+            context.wrap_socket(plain, server_hostname=identity.tls_name) as connection,
+        ):
+            der = connection.getpeercert(binary_form=True)
+    except OSError:
+        return None
+    return serial_of(x509.load_der_x509_certificate(der)) if der else None
+
+
+class Rollout:
+    """Waits until the nodes have loaded changed files, and raises `CommandError` after ``timeout_s`` for any node.
+
+    ``list_nodes`` returns nothing while the cluster is down. A stopped local node is not awaited, since it starts
+    with the new files. A bank on another host is always awaited. With ``is_resumable``, the error for such a bank
+    asks to repeat the command.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        list_nodes: Callable[[], Sequence[NodeReport]],
+        *,
+        timeout_s: float,
+        is_resumable: bool = False,
+    ) -> None:
+        self._folder = config.folder
+        self._elsewhere = config.elsewhere
+        self._list_nodes = list_nodes
+        self._timeout_s = timeout_s
+        self._resume = _RUN_AGAIN if is_resumable else ""
+
+    def wait_served(self, leaf: LeafSpec, serial: str) -> None:
+        """Wait until the node of ``leaf`` uses this certificate on all its connections."""
+
+        def is_served(node: NodeReport) -> bool:
+            served, reported = served_serial(self._folder, node["address"], leaf.identity), node["certificate"]
+            return served == reported.get("serial") == serial and not reported.get("has_stale_streams")
+
+        self._wait([leaf.name], is_served, "does not use its new certificate")
+
+    def wait_trusted(self, serials: set[str], *, only_elsewhere: bool = False) -> None:
+        """Wait until every node, or every node on another host, trusts exactly these CAs."""
+        self._wait(
+            self._elsewhere if only_elsewhere else self._names(),
+            lambda node: set(node["certificate"].get("authorities", ())) == serials,
+            f"does not trust the authorities in {self._folder.ca_certificate}",
+        )
+
+    def wait_token_key(self, kid: str) -> None:
+        """Wait until the gateway signs tokens with this key."""
+        self._wait(
+            [GATEWAY], lambda node: node["certificate"].get("token_key") == kid, "does not use the new token key"
+        )
+
+    def wait_revoked(self, identity: Identity, before: int) -> None:
+        """Wait until every node that ``identity`` may call has loaded this revocation."""
+        calls_banks = identity.kind in (PeerKind.GATEWAY, PeerKind.OPERATOR)
+        self._wait(
+            [name for name in self._names() if calls_banks or name not in self._elsewhere],
+            lambda node: node["certificate"].get("revoked", {}).get(identity.uri, 0) >= before,
+            f"has not loaded {self._folder.revoked}",
+        )
+
+    def _running(self) -> dict[str, NodeReport]:
+        nodes = self._list_nodes()
+        return {node["name"]: node for node in nodes if node["pid"] is not None or node["name"] in self._elsewhere}
+
+    def _names(self) -> Iterable[str]:
+        return dict.fromkeys([*self._running(), *self._elsewhere])
+
+    def _wait(self, names: Iterable[str], is_done: Callable[[NodeReport], bool], problem: str) -> None:
+        for name in names:
+            is_elsewhere = name in self._elsewhere
+            advice = advise_export(name) + self._resume if is_elsewhere else f"see `cluster doctor`{_RUN_AGAIN}"
+            deadline_s = time.monotonic() + self._timeout_s
+            while (node := self._running().get(name)) is not None and not is_done(node):
+                if time.monotonic() >= deadline_s:
+                    raise CommandError(
+                        f"{name} {problem} after {self._timeout_s:g} s; everything replaced so far works: {advice}"
+                    )
+                time.sleep(_POLL_INTERVAL_S)
+            if node is None and is_elsewhere:
+                raise CommandError(
+                    f"{name} runs elsewhere, and only a running cluster can check it: `cluster up`"
+                    f" (after `cluster down`, if cluster.yaml has changed){self._resume}"
+                )
+
+
+def select_leaves(config: ClusterConfig, names: Collection[str]) -> list[LeafSpec]:
+    """Return the named leaves; raises `CommandError` for an unknown name.
+
+    Without names, return all but the revoked ones, which are readmitted only explicitly.
     """
     leaves = {leaf.name: leaf for leaf in list_leaves(config)}
     for name in names:
         if name not in leaves:
             raise CommandError(f"there is no certificate {name[:40]!r}; known certificates: {', '.join(leaves)}")
-    return [leaves[name] for name in names] or [
-        leaf for leaf in leaves.values() if find_fault(leaf, None) != REVOKED
-    ]
+    return [leaves[name] for name in names] or [leaf for leaf in leaves.values() if not is_leaf_revoked(leaf)]
 
 
-def require_authority(config: ClusterConfig) -> Authority:
-    """Return the authority that signs; raises `CommandError`."""
-    require_good_authority(config)
-    return require_key(config.folder, "new certificates")
-
-
-def require_good_authority(config: ClusterConfig) -> None:
-    """Raise `CommandError` unless the authority's certificate is usable, wherever its key is."""
-    fault = find_authority_fault(config)
-    if fault:
-        raise CommandError(explain_broken(config.folder, fault))
-
-
-def revoke_older(folder: ClusterFolder, leaves: Iterable[Leaf], nodes: RunningNodes) -> Iterator[Step]:
-    """Revoke everything older than the current certificates, which are in use everywhere by now."""
-    revoked = []
-    for leaf in leaves:
-        successor = load_certificate(leaf.certificate)
-        assert successor is not None, "it was made just now"
-        since = int(successor.not_valid_before_utc.timestamp())
-        record_revocation(folder, leaf.identity, since)
-        revoked.append((leaf, f"{successor.serial_number:x}", since))
-    # Wait only after all are recorded: a bank on another host learns of them once somebody copies the file.
-    for leaf, serial, since in revoked:
-        nodes.wait_revoked(leaf.identity, since)
-        yield Step(leaf.name, serial, f"{leaf.name}: all older certificates are revoked")
-
-
-def rotate_leaves(leaves: Iterable[Leaf], authority: Authority, nodes: RunningNodes) -> Iterator[Step]:
-    """Replace certificates and their keys; yield each step once it is done."""
-    leaves = list(leaves)
+def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Rollout) -> Iterator[RotationStep]:
+    """Replace certificates and their keys; yield each step once it is complete. Raises `CommandError`."""
+    ca = _require_signing_ca(config)
     for leaf in leaves:
         if not leaf.is_elsewhere:
-            yield _wait_shown(leaf, make_leaf(leaf, authority), nodes)
-    # Last, and all at once: waiting for these ends only when somebody has copied them to their hosts.
-    made = [(leaf, make_leaf(leaf, authority)) for leaf in leaves if leaf.is_elsewhere]
-    for leaf, certificate in made:
-        yield _wait_shown(leaf, certificate, nodes)
+            yield _wait_served(leaf, issue_leaf(leaf, ca), rollout)
+    # Issue these together and last: the wait ends only when the operator has copied them to their hosts.
+    issued = [(leaf, issue_leaf(leaf, ca)) for leaf in leaves if leaf.is_elsewhere]
+    for leaf, certificate in issued:
+        yield _wait_served(leaf, certificate, rollout)
 
 
-def _wait_shown(leaf: Leaf, made: x509.Certificate, nodes: RunningNodes) -> Step:
-    serial = f"{made.serial_number:x}"
-    nodes.wait_shown(leaf, serial)
-    return Step(leaf.name, serial, f"{leaf.name}: serial {serial}, until {made.not_valid_after_utc:%Y-%m-%d}")
-
-
-def rotate_token_key(folder: ClusterFolder, overlap_s: float, nodes: RunningNodes) -> Iterator[Step]:
-    """Sign tokens with a new key; those signed with the old one stay valid for ``overlap_s``, an hour at most.
-
-    Without an overlap every login ends at once, in case the old key has leaked.
-    """
-    now = int(time.time())
-    retired = [
-        key for key in load_retired_keys(retired_keys_path(folder.token_key)) if key.until > now and overlap_s
-    ]
-    if overlap_s:
-        old = load_token_key(folder.token_key).public_key()
-        retired.append(RetiredKey(old, now + int(min(overlap_s, LIFETIME_S_MAX)) + _TAKEN_WITHIN_S))
-    key = new_key()
-    # In this order, so that every valid token can be verified at any moment (`nodes.security.signing_keys`).
-    atomic_write(retired_keys_path(folder.token_key), encode_retired_keys(retired))
-    atomic_write(folder.token_key, key_pem(key))
-    name = key_id(key.public_key())
-    nodes.wait_token_key(name)
-    until = f"are valid until {datetime.fromtimestamp(retired[-1].until):%H:%M:%S}" if retired else "have ended"
-    yield Step("token", name, f"token: {name} signs logins now; earlier ones {until}")
-
-
-def rotate_authority(config: ClusterConfig, nodes: RunningNodes) -> Iterator[Step]:
-    """Replace the authority, or complete an interrupted replacement; yield each step once it is done."""
-    folder = config.folder
-    require_authority(config)
-    for leaf in list_leaves(config):
-        if find_fault(leaf, None) == REVOKED:
-            raise CommandError(f"{leaf.name} {REVOKED}: first `cluster certs rotate {leaf.name}`, or remove it")
-    if len(load_trusted(folder)) == 1:
-        begin_change(config)
-        trust_next(folder)
-    if folder.next_authority.exists():
-        nodes.wait_trusted(_trusted_serials(folder))
-        promote_next(folder)
-    authority = require_authority(config)
-    serial = f"{authority.certificate.serial_number:x}"
-    yield Step(
-        "ca",
-        serial,
-        f"ca: every node trusts the new authority beside the old one; the new one signs, serial {serial}",
-    )
-    leaves = list_leaves(config)
-    moving = [leaf for leaf in leaves if find_fault(leaf, authority.certificate)]
-    yield from rotate_leaves(moving, authority, nodes)
-    _wait_for_those_elsewhere(leaves, serial, nodes)
-    drop_old(folder)
-    nodes.wait_trusted(_trusted_serials(folder))
-    said = "whatever else it signed is now invalid, for clients from their next connection on"
-    yield Step("ca", serial, f"ca: the old authority is no longer trusted; {said}")
-
-
-def _wait_for_those_elsewhere(leaves: Iterable[Leaf], authority: str, nodes: RunningNodes) -> None:
-    """Return once no bank on another host needs an older authority; files do not reach it by themselves."""
+def revoke_older(folder: ClusterFolder, leaves: Iterable[LeafSpec], rollout: Rollout) -> Iterator[RotationStep]:
+    """Revoke all but the current certificate of each leaf. Call it after `rotate_leaves`."""
+    revoked = []
     for leaf in leaves:
-        made = load_certificate(leaf.certificate)
-        if leaf.is_elsewhere and made is not None:
-            nodes.wait_shown(leaf, f"{made.serial_number:x}")
-            nodes.wait_trusted({authority}, elsewhere=True)
+        current = load_certificate(leaf.certificate)
+        assert current is not None, "it was just issued"
+        revoke_before(folder, leaf.identity, valid_from(current))
+        revoked.append((leaf, current))
+    # Wait only after all are recorded, so that the operator copies the list to other hosts once.
+    for leaf, current in revoked:
+        rollout.wait_revoked(leaf.identity, valid_from(current))
+        yield RotationStep(leaf.name, serial_of(current), f"{leaf.name}: all older certificates are revoked")
 
 
-def _trusted_serials(folder: ClusterFolder) -> set[str]:
-    return {f"{authority.serial_number:x}" for authority in load_trusted(folder)}
+def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[RotationStep]:
+    """Replace the CA and every leaf, or resume doing so. `orchestrator.pki.authority` lists the states."""
+    folder = config.folder
+    _require_signing_ca(config)
+    leaves = list_leaves(config)
+    for leaf in leaves:
+        if is_leaf_revoked(leaf):
+            raise CommandError(f"{leaf.name} {REVOKED}: first `cluster certs rotate {leaf.name}`, or remove it")
+    if len(authority.load_trusted(folder)) == 1:
+        authority.stage_next(config)
+        authority.trust_next(folder)
+    if folder.next_authority.exists():
+        rollout.wait_trusted(set(map(serial_of, authority.load_trusted(folder))))
+        authority.promote_next(folder)
+    ca = _require_signing_ca(config).certificate
+    serial = serial_of(ca)
+    yield RotationStep("ca", serial, f"ca: every node trusts both authorities; the new one signs, serial {serial}")
+    yield from rotate_leaves(config, [leaf for leaf in leaves if diagnose_leaf(leaf, ca)], rollout)
+    # An earlier run may have issued the certificate of a bank on another host that has not received it yet.
+    for leaf in leaves:
+        if leaf.is_elsewhere and (certificate := load_certificate(leaf.certificate)):
+            rollout.wait_served(leaf, serial_of(certificate))
+            rollout.wait_trusted({serial}, only_elsewhere=True)
+    authority.drop_old(folder)
+    rollout.wait_trusted({serial})
+    effect = "every other certificate that it signed is invalid, for clients from their next connection on"
+    yield RotationStep("ca", serial, f"ca: the old authority is no longer trusted; {effect}")
+
+
+def rotate_token_key(folder: ClusterFolder, overlap_s: float, rollout: Rollout) -> Iterator[RotationStep]:
+    """Sign tokens with a new key. Existing tokens stay valid for ``overlap_s``; zero ends every session."""
+    now, retired_path = int(time.time()), retired_keys_path(folder.token_key)
+    retired = []
+    if overlap_s:
+        until = now + int(min(overlap_s, LIFETIME_S_MAX)) + _RELOAD_S_MAX
+        retired = [key for key in load_retired_keys(retired_path) if key.until > now]
+        retired.append(RetiredKey(load_token_key(folder.token_key).public_key(), until))
+    key = generate_key()
+    # In this order, every valid token can be verified at any moment.
+    atomic_write(retired_path, encode_retired_keys(retired))
+    atomic_write(folder.token_key, key_pem(key))
+    kid = key_id(key.public_key())
+    rollout.wait_token_key(kid)
+    effect = f"are valid until {datetime.fromtimestamp(retired[-1].until):%H:%M:%S}" if retired else "have ended"
+    yield RotationStep("token", kid, f"token: {kid} signs tokens now; earlier sessions {effect}")
+
+
+def _require_signing_ca(config: ClusterConfig) -> KeyPair:
+    authority.require_usable_authority(config)
+    return authority.require_signing_key(config.folder, "new certificates")
+
+
+def _wait_served(leaf: LeafSpec, certificate: x509.Certificate, rollout: Rollout) -> RotationStep:
+    serial = serial_of(certificate)
+    rollout.wait_served(leaf, serial)
+    until = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
+    return RotationStep(leaf.name, serial, f"{leaf.name}: serial {serial}, until {until}")

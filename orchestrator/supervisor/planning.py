@@ -18,10 +18,10 @@ from orchestrator.supervisor.restart_policy import Limits
 
 def make_plan(config: ClusterConfig) -> Plan:
     """Return what the supervisor of this folder has to run: the gateway, then the banks."""
-    from orchestrator.pki.certificates import find_ends  # loads slowly, and `up` mostly joins a cluster
+    from orchestrator.pki.certificates import expiry_times  # loads slowly, and `up` mostly joins a cluster
 
     folder = config.folder
-    ends = find_ends(folder)
+    ends = expiry_times(folder)
     return Plan(
         launches=tuple(_launch(config, name, ends.get(name, "")) for name in config.addresses),
         limits=_read_limits(config),

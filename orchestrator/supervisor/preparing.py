@@ -11,7 +11,7 @@ from nodes.storage.sqlite.reader import check_databases
 from orchestrator.config.accounts import ensure_accounts
 from orchestrator.config.config import ClusterConfig, advise_export
 from orchestrator.config.files import atomic_write
-from orchestrator.pki.authority import explain_broken, find_authority_fault
+from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.left_out import require_paid_banks
@@ -109,8 +109,8 @@ def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
         yield GATEWAY, f"{folder.bank_list.name}: the list of banks was missing or damaged; replaced"
     for change in ensure_token_key(folder):
         yield GATEWAY, f"certificates: {change}"
-    if fault := find_authority_fault(config):
-        yield "ca", f"certificates: {explain_broken(folder, fault)}"
+    if fault := diagnose_authority(config):
+        yield "ca", f"certificates: {explain_unusable_authority(folder, fault)}"
         return
     for change in renew_leaves(config):
         yield change.path.stem, f"certificates: {change}"

@@ -11,7 +11,7 @@ from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
-from orchestrator.pki.certificates import list_leaves, make_leaf
+from orchestrator.pki.certificates import issue_leaf, list_leaves
 from orchestrator.shell.connection import connect
 from tests.e2e.load import customers_of
 from tests.support.watching import wait_until
@@ -19,7 +19,7 @@ from tests.support.watching import wait_until
 pytestmark = pytest.mark.cluster
 
 
-def listed(cluster):
+def certificates_of(cluster):
     rows = json.loads(cluster.run("certs", "ls", "-o", "json").stdout)["certificates"]
     return {row["name"]: row for row in rows}
 
@@ -28,24 +28,24 @@ def processes(cluster):
     return {name: (node["pid"], node["restarts"]) for name, node in cluster.nodes().items()}
 
 
-def is_sound(rows):
-    return not any(row["fault"] for row in rows.values()) and all(
-        rows[name]["shown_serial"] == rows[name]["serial"] for name in ("gateway", "HDFC", "ICICI", "SBI")
+def all_in_use(rows):
+    return not any(row["problem"] for row in rows.values()) and all(
+        rows[name]["served_serial"] == rows[name]["serial"] for name in ("gateway", "HDFC", "ICICI", "SBI")
     )
 
 
 def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
-    before, running = listed(cluster), processes(cluster)
+    before, running = certificates_of(cluster), processes(cluster)
     with customers_of(cluster.folder) as customers:
         cluster.run("certs", "rotate")
         customers.pay_more(60)
-        between = listed(cluster)
+        between = certificates_of(cluster)
         cluster.run("certs", "rotate", "--ca")
         customers.pay_more(60)
     assert not customers.failures
-    after = listed(cluster)
-    assert is_sound(between)
-    assert is_sound(after)
+    after = certificates_of(cluster)
+    assert all_in_use(between)
+    assert all_in_use(after)
     assert between["ca"] == before["ca"]
     assert not {row["serial"] for row in before.values()} & {row["serial"] for row in after.values()}
     assert processes(cluster) == running
@@ -54,7 +54,7 @@ def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
     }
 
 
-def test_an_old_client_takes_up_its_new_certificate_after_an_authority_change(cluster):
+def test_an_old_client_loads_its_new_certificate_after_an_authority_rotation(cluster):
     folder = ClusterFolder(cluster.folder)
     request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
     with connect(load(folder.config)) as client:
@@ -68,25 +68,25 @@ def test_an_old_client_takes_up_its_new_certificate_after_an_authority_change(cl
         assert client.pay(request).outcome == "committed"
 
 
-def test_a_revoked_bank_stays_out_until_its_certificate_is_rotated(cluster):
+def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluster):
     revoked = cluster.run("certs", "revoke", "HDFC")
-    assert "`cluster certs rotate HDFC` issues a successor" in revoked.stderr
-    assert listed(cluster)["HDFC"]["fault"] == "was revoked"
-    told = "the gateway refuses this bank: the certificate of bank/HDFC was revoked"
-    wait_until(lambda: told in cluster.nodes()["HDFC"]["reason"], "HDFC knows why")
-    shown = cluster.run("status", expect=None)
-    assert shown.returncode & 2
-    assert "revoked" in shown.stdout
+    assert "`cluster certs rotate HDFC` issues a new certificate" in revoked.stderr
+    assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"
+    reason = "the gateway refuses this bank: the certificate of bank/HDFC was revoked"
+    wait_until(lambda: reason in cluster.nodes()["HDFC"]["reason"], "HDFC reports the revocation")
+    status = cluster.run("status", expect=None)
+    assert status.returncode & 2
+    assert "revoked" in status.stdout
     cluster.run("down")
     cluster.run("up", "--wait", "1s", expect=None)
     wait_until(lambda: all(cluster.nodes()[name]["is_ready"] for name in ("gateway", "ICICI", "SBI")), "others")
     assert "HDFC is away" in cluster.shell("alice", "pay bob@HDFC 1 from ICICI", expect=None)
     assert "Paid" in cluster.shell("bob", "pay charlie@SBI 1 from ICICI")
     cluster.run("certs", "rotate")
-    assert listed(cluster)["HDFC"]["fault"] == "was revoked"
+    assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"
     cluster.run("certs", "rotate", "HDFC")
     wait_until(lambda: cluster.nodes()["HDFC"]["is_ready"], "HDFC is back")
-    assert is_sound(listed(cluster))
+    assert all_in_use(certificates_of(cluster))
 
 
 def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
@@ -94,7 +94,7 @@ def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
         cluster.run("certs", "rotate", "gateway", "--revoke")
         customers.pay_more(40)
     assert not customers.failures
-    assert is_sound(listed(cluster))
+    assert all_in_use(certificates_of(cluster))
 
 
 def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
@@ -103,31 +103,31 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
     config = load(folder.config)
     [sbi] = [leaf for leaf in list_leaves(config) if leaf.name == "SBI"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certificates, "LEAF_LIFE", timedelta(seconds=-1))
-        make_leaf(sbi, load_authority(folder))
+        patch.setattr(certificates, "LEAF_LIFETIME", timedelta(seconds=-1))
+        issue_leaf(sbi, load_authority(folder))
     cluster.run("chaos", "kill", "SBI")
     wait_until(lambda: "expired at" in cluster.nodes()["SBI"]["reason"], "SBI cannot start")
     users = json.loads(config.users.read_text())
     [bob] = [user for user in users["users"] if user["name"] == "bob"]
     bob["accounts"]["SBI"] = "12.00"
     config.users.write_text(json.dumps(users))
-    done = cluster.run("up")
-    assert "certificates: bank/SBI.crt: expired on" in done.stderr
-    assert "accounts: updated the list for SBI" in done.stderr
-    assert is_sound(listed(cluster))
+    result = cluster.run("up")
+    assert "certificates: bank/SBI.crt: expired on" in result.stderr
+    assert "accounts: updated the list for SBI" in result.stderr
+    assert all_in_use(certificates_of(cluster))
     assert "₹12.00" in cluster.shell("bob", "balance SBI")
     assert "SBI.crt" not in cluster.run("up").stderr
 
 
-def test_logins_survive_a_token_key_rotation_only_during_the_overlap(cluster):
+def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
     folder = ClusterFolder(cluster.folder)
     with connect(load(folder.config)) as client:
         client.log_in("alice", "alice123")
-        for overlap, holds in (("1h", True), ("0s", False)):
+        for overlap, survives in (("1h", True), ("0s", False)):
             before = cluster.nodes()["gateway"]["certificate"]["token_key"]
             cluster.run("certs", "rotate", "--tokens", "--overlap", overlap)
             assert cluster.nodes()["gateway"]["certificate"]["token_key"] != before
-            if holds:
+            if survives:
                 assert client.balances("ICICI").balances
             else:
                 with pytest.raises(Unauthenticated):
@@ -139,11 +139,11 @@ def test_an_expiring_certificate_is_shown_and_renewed_while_its_node_runs(cluste
     [hdfc] = [leaf for leaf in list_leaves(load(folder.config)) if leaf.name == "HDFC"]
     running = processes(cluster)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certificates, "LEAF_LIFE", timedelta(days=3, minutes=1))
-        make_leaf(hdfc, load_authority(folder))
-    wait_until(lambda: "hint: cluster certs rotate" in cluster.run("status").stdout, "the status tells")
+        patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=3, minutes=1))
+        issue_leaf(hdfc, load_authority(folder))
+    wait_until(lambda: "hint: cluster certs rotate" in cluster.run("status").stdout, "a hint in the status")
     assert re.search(r"HDFC +bank .* 3d ", cluster.run("status").stdout)
     assert "certificates: bank/HDFC.crt: expires on" in cluster.run("certs", "renew").stderr
-    wait_until(lambda: is_sound(listed(cluster)), "HDFC shows its new certificate")
+    wait_until(lambda: all_in_use(certificates_of(cluster)), "HDFC presents its new certificate")
     assert cluster.run("certs", "renew").stderr == "certificates: all are usable, and none expires within a week\n"
     assert processes(cluster) == running

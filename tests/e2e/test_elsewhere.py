@@ -59,7 +59,7 @@ def host(tmp_path_factory):
 
 def serial(cluster, name):
     rows = json.loads(cluster.run("certs", "ls", "-o", "json").stdout)["certificates"]
-    return next((row["serial"], row["shown_serial"]) for row in rows if row["name"] == name)
+    return next((row["serial"], row["served_serial"]) for row in rows if row["name"] == name)
 
 
 def is_serving(cluster):

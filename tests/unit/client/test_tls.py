@@ -31,7 +31,7 @@ def load(files):
     return load_tls(files, kind=PeerKind.BANK, name="HDFC")
 
 
-def test_a_valid_certificate_names_its_holder(files, authority):
+def test_a_valid_certificate_names_its_identity(files, authority):
     assert load(files).identity == authority.identity(PeerKind.BANK, "HDFC")
 
 
@@ -52,41 +52,41 @@ def test_a_malformed_file_is_named(files, broken, content):
         load(files)
 
 
-def test_a_key_that_others_can_read_is_refused(files):
+def test_a_key_that_others_can_read_is_rejected(files):
     files.key.chmod(0o640)
     with pytest.raises(CertificateError, match=r"can be read by others: chmod 600"):
         load(files)
 
 
-def test_a_key_of_an_unknown_type_is_refused(files):
+def test_a_key_of_an_unknown_type_is_rejected(files):
     files.key.write_text(f"-----BEGIN PRIVATE KEY-----\n{ON_A_CURVE_OF_112_BITS}\n-----END PRIVATE KEY-----\n")
     with pytest.raises(CertificateError, match="not an unencrypted PEM private key"):
         load(files)
 
 
-def test_a_key_of_another_certificate_is_refused(files, authority):
+def test_a_key_of_another_certificate_is_rejected(files, authority):
     other = authority.leaf(authority.identity(PeerKind.BANK, "SBI"))
     files.key.write_bytes(other.key.read_bytes())
     with pytest.raises(CertificateError, match="is not the key of"):
         load(files)
 
 
-def test_a_certificate_of_another_authority_is_refused(files, tmp_path):
+def test_a_certificate_of_another_authority_is_rejected(files, tmp_path):
     other = Authority(tmp_path / "other")
     files.ca.write_bytes(other.ca.read_bytes())
     with pytest.raises(CertificateError, match="is not signed by"):
         load(files)
 
 
-@pytest.mark.parametrize(("days", "said"), [((-9, -2), "expired at"), ((2, 9), "is not valid before")])
-def test_an_expired_or_not_yet_valid_certificate_is_refused_with_the_date(authority, days, said):
+@pytest.mark.parametrize(("days", "expected"), [((-9, -2), "expired at"), ((2, 9), "is not valid before")])
+def test_an_expired_or_not_yet_valid_certificate_is_rejected_with_the_date(authority, days, expected):
     files = authority.leaf(authority.identity(PeerKind.BANK, "HDFC"), days=days)
-    with pytest.raises(CertificateError, match=said):
+    with pytest.raises(CertificateError, match=expected):
         load(files)
 
 
 @pytest.mark.parametrize(("kind", "name"), [(PeerKind.BANK, "SBI"), (PeerKind.CLIENT, "shell")])
-def test_the_certificate_of_somebody_else_is_refused(authority, kind, name):
+def test_the_certificate_of_another_identity_is_rejected(authority, kind, name):
     with pytest.raises(
         CertificateError, match=rf"is the certificate of {kind.name.lower()}/{name}, not of bank HDFC"
     ):
@@ -96,7 +96,7 @@ def test_the_certificate_of_somebody_else_is_refused(authority, kind, name):
 @pytest.mark.parametrize(
     "uris", [[], ["spiffe://payments.test/bank/HDFC", "spiffe://payments.test/gateway"], ["x:y"]]
 )
-def test_a_certificate_without_exactly_one_identity_is_refused(authority, uris):
+def test_a_certificate_without_exactly_one_identity_is_rejected(authority, uris):
     files = authority.leaf(authority.identity(PeerKind.BANK, "HDFC"), uris=uris)
     with pytest.raises(CertificateError, match="does not have exactly one SPIFFE ID"):
         load(files)
@@ -110,7 +110,7 @@ def test_a_certificate_without_exactly_one_identity_is_refused(authority, uris):
         (ExtendedKeyUsageOID.SERVER_AUTH, PeerKind.CLIENT, "shell"),
     ],
 )
-def test_a_certificate_for_another_use_is_refused(authority, usage, kind, name):
+def test_a_certificate_for_another_usage_is_rejected(authority, usage, kind, name):
     files = authority.leaf(authority.identity(kind, name), usages=[usage])
     with pytest.raises(CertificateError, match="needs the extended key usage"):
         load_tls(files, kind=kind, name=name)
@@ -140,24 +140,24 @@ def test_two_authorities_in_a_file_are_both_trusted_whichever_signed_the_certifi
 
 def test_a_certificate_and_its_key_match_at_every_moment_of_their_replacement(files, authority):
     identity = authority.identity(PeerKind.BANK, "HDFC")
-    ends = Event()
+    stop = Event()
     serials = set()
 
     def read():
-        while not ends.is_set():
+        while not stop.is_set():
             serials.add(load(files).serial)
 
     with ThreadPoolExecutor(2) as pool:
         readers = [pool.submit(read) for _ in range(2)]
         for _ in range(50):
             authority.replace_leaf(identity, files)
-        ends.set()
+        stop.set()
     assert not [reader.result() for reader in readers if reader.result()]
     assert len(serials) > 5
 
 
-async def test_an_address_is_only_ever_dialled_as_a_host(tmp_path, monkeypatch):
-    """A bank registers the address at which it is dialled, and must not be able to choose how."""
+async def test_an_address_is_only_ever_dialed_as_a_host(tmp_path, monkeypatch):
+    """A bank registers the address at which it is dialed, and must not be able to choose how."""
     monkeypatch.chdir(tmp_path)
     authority = Authority(tmp_path / "certs")
     with socket.socket(socket.AF_UNIX) as listening:
@@ -165,8 +165,8 @@ async def test_an_address_is_only_ever_dialled_as_a_host(tmp_path, monkeypatch):
         listening.listen()
         listening.setblocking(False)
         tls, gateway = authority.tls(PeerKind.CLIENT, "shell"), authority.identity(PeerKind.GATEWAY)
-        async with dial("unix:1", tls, gateway) as line:
+        async with dial("unix:1", tls, gateway) as channel:
             with pytest.raises(grpc.aio.AioRpcError):
-                await line.unary_unary("/x/y")(b"", timeout=3)
+                await channel.unary_unary("/x/y")(b"", timeout=3)
         with pytest.raises(BlockingIOError):
             listening.accept()

@@ -9,7 +9,7 @@ from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
 from orchestrator.deploy.export import export_bank
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.authority import begin_change, trust_next
+from orchestrator.pki.authority import stage_next, trust_next
 from orchestrator.pki.certificates import ensure_certificates, list_certificates
 from orchestrator.supervisor.plan import read_plan, write_plan
 from orchestrator.supervisor.planning import make_plan
@@ -117,12 +117,12 @@ def test_the_folder_of_a_users_file_elsewhere_is_closed_to_others_too(folder):
 def test_an_added_bank_gets_a_certificate_during_an_authority_change(folder):
     """With a bank elsewhere, the change may take days: it ends once somebody has copied the new files there."""
     prepare(load(folder.config))
-    begin_change(load(folder.config))
+    stage_next(load(folder.config))
     trust_next(folder)
     folder.config.write_text(f"{BANKS}  AXIS: {{address: localhost:1003}}\n")
     config = load(folder.config)
     assert ("AXIS", "certificates: bank/AXIS.crt: missing; replaced") in list(refresh(config))
-    assert [row.fault for row in list_certificates(config) if row.name != "ca"] == [""] * 6
+    assert [row.problem for row in list_certificates(config) if row.name != "ca"] == [""] * 6
 
 
 @pytest.mark.parametrize("left", [None, '{"HDFC": "local'])

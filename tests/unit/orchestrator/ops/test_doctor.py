@@ -20,7 +20,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.ops import cluster_state
 from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import examine
-from orchestrator.pki.authority import begin_change
+from orchestrator.pki.authority import stage_next
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.lock import hold
 from tests.unit.orchestrator.described import node
@@ -109,7 +109,7 @@ def test_a_problem_in_the_folder_is_found_and_fails_or_warns(folder, damage, che
 
 
 def test_for_an_authority_that_is_being_replaced_the_command_is_another_than_for_a_certificate(folder):
-    begin_change(load(folder.config))
+    stage_next(load(folder.config))
     folder.key("HDFC").unlink()
     commands = {finding.found[:4]: finding.advice.partition("` replaces it")[0] for finding in troubles(folder)}
     assert commands == {"ca: ": "`cluster certs rotate --ca", "HDFC": "`cluster certs rotate HDFC"}

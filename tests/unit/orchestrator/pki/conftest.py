@@ -4,7 +4,7 @@ import pytest
 
 from orchestrator.config import files
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.pki import authority, certificates, pem, rotation
+from orchestrator.pki import authority, certificates, rotation, x509
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def crash_at(monkeypatch):
             files.atomic_write(path, content, **mode)
 
         with monkeypatch.context() as patch:
-            for module in (authority, certificates, pem, rotation):
+            for module in (authority, certificates, rotation, x509):
                 patch.setattr(module, "atomic_write", write_or_crash)
             with pytest.raises(Crash):
                 yield

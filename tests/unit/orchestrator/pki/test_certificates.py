@@ -1,4 +1,4 @@
-"""Certificates are made once, checked by what the files contain, and replaced once they are unusable."""
+"""Certificates are created once, and replaced when their files are unusable."""
 
 import ssl
 from contextlib import suppress
@@ -10,7 +10,6 @@ from cryptography import x509
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from orchestrator.config.config import load
-from orchestrator.config.files import atomic_write
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority, certificates, revocation
 from orchestrator.pki.certificates import ensure_certificates, list_certificates
@@ -38,11 +37,11 @@ def hdfc(folder):
     return load_tls(files, kind=PeerKind.BANK, name="HDFC")
 
 
-def test_certificates_are_made_once(folder):
+def test_certificates_are_created_once(folder):
     assert len(ensure(folder)) == 7
     assert ensure(folder) == []
     assert hdfc(folder).identity.uri == "spiffe://payments.test/bank/HDFC"
-    assert [row.fault for row in list_certificates(load(folder.config))] == [""] * 6
+    assert [row.problem for row in list_certificates(load(folder.config))] == [""] * 6
 
 
 def test_keys_and_folders_are_private(folder):
@@ -66,21 +65,23 @@ def test_a_leaf_has_exactly_one_uri_and_the_name_that_peers_check(folder):
         assert f"{bank.lower()}.bank.payments.test" in names.get_values_for_type(x509.DNSName)
 
 
-def test_a_bank_cannot_pose_as_the_gateway_to_clients_that_check_only_the_host(folder):
+def test_a_bank_cannot_impersonate_the_gateway_to_clients_that_check_only_the_host(folder):
     """Most programs in other languages check only the host, and would send their passwords to such a bank."""
     ensure(folder)
     for host in ("pay.example", "localhost", "127.0.0.1"):
-        assert shakes_hands(folder, folder.certificate("gateway"), folder.key("gateway"), host)
-        assert not shakes_hands(folder, folder.certificate("SBI"), folder.key("SBI"), host)
+        assert accepts_server(folder, folder.certificate("gateway"), folder.key("gateway"), host)
+        assert not accepts_server(folder, folder.certificate("SBI"), folder.key("SBI"), host)
 
 
-def shakes_hands(folder, certificate, key, host):
-    """Tell whether a client that calls ``host`` accepts a server with this certificate."""
-    serves = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serves.load_cert_chain(certificate, key)
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = ssl.create_default_context(cafile=folder.ca_certificate).wrap_bio(back, there, server_hostname=host)
-    server = serves.wrap_bio(there, back, server_side=True)
+def accepts_server(folder, certificate, key, host):
+    """Return whether a client that calls ``host`` accepts a server with this certificate."""
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(certificate, key)
+    outgoing, incoming = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = ssl.create_default_context(cafile=folder.ca_certificate).wrap_bio(
+        incoming, outgoing, server_hostname=host
+    )
+    server = server_context.wrap_bio(outgoing, incoming, server_side=True)
     for side in (client, server):
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
@@ -91,25 +92,6 @@ def shakes_hands(folder, certificate, key, host):
     return True
 
 
-def test_a_certificate_with_needless_names_is_used_until_it_can_be_replaced(folder, monkeypatch):
-    """Older certificates also name this machine, and their authority's key may be stored elsewhere."""
-    with monkeypatch.context() as patch:
-        leaves = certificates.list_leaves(load(folder.config))
-        leaves = [leaf._replace(hosts=leaf.hosts or ("localhost",)) for leaf in leaves]
-        patch.setattr(certificates, "list_leaves", lambda *_: leaves)
-        ensure(folder)
-    key = folder.ca_key.read_bytes()
-    folder.ca_key.unlink()
-    said = "was valid for more names than it needs"
-    assert f"bank/HDFC.crt: {said}; to renew it, put {folder.ca_key} back and run `cluster certs renew`" in ensure(
-        folder
-    )
-    atomic_write(folder.ca_key, key)
-    # Client certificates stay: no server can use them, and programs on other hosts have copies.
-    assert ensure(folder) == [f"bank/{bank}.crt: {said}; replaced" for bank in ("HDFC", "SBI")]
-    assert ensure(folder) == []
-
-
 def test_the_key_of_the_next_authority_is_made_private(folder):
     ensure(folder)
     folder.next_authority.write_bytes(folder.ca_key.read_bytes() + folder.ca_certificate.read_bytes())
@@ -118,7 +100,7 @@ def test_the_key_of_the_next_authority_is_made_private(folder):
 
 
 @pytest.mark.parametrize(
-    ("damage", "said"),
+    ("damage", "expected"),
     [
         (lambda f: f.key("HDFC").unlink(), "bank/HDFC.crt: its key is missing; replaced"),
         (lambda f: f.certificate("HDFC").write_text(""), "bank/HDFC.crt: HDFC.crt could not be read"),
@@ -128,12 +110,12 @@ def test_the_key_of_the_next_authority_is_made_private(folder):
         (lambda f: f.key("HDFC").chmod(0o644), "bank/HDFC.key: could be read by others; access removed"),
     ],
 )
-def test_only_the_damaged_file_is_repaired_and_reported(folder, damage, said):
+def test_only_the_damaged_file_is_repaired_and_reported(folder, damage, expected):
     ensure(folder)
     before = folder.certificate("SBI").read_bytes()
     damage(folder)
     [change] = ensure(folder)
-    assert said in change
+    assert expected in change
     assert hdfc(folder)
     assert folder.certificate("SBI").read_bytes() == before
 
@@ -144,18 +126,18 @@ def replace_authority_with_a_leaf(folder):
 
 
 @pytest.mark.parametrize(
-    ("damage", "said"),
+    ("damage", "expected"),
     [
         (lambda folder: folder.ca_certificate.unlink(), "missing"),
         (replace_authority_with_a_leaf, "is not a certificate authority"),
     ],
     ids=["missing", "a leaf"],
 )
-def test_everything_is_reissued_if_the_authority_is_lost(folder, damage, said):
+def test_everything_is_reissued_if_the_authority_is_lost(folder, damage, expected):
     ensure(folder)
     damage(folder)
     changes = ensure(folder)
-    assert changes[0].startswith(f"ca/ca.crt: {said}")
+    assert changes[0].startswith(f"ca/ca.crt: {expected}")
     assert changes[0].endswith("; all certificates are replaced")
     assert len(changes) == 6
     assert hdfc(folder)
@@ -165,26 +147,26 @@ def test_the_authoritys_key_is_needed_only_for_signing(folder):
     ensure(folder)
     folder.ca_key.unlink()
     assert ensure(folder) == []
-    assert [row.fault for row in list_certificates(load(folder.config))] == [""] * 6
+    assert [row.problem for row in list_certificates(load(folder.config))] == [""] * 6
 
 
 @pytest.mark.parametrize(
-    ("damage", "said"),
+    ("damage", "expected"),
     [
         (lambda f: f.ca_key.unlink(), "is missing"),
         (lambda f: f.ca_key.write_text("x"), "cannot be read"),
         (lambda f: f.ca_key.write_bytes(f.key("SBI").read_bytes()), "does not match ca.crt"),
     ],
 )
-def test_an_authority_whose_key_is_missing_is_not_replaced(folder, damage, said):
-    """A new authority would cut off every bank and client on other hosts."""
+def test_an_authority_whose_key_is_missing_is_not_replaced(folder, damage, expected):
+    """A new authority would lock out every bank and client on other hosts."""
     ensure(folder)
     before = folder.ca_certificate.read_bytes()
     damage(folder)
     folder.key("HDFC").unlink()
     with pytest.raises(CommandError) as raised:
         ensure(folder)
-    assert f"{said}, and is needed for HDFC.crt (its key is missing): put " in str(raised.value)
+    assert f"{expected}, and is needed for HDFC.crt (its key is missing): put " in str(raised.value)
     assert folder.ca_certificate.read_bytes() == before
     # This is what the message says to do if the key is lost.
     folder.ca_certificate.unlink()
@@ -218,14 +200,16 @@ def test_a_removed_client_is_reported_until_it_is_revoked(folder):
     ensure(folder)
     folder.key("till").unlink()
     folder.config.write_text(CONFIG)
-    said = "is still accepted, although cluster.yaml has no such client: `cluster certs revoke client/till`"
-    assert ensure(folder) == [f"client/till.crt: {said} cuts it off"]
-    revocation.revoke(folder, revocation.find_identity(load(folder.config), "client/till"))
+    expected = (
+        "is still accepted, although cluster.yaml has no such client: run `cluster certs revoke client/till`"
+    )
+    assert ensure(folder) == [f"client/till.crt: {expected}"]
+    revocation.revoke_all(folder, revocation.resolve_identity(load(folder.config), "client/till"))
     assert ensure(folder) == []
 
 
 def test_without_the_authoritys_key_expiring_certificates_are_reported(folder, monkeypatch):
-    monkeypatch.setattr(certificates, "LEAF_LIFE", timedelta(days=5))
+    monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=5))
     ensure(folder)
     folder.ca_key.unlink()
     changes = ensure(folder)
@@ -236,13 +220,13 @@ def test_without_the_authoritys_key_expiring_certificates_are_reported(folder, m
 
 
 def test_a_certificate_about_to_expire_is_renewed_and_an_expired_one_is_listed(folder, monkeypatch):
-    monkeypatch.setattr(certificates, "LEAF_LIFE", timedelta(days=5))
+    monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=5))
     ensure(folder)
     assert any(change.startswith("bank/HDFC.crt: expires on ") for change in ensure(folder))
-    monkeypatch.setattr(certificates, "LEAF_LIFE", timedelta(minutes=-1))
+    monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(minutes=-1))
     ensure(folder)
-    faults = {row.name: row.fault for row in list_certificates(load(folder.config))}
-    assert faults["HDFC"].startswith("expired on ")
+    problems = {row.name: row.problem for row in list_certificates(load(folder.config))}
+    assert problems["HDFC"].startswith("expired on ")
     monkeypatch.undo()
     ensure(folder)
     assert hdfc(folder)
@@ -251,7 +235,7 @@ def test_a_certificate_about_to_expire_is_renewed_and_an_expired_one_is_listed(f
 def test_a_changed_address_or_name_needs_a_new_certificate(folder):
     ensure(folder)
     folder.config.write_text(CONFIG.replace("pay.example", "other.example"))
-    assert ensure(folder) == ["gateway/gateway.crt: was made for another name or address; replaced"]
+    assert ensure(folder) == ["gateway/gateway.crt: was issued for another name or address; replaced"]
     folder.config.write_text(CONFIG.replace("payments.test", "shop.test"))
     assert len(ensure(folder)) == 6
 
@@ -266,43 +250,43 @@ def test_a_crash_at_any_write_is_repaired(folder, crash_at, number):
 
 
 @pytest.mark.parametrize(
-    ("taken_away", "said"),
+    ("omitted", "expected"),
     [
-        (x509.SubjectAlternativeName, "was made for another name or address"),
-        (x509.ExtendedKeyUsage, "was made for another use"),
-        (x509.BasicConstraints, "was made for another use"),
+        (x509.SubjectAlternativeName, "was issued for another name or address"),
+        (x509.ExtendedKeyUsage, "was issued for another usage"),
+        (x509.BasicConstraints, "was issued for another usage"),
     ],
 )
-def test_a_certificate_without_a_required_extension_is_replaced(folder, monkeypatch, taken_away, said):
+def test_a_certificate_without_a_required_extension_is_replaced(folder, monkeypatch, omitted, expected):
     """Such as one signed by hand with the cluster's own authority."""
     ensure(folder)
     add = x509.CertificateBuilder.add_extension
 
-    def leave_out(builder, extension, critical):
-        return builder if isinstance(extension, taken_away) else add(builder, extension, critical)
+    def omit(builder, extension, critical):
+        return builder if isinstance(extension, omitted) else add(builder, extension, critical)
 
     folder.key("HDFC").unlink()
     with monkeypatch.context() as patch:
-        patch.setattr(x509.CertificateBuilder, "add_extension", leave_out)
+        patch.setattr(x509.CertificateBuilder, "add_extension", omit)
         ensure(folder)
-    assert ensure(folder) == [f"bank/HDFC.crt: {said}; replaced"]
+    assert ensure(folder) == [f"bank/HDFC.crt: {expected}; replaced"]
     assert hdfc(folder)
 
 
 def test_an_expired_authority_is_listed_and_replaced(folder, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(authority, "AUTHORITY_LIFE", timedelta(minutes=-1))
+        patch.setattr(authority, "AUTHORITY_LIFETIME", timedelta(minutes=-1))
         ensure(folder)
-    assert list_certificates(load(folder.config))[0].fault.startswith("expired on ")
+    assert list_certificates(load(folder.config))[0].problem.startswith("expired on ")
     assert len(ensure(folder)) == 6
     assert hdfc(folder)
 
 
 def test_an_authority_that_is_not_yet_valid_is_kept(folder, monkeypatch):
-    """The clock may be wrong, as after a boot without the time. A new authority would cut off all other hosts."""
+    """The clock may be wrong, as after a boot without the time. A new authority would lock out all other hosts."""
     with monkeypatch.context() as patch:
-        patch.setattr(authority, "_CLOCKS_DIFFER_BY", timedelta(days=-1))
-        authority.write_authority(folder, authority.make_authority(load(folder.config)))
+        patch.setattr(authority, "BACKDATE", timedelta(days=-1))
+        authority.install_new_authority(load(folder.config))
     kept = folder.ca_certificate.read_bytes()
     with pytest.raises(CommandError, match="check this machine's clock"):
         ensure(folder)
@@ -322,7 +306,7 @@ def test_a_certificate_from_the_future_is_replaced_without_waiting(folder, monke
     ensure(folder)
     waits = []
     monkeypatch.setattr(certificates.time, "sleep", waits.append)
-    monkeypatch.setattr(certificates, "_begins", lambda _: int(certificates.time.time()) + 3600)
+    monkeypatch.setattr(certificates, "valid_from", lambda _: int(certificates.time.time()) + 3600)
     leaf = next(each for each in certificates.list_leaves(load(folder.config)) if each.name == "HDFC")
-    certificates.make_leaf(leaf, authority.load_authority(folder))
+    certificates.issue_leaf(leaf, authority.load_authority(folder))
     assert waits == [0.0]

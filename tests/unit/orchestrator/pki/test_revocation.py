@@ -1,4 +1,4 @@
-"""Revocation on disk: issued certificates are void, a successor is valid, and `up` issues none by itself."""
+"""A revocation covers every existing certificate, and only an explicit rotation issues a new one."""
 
 import json
 import time
@@ -11,9 +11,9 @@ from interbank.tls import CertificateError, TlsFiles, load_revocations, load_tls
 from orchestrator.config.config import load
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority, revocation
-from orchestrator.pki.authority import ClockBehind, find_authority_fault, load_authority
-from orchestrator.pki.certificates import ensure_certificates, list_certificates, list_leaves, make_leaf
-from orchestrator.pki.revocation import find_identity, revoke
+from orchestrator.pki.authority import ClockSkewError, diagnose_authority, load_authority
+from orchestrator.pki.certificates import ensure_certificates, issue_leaf, list_certificates, list_leaves
+from orchestrator.pki.revocation import resolve_identity, revoke_all
 
 GATEWAY = Identity("payments.test", PeerKind.GATEWAY)
 
@@ -40,22 +40,22 @@ def hdfc(folder):
 
 
 def revoke_hdfc(folder):
-    return revoke(folder, find_identity(load(folder.config), "HDFC"))
+    return revoke_all(folder, resolve_identity(load(folder.config), "HDFC"))
 
 
 def reissue(folder, name="HDFC"):
     [leaf] = [leaf for leaf in list_leaves(load(folder.config)) if leaf.name == name]
-    make_leaf(leaf, load_authority(folder))
+    issue_leaf(leaf, load_authority(folder))
 
 
-def faults(folder):
-    return {row.name: row.fault for row in list_certificates(load(folder.config)) if row.fault}
+def problems(folder):
+    return {row.name: row.problem for row in list_certificates(load(folder.config)) if row.problem}
 
 
 def test_up_does_not_replace_a_revoked_certificate(folder):
     revoke_hdfc(folder)
     assert hdfc(folder).is_revoked
-    assert faults(folder) == {"HDFC": "was revoked"}
+    assert problems(folder) == {"HDFC": "was revoked"}
     assert ensure(folder) == ["bank/HDFC.crt: was revoked; stays revoked until `cluster certs rotate HDFC`"]
     assert hdfc(folder).is_revoked
 
@@ -68,11 +68,11 @@ def test_up_readmits_nobody_because_the_revoked_files_were_deleted(folder, delet
     assert ensure(folder) == ["bank/HDFC.crt: was revoked; stays revoked until `cluster certs rotate HDFC`"]
     reissue(folder)
     assert not hdfc(folder).is_revoked
-    assert not faults(folder)
+    assert not problems(folder)
 
 
 def test_a_lost_certificate_of_the_gateway_is_replaced_though_older_ones_were_revoked(folder):
-    revoke(folder, GATEWAY)
+    revoke_all(folder, GATEWAY)
     folder.certificate("gateway").unlink()
     assert ensure(folder) == ["gateway/gateway.crt: missing; replaced"]
 
@@ -86,43 +86,43 @@ def test_a_lost_revocation_list_is_reported(folder):
     assert not hdfc(folder).is_revoked
 
 
-def test_a_revocation_without_the_earlier_ones_is_refused_since_it_would_undo_them(folder):
+def test_a_revocation_without_the_earlier_ones_is_rejected_since_it_would_undo_them(folder):
     folder.revoked.unlink()
     with pytest.raises(CertificateError, match="copy it from a backup"):
         revoke_hdfc(folder)
     assert not folder.revoked.exists()
 
 
-def test_each_successor_is_valid_and_all_before_it_are_revoked(folder):
+def test_each_reissued_certificate_is_valid_and_all_before_it_are_revoked(folder):
     """Even within one second, though certificates count in whole seconds."""
-    moments = []
+    times = []
     for _ in range(2):
-        moments.append(revoke_hdfc(folder))
+        times.append(revoke_hdfc(folder))
         assert hdfc(folder).is_revoked
         reissue(folder)
         assert not hdfc(folder).is_revoked
-        assert faults(folder) == {}
-    assert moments == sorted(set(moments))
+        assert problems(folder) == {}
+    assert times == sorted(set(times))
     assert ensure(folder) == []
 
 
 def test_a_certificate_issued_by_hand_can_be_revoked(folder):
-    identity = find_identity(load(folder.config), "client/till")
-    since = revoke(folder, identity)
+    identity = resolve_identity(load(folder.config), "client/till")
+    before = revoke_all(folder, identity)
     revoke_hdfc(folder)
-    assert load_revocations(folder.revoked)[identity] == since
+    assert load_revocations(folder.revoked)[identity] == before
     assert len(load_revocations(folder.revoked)) == 2
 
 
 def test_a_configured_client_is_revoked_by_its_name_alone(folder):
     folder.config.write_text(f"{folder.config.read_text()}clients: [till]\n")
     ensure(folder)
-    revoke(folder, find_identity(load(folder.config), "till"))
+    revoke_all(folder, resolve_identity(load(folder.config), "till"))
     assert ensure(folder) == ["client/till.crt: was revoked; stays revoked until `cluster certs rotate till`"]
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "expected"),
     [
         ("gateway", "without a certificate of the gateway: use `cluster certs rotate gateway --revoke`"),
         ("operator", "`cluster certs rotate operator --revoke`"),
@@ -132,9 +132,9 @@ def test_a_configured_client_is_revoked_by_its_name_alone(folder):
         ("", "is not the name of a bank or client"),
     ],
 )
-def test_other_names_cannot_be_revoked(folder, name, said):
-    with pytest.raises(CommandError, match=said):
-        find_identity(load(folder.config), name)
+def test_other_names_cannot_be_revoked(folder, name, expected):
+    with pytest.raises(CommandError, match=expected):
+        resolve_identity(load(folder.config), name)
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_other_names_cannot_be_revoked(folder, name, said):
         "[" * 100_000,
     ],
 )
-def test_an_invalid_revocation_list_is_refused_and_not_overwritten(folder, text):
+def test_an_invalid_revocation_list_is_rejected_and_not_overwritten(folder, text):
     folder.revoked.write_text(text)
     with pytest.raises(CertificateError, match=r"revoked.json is not a list of revocations"):
         ensure(folder)
@@ -172,18 +172,18 @@ def test_up_does_not_wait_for_a_revocation_from_the_future(folder, monkeypatch):
     ahead = time.time() + 6 * 3600
     with monkeypatch.context() as patch:
         patch.setattr(revocation.time, "time", lambda: ahead)
-        revoke(folder, GATEWAY)
-    with pytest.raises(ClockBehind, match=r"gateway was revoked as of .*: check this machine's clock"):
+        revoke_all(folder, GATEWAY)
+    with pytest.raises(ClockSkewError, match=r"gateway was revoked as of .*: check this machine's clock"):
         reissue(folder, "gateway")
     folder.certificate("gateway").unlink()
     folder.certificate("SBI").unlink()
-    said = ensure(folder)
-    assert "check this machine's clock" in said[0]
-    assert said[1:] == ["bank/SBI.crt: missing; replaced"]
+    expected = ensure(folder)
+    assert "check this machine's clock" in expected[0]
+    assert expected[1:] == ["bank/SBI.crt: missing; replaced"]
 
 
 def test_an_authority_from_the_future_is_not_reported_as_broken(folder, monkeypatch):
     """An operator who believed that would stop a working cluster, and could not start it again."""
     monkeypatch.setattr(authority, "datetime", Yesterday)
     config = load(folder.config)
-    assert "check this machine's clock" in authority.explain_broken(folder, find_authority_fault(config))
+    assert "check this machine's clock" in authority.explain_unusable_authority(folder, diagnose_authority(config))
