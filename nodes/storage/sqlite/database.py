@@ -198,6 +198,9 @@ def _prepare_schema(
     if found != version:
         steps = (schema,) if found == 0 else tuple(upgrades.get(step) for step in range(found, version))
         if not steps or None in steps:
+            # Leave the file untouched: closing the connection would otherwise checkpoint a leftover WAL into it.
+            has_wal = Path(connection.filename_wal).stat().st_size > 0
+            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(has_wal))
             raise SchemaVersionError(path, found, version)
         for statements in filter(None, steps):
             connection.execute(statements)

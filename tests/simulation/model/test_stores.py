@@ -70,8 +70,8 @@ def test_the_plain_bank_store_behaves_like_the_real_one(turns):
     connection = connect(bank_store.SCHEMA)
     real, plain = BankStore(connection), PlainBankStore(BankDisk(()))
     for turn in turns:
-        is_written = attempt(connection, real.write, turn, 1)
-        assert attempt(None, plain.write, turn, 1) == is_written
+        is_written = attempt(connection, real.commit, turn, 1)
+        assert attempt(None, plain.commit, turn, 1) == is_written
         if not is_written:
             return  # the process ends
         assert real.load_entries(KEYS) == plain.load_entries(KEYS)
@@ -92,8 +92,8 @@ def test_the_plain_gateway_store_behaves_like_the_real_one(turns, starts):
     for _ in range(starts):
         assert real.begin_epoch() == plain.begin_epoch()
     for turn in turns:
-        is_written = attempt(connection, real.write, turn, [], 1)
-        assert attempt(None, plain.write, turn, [], 1) == is_written
+        is_written = attempt(connection, real.commit, turn, [], 1)
+        assert attempt(None, plain.commit, turn, [], 1) == is_written
         if not is_written:
             return
         assert real.load_decisions(KEYS) == plain.load_decisions(KEYS)

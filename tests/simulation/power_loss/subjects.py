@@ -86,7 +86,7 @@ class BankSubject(_Stored):
         if random.random() < 0.2:
             decides.append(DecisionMessage(random.randbytes(16), "bob", 1, commit=False))
         prepares = [_draw_prepare(random) for _ in range(random.randrange(4))]
-        event = bank_turn.Received(prepares, decides, "stream")
+        event = bank_turn.Received(prepares, [True] * len(prepares), decides, "stream")
         bank_turn.process_batch(self._participant, self._store, [event], random.randrange(10**15))
 
     def check_ledger(self) -> list[str]:
@@ -122,7 +122,7 @@ class GatewaySubject(_Stored):
             return
         events: list[gateway_turn.Event] = [
             gateway_turn.Voted(bank, [self._draw_vote(random, opened.payment)], [])
-            for opened in list(self._rules.open.values())
+            for opened in list(self._rules.in_flight.values())
             for bank in opened.payment.banks
             if random.random() < 0.7
         ]

@@ -1,4 +1,4 @@
-"""The coordinator: what it decides, when, and what it tells whom."""
+"""The coordinator: what it decides, when, and which messages it sends."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from nodes.core.coordinator import (
     Overloaded,
     RecordConflict,
 )
-from nodes.core.heuristic import Resolution, TransactionState
+from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
@@ -35,17 +35,17 @@ COMMITTED, DECLINED = Outcome.COMMITTED, Outcome.DECLINED
 
 
 class Gateway:
-    """A coordinator in epoch 5 with its banks; its turns end as in the gateway."""
+    """A coordinator in epoch 5 with its banks; `end_batch` stands in for the commit."""
 
-    def __init__(self, *, epoch: int = 5, **room: int) -> None:
-        self.coordinator = Coordinator(epoch=epoch, last_sequence=0, timeout_ms=TIMEOUT_MS, **room)
+    def __init__(self, *, epoch: int = 5, **limits: int) -> None:
+        self.coordinator = Coordinator(epoch=epoch, last_sequence=0, timeout_ms=TIMEOUT_MS, **limits)
         self.disk: dict = {}
         self.now_ms = 0
         for bank in ("HDFC", "ICICI"):
             self.coordinator.connect(bank, [], {})
-        self.end_turn()
+        self.end_batch()
 
-    def end_turn(self) -> Effects:
+    def end_batch(self) -> Effects:
         effects = self.coordinator.take_effects()
         for key in effects.decisions:
             assert key not in self.disk, "a payment is decided once"
@@ -55,13 +55,13 @@ class Gateway:
 
     def begin(self, payment: Payment = PAYMENT, caller: str = "caller") -> Effects:
         self.coordinator.begin(payment, caller, self.disk.get(payment.key))
-        return self.end_turn()
+        return self.end_batch()
 
     def vote(
         self, bank: str, kind: VoteKind = VoteKind.YES, reason: Reason = Reason.NONE, epoch: int = 5
     ) -> Effects:
         self.coordinator.count_vote(bank, Vote(*KEY, epoch, kind, reason))
-        return self.end_turn()
+        return self.end_batch()
 
     def commit(self) -> None:
         self.begin()
@@ -72,25 +72,28 @@ class Gateway:
         self.now_ms += ms
         self.coordinator.set_clock(self.now_ms, self.now_ms * 1000)
         self.coordinator.expire()
-        return self.end_turn()
+        return self.end_batch()
 
-    def ask(self, bank: str, epoch: int = 5) -> list[DecisionMessage]:
+    def inquire(self, bank: str, epoch: int = 5) -> list[DecisionMessage]:
         answers = self.coordinator.answer_inquiry(bank, [(*KEY, epoch)], self.disk)
-        self.end_turn()
+        self.end_batch()
         return answers
 
     def resolve(self, commit: bool, epoch: int, **states: TransactionState) -> tuple[str, Effects]:
-        word = Resolution(*KEY, epoch, commit, "eve", "restored", 1)
+        resolution = Resolution(*KEY, epoch, commit, "eve", "restored", 1)
         banks = {"HDFC": TransactionState.PREPARED, "ICICI": TransactionState.PREPARED} | states
-        objection = self.coordinator.resolve(word, by_hand(commit, epoch), banks, self.disk.get(KEY))
-        return objection, self.end_turn()
+        try:
+            self.coordinator.resolve(resolution, heuristic(commit, epoch), banks, self.disk.get(KEY))
+        except ResolutionError as error:
+            return str(error), self.end_batch()
+        return "", self.end_batch()
 
     def recorded(self) -> tuple[Outcome, Reason] | None:
         decision = self.disk.get(KEY)
         return (decision.outcome, decision.reason) if decision else None
 
 
-def by_hand(commit: bool, epoch: int) -> Decision:
+def heuristic(commit: bool, epoch: int) -> Decision:
     outcome = (COMMITTED, Reason.NONE) if commit else (DECLINED, Reason.ABORTED_BY_BANK)
     return Decision(0, epoch, PAYMENT._replace(memo=LOST_MEMO), *outcome, 1, 1)
 
@@ -122,10 +125,10 @@ def test_a_payment_within_one_bank_commits_with_one_vote():
     gateway = Gateway()
     effects = gateway.begin(PAYMENT._replace(payee_bank="HDFC"))
     assert list(effects.prepares) == ["HDFC"]
-    assert gateway.vote("HDFC").decides == {"HDFC": [decide(True)]}
+    assert gateway.vote("HDFC").decision_messages == {"HDFC": [decide(True)]}
 
 
-def test_a_no_vote_declines_at_once_and_only_the_other_bank_is_told():
+def test_a_no_vote_declines_at_once_and_only_the_other_bank_gets_the_decision():
     gateway = Gateway()
     gateway.begin()
     effects = gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
@@ -153,14 +156,14 @@ def test_a_late_vote_changes_nothing():
     assert gateway.recorded() == (DECLINED, Reason.BANK_UNAVAILABLE)
 
 
-def test_a_vote_and_a_deadline_in_the_same_turn_decide_once():
+def test_a_vote_and_a_deadline_in_the_same_batch_decide_once():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC")
     gateway.coordinator.set_clock(TIMEOUT_MS, 0)
     gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
     gateway.coordinator.expire()
-    assert [d.outcome for d in gateway.end_turn().decisions.values()] == [COMMITTED]
+    assert [d.outcome for d in gateway.end_batch().decisions.values()] == [COMMITTED]
 
 
 @pytest.mark.parametrize("bank", ["HDFC", "ICICI"])
@@ -220,7 +223,7 @@ def test_a_repeated_request_joins_the_payment_in_flight():
     ],
 )
 @pytest.mark.parametrize("is_decided", [False, True])
-def test_an_id_reused_with_another_body_is_refused_and_the_field_named(changed, field, is_decided):
+def test_a_reused_idempotency_key_is_a_conflict_that_names_the_differing_field(changed, field, is_decided):
     gateway = Gateway()
     gateway.begin()
     if is_decided:
@@ -230,13 +233,13 @@ def test_an_id_reused_with_another_body_is_refused_and_the_field_named(changed, 
     assert effects == Effects(answers=[("other", IdempotencyConflict(field))])
 
 
-def test_a_repeat_in_the_turn_of_the_decision_gets_that_decision():
+def test_a_retry_in_the_batch_of_the_decision_gets_that_decision():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC")
     gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
     gateway.coordinator.begin(PAYMENT, "late", None)
-    effects = gateway.end_turn()
+    effects = gateway.end_batch()
     assert [(caller, answer.replayed) for caller, answer in effects.answers] == [("caller", False), ("late", True)]
     assert not effects.prepares
 
@@ -248,42 +251,42 @@ def test_two_users_may_use_the_same_payment_id():
     assert effects.prepares["HDFC"][0].payer == "eve"
 
 
-def test_no_payment_begins_while_its_bank_is_away():
+def test_no_payment_starts_while_its_bank_is_unavailable():
     gateway = Gateway()
     gateway.coordinator.disconnect("ICICI")
     assert gateway.begin() == Effects(answers=[("caller", BankUnavailable("ICICI"))])
 
 
-def test_a_payment_with_an_unknown_bank_is_refused_and_the_account_named():
+def test_a_payment_with_an_unknown_bank_is_rejected_and_names_the_account():
     effects = Gateway().begin(PAYMENT._replace(payee_bank="NOWHERE"))
     assert effects == Effects(answers=[("caller", BankUnknown("NOWHERE", "payee_account"))])
 
 
-def test_no_payment_begins_beyond_capacity():
+def test_no_payment_starts_beyond_capacity():
     gateway = Gateway(capacity=1)
     gateway.begin()
     effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16), "second")
     assert effects == Effects(answers=[("second", Overloaded())])
 
 
-def test_repeats_are_answered_even_at_capacity():
+def test_retries_are_answered_even_at_capacity():
     gateway = Gateway(capacity=1)
     other = PAYMENT._replace(payment_id=b"z" * 16)
     gateway.begin()
     assert gateway.begin(caller="joins") == Effects()
     gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
     gateway.begin(other)
-    [(caller, answer)] = gateway.begin(caller="comes again").answers
-    assert (caller, answer.replayed) == ("comes again", True)
+    [(caller, answer)] = gateway.begin(caller="retry").answers
+    assert (caller, answer.replayed) == ("retry", True)
 
 
-def test_a_silent_bank_fills_only_its_own_capacity():
+def test_an_unresponsive_bank_fills_only_its_own_capacity():
     gateway = Gateway(bank_capacity=1)
     gateway.coordinator.connect("SBI", [], {})
     gateway.begin(PAYMENT._replace(payee_bank="SBI"))
     among_others = PAYMENT._replace(payment_id=b"y" * 16, payer_bank="ICICI")
-    effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16, payer_bank="SBI"), "refused")
-    assert effects == Effects(answers=[("refused", Overloaded())])
+    effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16, payer_bank="SBI"), "rejected")
+    assert effects == Effects(answers=[("rejected", Overloaded())])
     assert not gateway.begin(among_others).answers
 
 
@@ -326,46 +329,46 @@ def test_a_bank_cannot_fill_the_memory_with_payments_that_have_no_outcome(monkey
 def test_an_inquiry_gets_the_decision_of_its_epoch():
     gateway = Gateway()
     gateway.commit()
-    assert gateway.ask("HDFC") == [decide(True)]
+    assert gateway.inquire("HDFC") == [decide(True)]
 
 
 def test_an_inquiry_about_a_payment_in_flight_gets_no_answer_yet():
     gateway = Gateway()
     gateway.begin()
-    assert gateway.ask("HDFC") == []
+    assert gateway.inquire("HDFC") == []
 
 
 def test_an_inquiry_about_an_older_epoch_gets_abort_even_if_a_newer_attempt_committed():
     gateway = Gateway()
     gateway.commit()
-    assert gateway.ask("HDFC", epoch=4) == [decide(False, epoch=4)]
+    assert gateway.inquire("HDFC", epoch=4) == [decide(False, epoch=4)]
 
 
 def test_an_inquiry_about_an_older_epoch_gets_abort_while_a_newer_attempt_is_in_flight():
     gateway = Gateway()
     gateway.begin()
-    assert gateway.ask("HDFC", epoch=4) == [decide(False, epoch=4)]
+    assert gateway.inquire("HDFC", epoch=4) == [decide(False, epoch=4)]
 
 
-def test_an_uninvolved_bank_is_not_told_the_decision():
+def test_an_uninvolved_bank_does_not_get_the_decision():
     gateway = Gateway()
     gateway.commit()
-    assert gateway.ask("SBI") == []
-    assert gateway.ask("SBI", epoch=4) == [decide(False, epoch=4)]
+    assert gateway.inquire("SBI") == []
+    assert gateway.inquire("SBI", epoch=4) == [decide(False, epoch=4)]
 
 
 def test_an_inquiry_about_an_unknown_payment_gets_abort():
-    assert Gateway().ask("HDFC") == [decide(False)]
+    assert Gateway().inquire("HDFC") == [decide(False)]
 
 
 @pytest.mark.parametrize("commit", [True, False])
 def test_a_resolution_answers_everyone_and_cannot_be_reversed(commit):
     gateway = Gateway()
-    objection, effects = gateway.resolve(commit, 9)
-    assert objection == ""
+    error, effects = gateway.resolve(commit, 9)
+    assert error == ""
     assert effects.decision_messages == {bank: [decide(commit, epoch=9)] for bank in ("HDFC", "ICICI")}
-    assert gateway.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
-    decision = by_hand(commit, 9)._replace(sequence=1)
+    assert gateway.inquire("HDFC", epoch=9) == [decide(commit, epoch=9)]
+    decision = heuristic(commit, 9)._replace(sequence=1)
     assert gateway.begin().answers == [("caller", Decided(decision, replayed=True))]
     assert "contradicts" in gateway.resolve(not commit, 9)[0]
     assert "nothing to resolve" in gateway.resolve(commit, 9)[0]
@@ -379,86 +382,88 @@ def test_an_operator_cannot_resolve_a_payment_that_is_in_flight_or_decided():
     gateway.vote("HDFC")
     gateway.vote("ICICI")
     assert "contradicts" in gateway.resolve(False, 5)[0]
-    assert gateway.ask("HDFC") == [decide(True)]
+    assert gateway.inquire("HDFC") == [decide(True)]
 
 
-def test_a_hold_of_a_declined_payment_commits_by_hand_only_if_the_other_bank_posted_it():
+def test_a_declined_payment_is_committed_heuristically_only_if_the_other_bank_posted_it():
     gateway = Gateway()
     gateway.begin()
     gateway.wait(TIMEOUT_MS)
     assert "the payment was declined in epoch 5" in gateway.resolve(True, 9)[0]
-    # What one bank has posted, the other must post too, whatever the payer was told.
+    # What one bank has posted, the other must post too, whatever outcome the payer received.
     for commit, states in ((True, {"ICICI": TransactionState.COMMITTED}), (False, {})):
         again = Gateway()
         again.disk = dict(gateway.disk)
-        objection, effects = again.resolve(commit, 9, **states)
-        assert (objection, effects.decisions, len(effects.resolutions)) == ("", {}, 1)
-        assert effects.decision_messages["HDFC"] == again.ask("HDFC", epoch=9) == [decide(commit, epoch=9)]
+        error, effects = again.resolve(commit, 9, **states)
+        assert (error, effects.decisions, len(effects.resolutions)) == ("", {}, 1)
+        assert effects.decision_messages["HDFC"] == again.inquire("HDFC", epoch=9) == [decide(commit, epoch=9)]
 
 
-def test_a_resolution_in_the_turn_of_a_decision_does_not_replace_it():
+def test_a_resolution_in_the_batch_of_a_decision_does_not_replace_it():
     gateway = Gateway()
     gateway.begin()
     for bank in ("HDFC", "ICICI"):
         gateway.coordinator.count_vote(bank, Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
-    objection, effects = gateway.resolve(False, 9)
-    assert (objection, effects.decisions[KEY].outcome) == ("", COMMITTED)
+    error, effects = gateway.resolve(False, 9)
+    assert (error, effects.decisions[KEY].outcome) == ("", COMMITTED)
 
 
-def test_while_records_may_be_missing_nothing_counts_as_aborted_for_lack_of_a_decision():
+def test_nothing_is_presumed_aborted_while_records_may_be_missing():
     gateway = Gateway()
     gateway.coordinator.may_lack_records = True
     for epoch in (4, 5):
-        assert gateway.ask("HDFC", epoch) == []
+        assert gateway.inquire("HDFC", epoch) == []
         assert gateway.coordinator.in_doubt_status((*KEY, epoch), None).commit is None
     gateway.begin()
-    assert gateway.coordinator.in_doubt_status((*KEY, 5), None).is_open, "no operator may settle it"
+    assert gateway.coordinator.in_doubt_status((*KEY, 5), None).is_in_flight, "an operator may not resolve it"
     gateway.coordinator.may_lack_records = False
-    assert gateway.ask("HDFC", 4) == [DecisionMessage(*KEY, 4, commit=False)]
+    assert gateway.inquire("HDFC", 4) == [DecisionMessage(*KEY, 4, commit=False)]
 
 
 def test_an_inquiry_about_a_later_epoch_raises_an_alarm_and_gets_no_answer():
     gateway = Gateway()
     assert gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {}) == []
-    [alarm] = gateway.end_turn().contradictions
+    [alarm] = gateway.end_batch().contradictions
     assert (alarm.payment_id, alarm.epoch) == (ID, 6)
 
 
 def test_a_repeated_contradiction_raises_one_alarm():
     gateway = Gateway()
     found = Contradiction(*KEY, 3, "commit", "HDFC: aborted")
-    other = found._replace(said="abort")
+    other = found._replace(received="abort")
     for _ in range(3):
         gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
         gateway.coordinator.connect("HDFC", [(*KEY, 6), (*KEY, 7)], {})
-        gateway.coordinator.contradict("HDFC", found)
-        gateway.coordinator.contradict("HDFC", other)
-    told = gateway.end_turn().contradictions
-    assert [alarm.epoch for alarm in told] == [6, 7, 3, 3]
+        gateway.coordinator.report_contradiction("HDFC", found)
+        gateway.coordinator.report_contradiction("HDFC", other)
+    alarms = gateway.end_batch().contradictions
+    assert [alarm.epoch for alarm in alarms] == [6, 7, 3, 3]
     gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
     gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
-    assert [alarm.said for alarm in gateway.end_turn().contradictions] == ["ICICI holds a transaction of epoch 6"]
+    assert [alarm.received for alarm in gateway.end_batch().contradictions] == [
+        "ICICI holds a transaction of epoch 6"
+    ]
 
 
 def test_invented_contradictions_neither_fill_the_disk_nor_hide_those_of_other_banks(monkeypatch):
     monkeypatch.setattr(coordinator_module, "_ALARMS_MAX", 3)
     gateway = Gateway()
     gateway.coordinator.answer_inquiry("HDFC", [(*KEY, epoch) for epoch in range(6, 99)], {})
-    assert len(gateway.end_turn().contradictions) == 3
+    assert len(gateway.end_batch().contradictions) == 3
     gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
-    assert len(gateway.end_turn().contradictions) == 1
+    assert len(gateway.end_batch().contradictions) == 1
 
 
 def test_a_payment_with_lost_records_waits_for_an_operator():
     gateway = Gateway()
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
-    assert gateway.ask("HDFC", epoch=3) == []
-    assert gateway.ask("HDFC", epoch=2) == [DecisionMessage(*KEY, 2, commit=False)]
+    assert gateway.inquire("HDFC", epoch=3) == []
+    assert gateway.inquire("HDFC", epoch=2) == [DecisionMessage(*KEY, 2, commit=False)]
     assert gateway.begin().answers == [("caller", RecordConflict("HDFC"))]
     assert gateway.resolve(False, 3)[0] == ""
     assert "contradicts" in gateway.resolve(True, 3)[0]
     assert "nothing to resolve" in gateway.resolve(False, 3)[0]
-    assert gateway.ask("HDFC", epoch=3) == [DecisionMessage(*KEY, 3, commit=False)]
+    assert gateway.inquire("HDFC", epoch=3) == [DecisionMessage(*KEY, 3, commit=False)]
     [(_, answer)] = gateway.begin().answers
     assert answer.decision.outcome is DECLINED
 
@@ -469,15 +474,15 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     gateway.coordinator.may_lack_records = True
     not_decided, aborted = (b"x" * 16, "alice", 4), (*KEY, 2)
-    asked = [(*KEY, 3), not_decided, (*KEY, 5), aborted]
-    assert gateway.coordinator.answer_inquiry("SBI", asked, gateway.disk) == [
+    in_doubt = [(*KEY, 3), not_decided, (*KEY, 5), aborted]
+    assert gateway.coordinator.answer_inquiry("SBI", in_doubt, gateway.disk) == [
         DecisionMessage(*aborted, commit=False)
     ]
     assert gateway.coordinator.in_doubt_status(aborted, gateway.disk[KEY]).commit is False
 
 
 @pytest.mark.parametrize(
-    ("known", "asked", "differs"),
+    ("original", "retry", "conflict"),
     [
         (PAYMENT._replace(memo=LOST_MEMO), PAYMENT, None),
         (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(memo="other"), None),
@@ -485,15 +490,15 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
         (PAYMENT._replace(memo=LOST_MEMO, payee=UNKNOWN_USER, amount_minor=0), PAYMENT, None),
     ],
 )
-def test_only_the_known_fields_of_a_recovered_payment_are_compared(known, asked, differs):
+def test_only_the_known_fields_of_a_recovered_payment_are_compared(original, retry, conflict):
     gateway = Gateway()
-    decision = Decision(1, 3, known, DECLINED, Reason.ABORTED_BY_BANK, 5, 6)
-    gateway.coordinator.begin(asked, "caller", decision)
-    [(_, answer)] = gateway.end_turn().answers
-    assert answer == (differs or Decided(decision, replayed=True))
+    decision = Decision(1, 3, original, DECLINED, Reason.ABORTED_BY_BANK, 5, 6)
+    gateway.coordinator.begin(retry, "caller", decision)
+    [(_, answer)] = gateway.end_batch().answers
+    assert answer == (conflict or Decided(decision, replayed=True))
 
 
-def test_an_inquiry_in_the_turn_of_the_decision_gets_that_decision():
+def test_an_inquiry_in_the_batch_of_the_decision_gets_that_decision():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC")
@@ -507,17 +512,17 @@ def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted
     gateway.begin()
     gateway.coordinator.disconnect("HDFC")
     gateway.coordinator.connect("HDFC", [(old.payment_id, "alice", 3)], {})
-    effects = gateway.end_turn()
+    effects = gateway.end_batch()
     assert effects.decision_messages["HDFC"] == [DecisionMessage(old.payment_id, "alice", 3, False)]
     assert [p.payment_id for p in effects.prepares["HDFC"]] == [ID]
     gateway.vote("HDFC")
     gateway.coordinator.connect("HDFC", [(*KEY, 5)], {})
-    effects = gateway.end_turn()
+    effects = gateway.end_batch()
     assert effects.prepares["HDFC"] == []
     assert effects.decision_messages["HDFC"] == []
 
 
-def test_an_open_payment_already_committed_at_a_bank_raises_an_alarm_and_has_no_outcome():
+def test_a_payment_that_a_bank_has_already_committed_raises_an_alarm_and_has_no_outcome():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("ICICI")
@@ -535,7 +540,7 @@ def test_an_abort_on_record_at_a_bank_declines_the_payment():
     assert gateway.recorded() == (DECLINED, Reason.ABORTED_BY_BANK)
 
 
-def test_the_next_deadline_is_that_of_the_oldest_open_payment():
+def test_the_next_deadline_is_that_of_the_oldest_payment_in_flight():
     gateway = Gateway()
     assert gateway.coordinator.next_deadline_ms() is None
     gateway.begin()

@@ -11,7 +11,7 @@ ALICE_MINOR = 1000
 
 
 class Bank:
-    """HDFC with alice (1,000 paise) and bob (0); its turns end as in the bank."""
+    """HDFC with alice (1,000 paise) and bob (0); `process` runs one batch."""
 
     def __init__(self) -> None:
         self.disk = {"alice": Account("alice", "INR", ALICE_MINOR), "bob": Account("bob", "INR")}
@@ -19,14 +19,17 @@ class Bank:
         self.participant = Participant("HDFC", self.ledger)
         self.journal: list = []
 
-    def turn(self, *messages):
+    def process(self, *messages, is_authorized=True):
         recorded = {(entry.payment_id, entry.payer): entry for entry in self.journal}
         self.participant.start_batch(recorded, now_us=7)
-        said = [
-            self.participant.prepare(m) if isinstance(m, Prepare) else self.participant.decide(m) for m in messages
+        results = [
+            self.participant.prepare(m, is_authorized=is_authorized)
+            if isinstance(m, Prepare)
+            else self.participant.decide(m)
+            for m in messages
         ]
         self.journal += self.ledger.take_changes().entries
-        return said[0] if len(said) == 1 else said
+        return results[0] if len(results) == 1 else results
 
     def sums(self, name: str) -> tuple[int, int, int]:
         account = self.ledger.account(name)
@@ -37,8 +40,8 @@ class Bank:
 
 
 def prepare(epoch: int = 1, amount_minor: int = 100, **fields) -> Prepare:
-    asked = Prepare(ID, "alice", epoch, "HDFC", "bob", "ICICI", amount_minor, "INR")
-    return asked._replace(**fields)
+    message = Prepare(ID, "alice", epoch, "HDFC", "bob", "ICICI", amount_minor, "INR")
+    return message._replace(**fields)
 
 
 def commit(epoch: int = 1) -> DecisionMessage:
@@ -53,35 +56,35 @@ def vote(kind: VoteKind, epoch: int = 1, reason: Reason = Reason.NONE) -> Vote:
     return Vote(ID, "alice", epoch, kind, reason)
 
 
-def contradicts(said: str, recorded: str, epoch: int = 1) -> Contradiction:
-    return Contradiction(ID, "alice", epoch, said, recorded)
+def contradicts(received: str, recorded: str, epoch: int = 1) -> Contradiction:
+    return Contradiction(ID, "alice", epoch, received, recorded)
 
 
 COMMITTED, DECLINED = Outcome.COMMITTED, Outcome.DECLINED
 YES, NO, WAS_COMMITTED, WAS_ABORTED = VoteKind.YES, VoteKind.NO, VoteKind.COMMITTED, VoteKind.ABORTED
-BROKE = Reason.INSUFFICIENT_FUNDS
+NO_FUNDS = Reason.INSUFFICIENT_FUNDS
 
 DONE_1, DONE_2 = "committed in epoch 1", "committed in epoch 2"
 PAID_1, PAID_2 = [prepare(), commit()], [prepare(2), commit(2)]
 
 # state, earlier messages, message, answer, journal, held
 ROWS = [
-    ("nothing", [], prepare(), vote(YES), [], 100),
-    ("nothing, no funds", [], prepare(amount_minor=1001), vote(NO, 1, BROKE), [(1, DECLINED)], 0),
-    ("nothing", [], abort(), None, [(1, DECLINED)], 0),
-    ("nothing", [], commit(), contradicts("commit", "nothing"), [], 0),
+    ("none", [], prepare(), vote(YES), [], 100),
+    ("none, no funds", [], prepare(amount_minor=1001), vote(NO, 1, NO_FUNDS), [(1, DECLINED)], 0),
+    ("none", [], abort(), None, [(1, DECLINED)], 0),
+    ("none", [], commit(), contradicts("commit", "nothing"), [], 0),
     ("held, m = e", [prepare()], prepare(), vote(YES), [], 100),
     ("held, m = e", [prepare()], commit(), None, [(1, COMMITTED)], 0),
     ("held, m = e", [prepare()], abort(), None, [(1, DECLINED)], 0),
     ("held, m > e", [prepare()], prepare(2), vote(YES, 2), [], 100),
-    ("held, m > e, no funds", [prepare()], prepare(2, 1001), vote(NO, 2, BROKE), [(2, DECLINED)], 0),
+    ("held, m > e, no funds", [prepare()], prepare(2, 1001), vote(NO, 2, NO_FUNDS), [(2, DECLINED)], 0),
     ("held, m > e", [prepare()], abort(2), None, [(2, DECLINED)], 0),
     ("held, m > e", [prepare()], commit(2), contradicts("commit", "held by epoch 1", 2), [], 100),
     ("held, m < e", [prepare(2)], prepare(1), None, [], 100),
     ("held, m < e", [prepare(2)], abort(1), None, [], 100),
     ("held, m < e", [prepare(2)], commit(1), contradicts("commit", "held by epoch 2"), [], 100),
     ("aborted, m = e", [abort()], prepare(), vote(WAS_ABORTED), [(1, DECLINED)], 0),
-    ("refused, m = e", [prepare(1, 1001)], prepare(1, 1001), vote(NO, 1, BROKE), [(1, DECLINED)], 0),
+    ("declined, m = e", [prepare(1, 1001)], prepare(1, 1001), vote(NO, 1, NO_FUNDS), [(1, DECLINED)], 0),
     ("aborted, m = e", [abort()], abort(), None, [(1, DECLINED)], 0),
     ("aborted, m = e", [abort()], commit(), contradicts("commit", "aborted in epoch 1"), [(1, DECLINED)], 0),
     ("aborted, m > e", [abort()], prepare(2), vote(YES, 2), [(1, DECLINED)], 100),
@@ -103,67 +106,69 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("known", "before", "message", "answer", "journal", "held_minor"), ROWS)
-@pytest.mark.parametrize("is_same_turn", [False, True])
-def test_each_row_of_the_participants_table(known, before, message, answer, journal, held_minor, is_same_turn):
+@pytest.mark.parametrize("is_same_batch", [False, True])
+def test_each_row_of_the_participants_table(known, before, message, answer, journal, held_minor, is_same_batch):
     bank = Bank()
-    if is_same_turn and before:
-        said = bank.turn(*before, message)[-1]
+    if is_same_batch and before:
+        result = bank.process(*before, message)[-1]
     else:
         for earlier in before:
-            bank.turn(earlier)
-        said = bank.turn(message)
-    assert said == answer
+            bank.process(earlier)
+        result = bank.process(message)
+    assert result == answer
     assert bank.outcomes() == journal
     assert bank.sums("alice")[1] == held_minor
 
 
 def test_a_commit_moves_the_money_to_the_clearing_account_of_the_payees_bank():
     bank = Bank()
-    bank.turn(prepare(amount_minor=400))
+    bank.process(prepare(amount_minor=400))
     assert bank.sums("alice") == (1000, 400, 0)
     assert bank.sums("@ICICI/INR") == (0, 0, 400)
-    bank.turn(commit())
+    bank.process(commit())
     assert bank.sums("alice") == (600, 0, 0)
     assert bank.sums("@ICICI/INR") == (400, 0, 0)
 
 
 def test_the_payees_bank_is_owed_what_it_credits():
     bank = Bank()
-    bank.turn(prepare(payer="carol", payer_bank="SBI", payee="bob", payee_bank="HDFC"))
-    bank.turn(commit()._replace(payer="carol"))
+    bank.process(prepare(payer="carol", payer_bank="SBI", payee="bob", payee_bank="HDFC"))
+    bank.process(commit()._replace(payer="carol"))
     assert bank.sums("@SBI/INR") == (-100, 0, 0)
     assert bank.sums("bob") == (100, 0, 0)
 
 
 def test_a_payment_within_one_bank_takes_one_vote_and_no_clearing_account():
     bank = Bank()
-    assert bank.turn(prepare(payee_bank="HDFC")) == vote(YES)
-    bank.turn(commit())
+    assert bank.process(prepare(payee_bank="HDFC")) == vote(YES)
+    bank.process(commit())
     assert bank.sums("alice") == (900, 0, 0)
     assert bank.sums("bob") == (100, 0, 0)
     assert [(e.debit_account, e.credit_account, e.amount_minor) for e in bank.journal] == [("alice", "bob", 100)]
 
 
-def test_held_money_cannot_be_promised_again():
+def test_held_money_cannot_be_held_again():
     bank = Bank()
-    bank.turn(prepare(amount_minor=700))
+    bank.process(prepare(amount_minor=700))
     other = prepare(payment_id=b"x" * 16, amount_minor=400)
-    assert bank.turn(other) == Vote(b"x" * 16, "alice", 1, NO, BROKE)
-    bank.turn(abort())
-    assert bank.turn(other._replace(epoch=2)).kind is YES
+    assert bank.process(other) == Vote(b"x" * 16, "alice", 1, NO, NO_FUNDS)
+    bank.process(abort())
+    assert bank.process(other._replace(epoch=2)).kind is YES
 
 
 def test_two_users_may_use_the_same_payment_id():
     bank = Bank()
     bank.disk["bob"].posted = 50
-    assert bank.turn(prepare()).kind is YES
-    assert bank.turn(prepare(payer="bob", payee="alice", amount_minor=50)) == Vote(ID, "bob", 1, YES, Reason.NONE)
-    bank.turn(commit())
+    assert bank.process(prepare()).kind is YES
+    assert bank.process(prepare(payer="bob", payee="alice", amount_minor=50)) == Vote(
+        ID, "bob", 1, YES, Reason.NONE
+    )
+    bank.process(commit())
     assert bank.sums("bob") == (50, 50, 0)
 
 
 @pytest.mark.parametrize(
-    ("asked", "reason"),
+    ("message", "reason"),
     [
         (prepare(payer="nobody"), Reason.PAYER_ACCOUNT_NOT_FOUND),
         (prepare(payee="nobody", payee_bank="HDFC"), Reason.PAYEE_ACCOUNT_NOT_FOUND),
@@ -171,35 +176,35 @@ def test_two_users_may_use_the_same_payment_id():
         (prepare(amount_minor=ALICE_MINOR + 1), Reason.INSUFFICIENT_FUNDS),
     ],
 )
-def test_every_reason_for_a_refusal_is_found_at_prepare(asked, reason):
+def test_every_reason_to_decline_is_found_at_prepare(message, reason):
     bank = Bank()
-    said = bank.turn(asked)
-    assert (said.kind, said.reason) == (NO, reason)
+    result = bank.process(message)
+    assert (result.kind, result.reason) == (NO, reason)
     assert bank.outcomes() == [(1, DECLINED)]
 
 
 @pytest.mark.parametrize(
-    "asked", [prepare(currency="EUR"), prepare(amount_minor=ALICE_MINOR + 1), prepare(payer="nobody")]
+    "message", [prepare(currency="EUR"), prepare(amount_minor=ALICE_MINOR + 1), prepare(payer="nobody")]
 )
-def test_a_refused_payment_opens_no_account(asked):
+def test_a_declined_payment_opens_no_account(message):
     bank = Bank()
     bank.participant.start_batch({}, now_us=7)
-    assert bank.participant.prepare(asked).kind is NO
+    assert bank.participant.prepare(message, is_authorized=True).kind is NO
     assert bank.ledger.take_changes().accounts == []
 
 
-def test_two_payments_in_one_turn_share_the_account_they_open():
+def test_two_payments_in_one_batch_share_the_account_they_open():
     bank = Bank()
-    bank.turn(prepare(amount_minor=1), prepare(amount_minor=2)._replace(payment_id=b"y" * 16))
+    bank.process(prepare(amount_minor=1), prepare(amount_minor=2)._replace(payment_id=b"y" * 16))
     assert bank.sums("@ICICI/INR") == (0, 0, 3)
 
 
-def test_a_payment_beyond_the_largest_balance_is_refused_before_it_is_promised():
+def test_a_payment_beyond_the_largest_balance_is_declined_at_prepare():
     bank = Bank()
     bank.disk["bob"].posted = BALANCE_MAX - 150
     incoming = prepare(payer="carol", payer_bank="SBI", payee_bank="HDFC")
-    assert bank.turn(incoming).kind is YES
-    second = bank.turn(incoming._replace(payment_id=b"y" * 16))
+    assert bank.process(incoming).kind is YES
+    second = bank.process(incoming._replace(payment_id=b"y" * 16))
     assert (second.kind, second.reason) == (NO, Reason.BALANCE_LIMIT_EXCEEDED)
 
 
@@ -207,23 +212,23 @@ def test_pending_payments_count_towards_what_another_bank_may_owe():
     bank = Bank()
     bank.disk["@SBI/INR"] = Account("@SBI/INR", "INR", 150 - BALANCE_MAX)
     incoming = prepare(payer="carol", payer_bank="SBI", payee_bank="HDFC")
-    assert bank.turn(incoming).kind is YES
-    second = bank.turn(incoming._replace(payment_id=b"y" * 16))
+    assert bank.process(incoming).kind is YES
+    second = bank.process(incoming._replace(payment_id=b"y" * 16))
     assert (second.kind, second.reason) == (NO, Reason.BALANCE_LIMIT_EXCEEDED)
 
 
-def test_a_prepare_with_another_body_under_a_held_id_changes_nothing():
+def test_a_prepare_with_different_fields_under_a_held_id_changes_nothing():
     bank = Bank()
-    bank.turn(prepare())
-    assert bank.turn(prepare(amount_minor=5)) == contradicts("prepare with another body", "held")
+    bank.process(prepare())
+    assert bank.process(prepare(amount_minor=5)) == contradicts("prepare with different fields", "held")
     assert bank.sums("alice") == (1000, 100, 0)
 
 
 def test_a_hold_is_in_doubt_until_it_is_decided():
     bank = Bank()
-    bank.turn(prepare())
+    bank.process(prepare())
     assert bank.participant.in_doubt() == [(ID, "alice", 1)]
-    bank.turn(commit())
+    bank.process(commit())
     assert bank.participant.in_doubt() == []
 
 
@@ -231,13 +236,35 @@ def test_all_holds_in_doubt_are_listed_oldest_first():
     bank = Bank()
     ids = [bytes([255 - number]) * 16 for number in range(250)]
     for payment_id in ids:
-        bank.turn(prepare(payment_id=payment_id, amount_minor=1))
+        bank.process(prepare(payment_id=payment_id, amount_minor=1))
     assert bank.participant.in_doubt() == [(payment_id, "alice", 1) for payment_id in ids]
 
 
 def test_a_declined_payment_stays_declined_after_funds_arrive():
     bank = Bank()
-    assert bank.turn(prepare(amount_minor=1001)).kind is NO
+    assert bank.process(prepare(amount_minor=1001)).kind is NO
     bank.disk["alice"].posted = 5000
-    again = bank.turn(prepare(amount_minor=1001))
-    assert (again.kind, again.reason) == (NO, BROKE)
+    again = bank.process(prepare(amount_minor=1001))
+    assert (again.kind, again.reason) == (NO, NO_FUNDS)
+
+
+def test_there_is_no_vote_without_an_explicit_authorization_decision():
+    bank = Bank()
+    with pytest.raises(TypeError, match="is_authorized"):
+        bank.participant.prepare(prepare())
+    assert not bank.ledger.holds
+
+
+@pytest.mark.parametrize("unauthorized", [prepare(), prepare(amount_minor=10**9), prepare(payer="nobody")])
+def test_an_unauthorized_prepare_is_declined_without_revealing_anything_about_the_account(unauthorized):
+    bank = Bank()
+    result = bank.process(unauthorized, is_authorized=False)
+    assert (result.kind, result.reason) == (NO, Reason.NOT_AUTHORIZED)
+    assert not bank.ledger.holds
+
+
+def test_an_unauthorized_transaction_stays_declined_but_a_new_epoch_may_succeed():
+    bank = Bank()
+    bank.process(prepare(), is_authorized=False)
+    assert bank.process(prepare()) == vote(NO, 1, Reason.NOT_AUTHORIZED)
+    assert bank.process(prepare(2)) == vote(YES, 2)

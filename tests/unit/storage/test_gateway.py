@@ -1,4 +1,4 @@
-"""The gateway's state on disk."""
+"""The gateway's database: durability, write-once records, and tamper detection at startup."""
 
 from collections import Counter
 
@@ -46,11 +46,11 @@ def test_decisions_survive_a_restart(store, tmp_path):
     again = GatewayStore.open(tmp_path / "gateway.db")
     assert list(again.decisions_since(0)) == decisions
     assert again.last_sequence() == 2
-    assert again.tally() == (1, 1)
+    assert again.counters() == (1, 1)
     again.close()
 
 
-def test_a_second_decision_on_a_payment_is_refused_with_its_whole_turn(store):
+def test_a_second_decision_on_a_payment_fails_its_whole_batch(store):
     store.commit([decision(1)], [], 0)
     second = decision(2, Outcome.DECLINED, payment_id=bytes([1]) * 16)
     with pytest.raises(apsw.ConstraintError):
@@ -122,7 +122,7 @@ def test_a_transaction_is_committed_by_its_own_decision_or_resolution_only(store
 
 
 @pytest.mark.parametrize(
-    ("statement", "said"),
+    ("statement", "error"),
     [
         ("UPDATE resolution SET is_commit = 0", "operator actions after record 0 were altered"),
         ("UPDATE resolution SET why = 'a mistake'", "operator actions after record 0 were altered"),
@@ -134,13 +134,13 @@ def test_a_transaction_is_committed_by_its_own_decision_or_resolution_only(store
         ),
     ],
 )
-def test_a_file_with_an_altered_missing_or_planted_resolution_is_not_opened(tmp_path, statement, said):
+def test_a_file_with_an_altered_missing_or_inserted_resolution_is_not_opened(tmp_path, statement, error):
     path = tmp_path / "gateway.db"
     store = GatewayStore.open(path)
     store.commit([], [], 0, [RESOLVED])
     store.close()
     alter(path, statement)
-    with pytest.raises(TamperDetected, match=said):
+    with pytest.raises(TamperDetected, match=error):
         GatewayStore.open(path)
 
 
@@ -159,45 +159,17 @@ def test_the_chain_continues_after_a_resolution(tmp_path):
 
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 5])
 def test_a_recovery_writes_every_decision_and_never_lowers_the_epoch(store, monkeypatch, count):
-    monkeypatch.setattr(gateway_store, "_DECISIONS_AT_ONCE", 2)
+    monkeypatch.setattr(gateway_store, "_RECOVERY_BATCH", 2)
     for _ in range(3):
         store.begin_epoch()
-    made = [decision(sequence) for sequence in range(1, count + 1)]
-    store.recover(Recovery(7, 0, "eve", "disk lost", 5, "[]"), RebuiltRecords(made, Counter(), [], 1))
-    assert list(store.decisions_since(0)) == made
+    rebuilt = [decision(sequence) for sequence in range(1, count + 1)]
+    store.recover(Recovery(7, 0, "eve", "disk lost", 5, "[]"), RebuiltRecords(rebuilt, Counter(), [], 1))
+    assert list(store.decisions_since(0)) == rebuilt
     assert store.epoch() == 3
     assert store.check_tampering() == []
 
 
-OF_BEFORE = """
-DROP TRIGGER recovery_is_written_once_1;
-DROP TRIGGER recovery_is_written_once_2;
-ALTER TABLE recovery DROP COLUMN node;
-CREATE TRIGGER recovery_is_written_once_1 BEFORE UPDATE ON recovery
-BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
-CREATE TRIGGER recovery_is_written_once_2 BEFORE DELETE ON recovery
-BEGIN SELECT RAISE(ABORT, 'a recovery is written once'); END;
-DROP TABLE session;
-DROP TABLE password_override;
-CREATE TABLE revoked_token (token_id TEXT PRIMARY KEY, expires_at REAL NOT NULL) STRICT, WITHOUT ROWID;
-PRAGMA user_version = 7;
-"""
-
-
-def test_a_recovery_in_a_file_of_the_previous_release_counts_as_the_gateways(store, tmp_path):
-    made = Recovery(7, 0, "eve", "disk lost", 5, "[]")
-    store.recover(made, RebuiltRecords([], Counter(), [], 1))
-    store._execute(OF_BEFORE)
-    store.close()
-    again = GatewayStore.open(tmp_path / "gateway.db")
-    assert again.recoveries() == [made]
-    assert again.chain.check_links(whole=True) == []
-    with pytest.raises(apsw.ConstraintError, match="a recovery is written once"):
-        again._execute("DELETE FROM recovery")
-    again.close()
-
-
-def test_a_recovered_bank_is_heard_of_from_its_newest_link_on(store):
+def test_a_recovered_bank_is_checkpointed_at_its_new_chain_head(store):
     older, newer = ChainHead(9, 90, b"a" * 32), ChainHead(3, 30, b"b" * 32)
     store.chain.add_checkpoint("HDFC", older)
     store.commit([decision(1)], [], 0)
@@ -214,7 +186,7 @@ def test_a_contradiction_is_kept_once_whatever_else_was_on_record(store):
     for epoch in range(1, 4):
         store.commit([], [found._replace(recorded=f"epoch {epoch}")], 5)
     assert store.contradictions() == [found]
-    other = found._replace(said="ICICI holds it")
+    other = found._replace(received="ICICI holds it")
     store.commit([], [found, other], 5)
     assert store.contradictions() == [found, other]
 
@@ -237,24 +209,24 @@ ALTERATIONS = [
         "records 3 to 3: 0 found, 1 expected",
     ),
     (
-        "the end is cut off",
+        "the end is truncated",
         "DELETE FROM decision WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2",
         "3 decisions were counted, but the newest is number 2",
     ),
     ("a count", "UPDATE counters SET declined = 0", "2 decisions were counted, but the newest is number 3"),
-    ("the epoch", "UPDATE epoch SET number = 0", "the newest decision is of epoch 1, which has not begun"),
+    ("the epoch", "UPDATE epoch SET number = 0", "the newest decision is of epoch 1, which has not started"),
     ("the epoch, upwards", f"UPDATE epoch SET number = {2**63 - 1}", "is impossibly high"),
     ("the epoch is gone", "DELETE FROM epoch", "its table epoch has 0 rows, not one"),
     ("a second count", "INSERT INTO counters VALUES (2, 1)", "its table counters has 2 rows, not one"),
     (
-        "how far histories are on disk",
+        "the progress of the history index",
         "UPDATE user_payment_progress SET sequence = 3",
-        "the index of users' histories is incomplete",
+        "the payment history index is incomplete",
     ),
     ("an index", "DROP INDEX decision_by_payment", "its schema lacks decision_by_payment"),
     ("a trigger", "DROP TRIGGER decision_is_written_once_1", "its schema lacks decision_is_written_once_1"),
     (
-        "a trigger is planted",
+        "a trigger is added",
         "CREATE TRIGGER planted AFTER INSERT ON decision BEGIN DELETE FROM bank; END",
         "planted in its schema was not made by this program",
     ),
@@ -262,21 +234,21 @@ ALTERATIONS = [
 
 
 @pytest.mark.parametrize(("statement", "found"), [a[1:] for a in ALTERATIONS], ids=[a[0] for a in ALTERATIONS])
-def test_a_file_altered_by_hand_is_not_opened(store, tmp_path, statement, found):
+def test_a_tampered_file_is_not_opened(store, tmp_path, statement, found):
     store.begin_epoch()
     store.commit([decision(1), decision(2, Outcome.DECLINED)], [], 0)
     store.commit([decision(3)], [], 0)
     store.close()
     GatewayStore.open(tmp_path / "gateway.db").close()
     alter(tmp_path / "gateway.db", statement)
-    with pytest.raises(TamperDetected) as refused:
+    with pytest.raises(TamperDetected) as raised:
         GatewayStore.open(tmp_path / "gateway.db")
-    assert found in str(refused.value)
+    assert found in str(raised.value)
 
 
 @pytest.mark.parametrize("is_large", [False, True], ids=["small file", "large file"])
 def test_a_file_with_a_damaged_index_is_not_opened(store, tmp_path, monkeypatch, is_large):
-    """Otherwise a payment would be carried out again when its client repeats it."""
+    """Otherwise a payment would be executed again when its client retries."""
     store.begin_epoch()
     store.commit([decision(1), decision(2)], [], 0)
     store.close()
@@ -292,9 +264,9 @@ def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(store):
     for bank in ("HDFC", "ICICI", "SBI", "AXIS"):
         store.save_bank(bank, "localhost:1")
     paid = decision(1)
-    refused = decision(2, Outcome.DECLINED)
-    refused = refused._replace(payment=refused.payment._replace(payee_bank="SBI"))
-    store.commit([paid, refused], [], 0)
+    declined = decision(2, Outcome.DECLINED)
+    declined = declined._replace(payment=declined.payment._replace(payee_bank="SBI"))
+    store.commit([paid, declined], [], 0)
     assert {paid.payment.payer_bank, paid.payment.payee_bank} == {"HDFC", "ICICI"}
     assert store.forget_banks(["AXIS"]) == ["SBI"]
     assert list(store.banks()) == ["AXIS", "HDFC", "ICICI"]

@@ -17,38 +17,38 @@ from nodes.core.hash_chain import (
 START = genesis_head("HDFC")
 RECORDS = [(bytes([n]) * 16, f"user{n}", n, "INR") for n in range(1, 8)]
 SIZES = (1, 3, 1, 2, 0)
-HEARD = {3: [PeerCheckpoint("gateway", 9, b"h" * 32)]}
-ACTS = {2: ["paid"], 5: ["resolved", "restored"]}
+CHECKPOINTS = {3: [PeerCheckpoint("gateway", 9, b"h" * 32)]}
+ACTIONS = {2: ["paid"], 5: ["resolved", "restored"]}
 
 
 def chain(records=RECORDS):
     links, head = [], START
     for size in SIZES:
-        records_of_turn = records[head.last_sequence : head.last_sequence + size]
+        batch = records[head.last_sequence : head.last_sequence + size]
         number = head.number + 1
-        head = extend_chain(head, records_of_turn, HEARD.get(number, ()), ACTS.get(number, ()))
+        head = extend_chain(head, batch, CHECKPOINTS.get(number, ()), ACTIONS.get(number, ()))
         links.append(head)
     return links
 
 
-def breaks(records=RECORDS, links=None, heard=HEARD, start=START, acts=ACTS):
+def verify(records=RECORDS, links=None, checkpoints=CHECKPOINTS, start=START, actions=ACTIONS):
     found = []
     for before, link in pairwise([start, *(chain() if links is None else links)]):
-        read = records[before.last_sequence : link.last_sequence]
-        there = LinkContent(
-            zip(*read, strict=True), len(read), heard.get(link.number, ()), acts.get(link.number, ())
+        rows = records[before.last_sequence : link.last_sequence]
+        content = LinkContent(
+            zip(*rows, strict=True), len(rows), checkpoints.get(link.number, ()), actions.get(link.number, ())
         )
-        found.append(check_link(before, link, there))
+        found.append(check_link(before, link, content))
     return [*filter(None, found)]
 
 
 def test_untouched_records_pass():
-    assert breaks() == []
+    assert verify() == []
 
 
 def test_the_end_of_a_chain_can_be_checked_without_its_beginning():
     links = chain()
-    assert breaks(start=links[1], links=links[2:]) == []
+    assert verify(start=links[1], links=links[2:]) == []
 
 
 @pytest.mark.parametrize("column", range(4))
@@ -59,24 +59,24 @@ def test_a_change_to_any_field_of_any_record_is_detected(row, column):
     changed[row][column] = field + 1 if isinstance(field, int) else field[1:] + field[:1] + field[:0]
     if changed[row][column] == field:
         changed[row][column] = type(field)(reversed(b"\0" * 15 + b"\1"))
-    [found] = breaks([tuple(record) for record in changed])
+    [found] = verify([tuple(record) for record in changed])
     assert "were altered" in found
 
 
 ALTERED = [
-    ("two records change places", [RECORDS[0], RECORDS[2], RECORDS[1], *RECORDS[3:]], "records 2 to 4 were"),
-    ("a record is gone from the end", RECORDS[:-1], "records 6 to 7: 1 found, 2 expected"),
-    ("a record is gone from the middle", [*RECORDS[:3], *RECORDS[4:]], "records 2 to 4 were altered"),
+    ("two records are swapped", [RECORDS[0], RECORDS[2], RECORDS[1], *RECORDS[3:]], "records 2 to 4 were"),
+    ("a record is removed from the end", RECORDS[:-1], "records 6 to 7: 1 found, 2 expected"),
+    ("a record is removed from the middle", [*RECORDS[:3], *RECORDS[4:]], "records 2 to 4 were altered"),
     ("text moves to the next field", [(*RECORDS[0][:1], "user1\n", *RECORDS[0][2:]), *RECORDS[1:]], "records 1"),
     ("an id is emptied", [(None, *RECORDS[0][1:]), *RECORDS[1:]], "records 1 to 1 were altered"),
-    ("an id is cut", [(b"x", *RECORDS[0][1:]), *RECORDS[1:]], "records 1 to 1 were altered"),
+    ("an id is truncated", [(b"x", *RECORDS[0][1:]), *RECORDS[1:]], "records 1 to 1 were altered"),
     ("a number becomes a text", [(*RECORDS[0][:2], "1", "INR"), *RECORDS[1:]], "records 1 to 1 were altered"),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize(("records", "found"), [case[1:] for case in ALTERED], ids=[case[0] for case in ALTERED])
 def test_altered_records_are_detected(records, found):
-    assert breaks(records)[0].startswith(found)
+    assert verify(records)[0].startswith(found)
 
 
 def test_bytes_cannot_move_between_ids():
@@ -86,20 +86,20 @@ def test_bytes_cannot_move_between_ids():
         extend_chain(START, moved)
 
 
-def test_numbers_that_no_chain_reaches_are_a_break():
+def test_an_impossible_sequence_number_is_a_mismatch():
     beyond = ChainHead(1, 2**64 - 1, bytes(32))
     assert "were altered" in check_link(beyond, beyond._replace(number=2), LinkContent([], 0))
 
 
-def test_a_missing_link_is_named():
+def test_a_missing_chain_entry_is_named():
     links = chain()
-    assert breaks(links=[links[0], *links[2:]])[0] == "chain entries 2 to 2 are missing"
+    assert verify(links=[links[0], *links[2:]])[0] == "chain entries 2 to 2 are missing"
 
 
-def test_a_forged_link_is_detected_even_with_the_later_links_intact():
+def test_a_forged_chain_entry_is_detected_even_if_the_later_ones_are_intact():
     links = chain()
     links[1] = ChainHead(2, 4, b"x" * 32)
-    assert [found.partition(" (")[0] for found in breaks(links=links)] == [
+    assert [found.partition(" (")[0] for found in verify(links=links)] == [
         "records 2 to 4 were altered",
         "records 5 to 5 were altered",
     ]
@@ -112,39 +112,39 @@ def test_characters_cannot_move_between_texts():
 
 
 @pytest.mark.parametrize(
-    "heard",
+    "checkpoints",
     [
         {},
         {3: [PeerCheckpoint("SBI", 9, b"h" * 32)]},
         {3: [PeerCheckpoint("gateway", 8, b"h" * 32)]},
         {3: [PeerCheckpoint("gateway", 9, b"g" * 32)]},
-        {3: [*HEARD[3], PeerCheckpoint("SBI", 1, b"h" * 32)]},
+        {3: [*CHECKPOINTS[3], PeerCheckpoint("SBI", 1, b"h" * 32)]},
     ],
 )
-def test_heard_heads_are_part_of_the_links_hash(heard):
-    assert breaks(heard=heard) == ["records 5 to 5 were altered (chain entry 3)"]
+def test_the_hash_covers_peer_checkpoints(checkpoints):
+    assert verify(checkpoints=checkpoints) == ["records 5 to 5 were altered (chain entry 3)"]
 
 
 @pytest.mark.parametrize(
-    "acts", [{}, {2: ["paid"]}, {2: ["paid"], 5: ["resolved"]}, {2: ["paid"], 5: ["resolved\nrestored"]}]
+    "actions", [{}, {2: ["paid"]}, {2: ["paid"], 5: ["resolved"]}, {2: ["paid"], 5: ["resolved\nrestored"]}]
 )
-def test_acts_of_operators_are_part_of_the_links_hash(acts):
-    assert "operator actions after record 7 were altered (chain entry 5)" in breaks(acts=acts)
+def test_the_hash_covers_operator_actions(actions):
+    assert "operator actions after record 7 were altered (chain entry 5)" in verify(actions=actions)
 
 
-def test_a_planted_act_is_detected():
-    assert breaks(acts={**ACTS, 3: ["planted"]}) == ["records 5 to 5 were altered (chain entry 3)"]
+def test_an_inserted_operator_action_is_detected():
+    assert verify(actions={**ACTIONS, 3: ["planted"]}) == ["records 5 to 5 were altered (chain entry 3)"]
 
 
-def test_link_numbers_may_be_skipped_only_by_a_recovery():
+def test_only_a_recovery_may_skip_entry_numbers():
     before = extend_chain(START, RECORDS[:1])
     link = extend_chain(before._replace(number=7), [], [], ["recovered"])
-    there = LinkContent((), 0, acts=["recovered"], follows=1)
+    content = LinkContent((), 0, actions=["recovered"], follows=1)
     assert link.number == 8
-    assert check_link(before, link, there) == ""
-    assert check_link(before, link, there._replace(follows=None)) == "chain entries 2 to 7 are missing"
-    assert check_link(before, link, there._replace(follows=2)) == "chain entries 2 to 7 are missing"
-    assert check_link(before._replace(hash=bytes(32)), link, there).startswith("operator actions after record 1")
+    assert check_link(before, link, content) is None
+    assert check_link(before, link, content._replace(follows=None)) == "chain entries 2 to 7 are missing"
+    assert check_link(before, link, content._replace(follows=2)) == "chain entries 2 to 7 are missing"
+    assert check_link(before._replace(hash=bytes(32)), link, content).startswith("operator actions after record 1")
 
 
 def test_each_node_has_its_own_chain():
@@ -156,8 +156,8 @@ def test_a_changed_record_changes_every_later_head():
     assert not {link.hash for link in chain()} & {link.hash for link in chain(changed)}
 
 
-def test_links_hash_as_in_earlier_releases():
+def test_the_hash_encoding_is_stable():
     bare = extend_chain(START, RECORDS[:2])
     assert bare.hash.hex() == "c19932aa93c12ff598da02c2a23530638b74279a1d856b5ec7e82d33257e410a"
-    full = extend_chain(bare, RECORDS[2:], HEARD[3], ACTS[5])
+    full = extend_chain(bare, RECORDS[2:], CHECKPOINTS[3], ACTIONS[5])
     assert full.hash.hex() == "45c447889f09cbf3a7507a62437f3ab94cde100826c3674253597069c754f3d0"

@@ -1,4 +1,4 @@
-"""The history index: a user sees everything in order, whether it is in memory, on disk or on its way there."""
+"""The history index: a user sees everything in order, whether it is in memory, on disk or being merged."""
 
 from random import Random
 
@@ -21,7 +21,7 @@ def decisions(random, first, count):
         )
 
 
-def concerns(decision, user):
+def is_in_history(decision, user):
     payment = decision.payment
     return user == payment.payer or (user == payment.payee and decision.is_committed)
 
@@ -29,15 +29,15 @@ def concerns(decision, user):
 @pytest.mark.parametrize("seed", range(5))
 def test_a_users_history_is_complete_and_in_order_also_after_restarts(seed, monkeypatch):
     monkeypatch.setattr("nodes.storage.sqlite.history_index._SLICE_MIN", 16)
-    monkeypatch.setattr("nodes.storage.sqlite.history_index._MERGED_FROM", 400)
+    monkeypatch.setattr("nodes.storage.sqlite.history_index._MERGE_THRESHOLD", 400)
     random = Random(seed)
     store = make_gateway_store()
     connection = store._connection
     written: list[Decision] = []
     for _ in range(120):
-        turn = list(decisions(random, len(written) + 1, random.choice([1, 3, 40])))
-        store.commit(turn, [], 7)
-        written += turn
+        batch = list(decisions(random, len(written) + 1, random.choice([1, 3, 40])))
+        store.commit(batch, [], 7)
+        written += batch
         if random.random() < 0.1:
             store = GatewayStore(connection)  # a restart: what was in memory is gone
         user, before, limit = (
@@ -45,23 +45,23 @@ def test_a_users_history_is_complete_and_in_order_also_after_restarts(seed, monk
             random.randrange(1, len(written) + 2),
             random.choice([1, 5, 50]),
         )
-        expected = [d for d in reversed(written) if d.sequence < before and concerns(d, user)]
+        expected = [d for d in reversed(written) if d.sequence < before and is_in_history(d, user)]
         assert store.history(user, before, limit) == expected[:limit]
     assert connection.execute("SELECT sequence FROM user_payment_progress").get > 400
 
 
 def test_the_part_in_memory_is_bounded_however_long_the_history(monkeypatch):
-    monkeypatch.setattr("nodes.storage.sqlite.history_index._MERGED_FROM", 1000)
+    monkeypatch.setattr("nodes.storage.sqlite.history_index._MERGE_THRESHOLD", 1000)
     index = HistoryIndex(make_gateway_store()._connection)
     most = 0
     for first in range(1, 40_000, 200):
         index.add((n, f"u{n % 700}", f"v{n % 900}", Outcome.COMMITTED) for n in range(first, first + 200))
-        most = max(most, sum(map(len, index._newest.values())) + sum(map(len, index._merging.values())))
+        most = max(most, sum(map(len, index._buffer.values())) + sum(map(len, index._merging.values())))
     assert most < 3 * 1000
 
 
-def test_no_turn_writes_all_entries_of_a_user_who_has_most_of_them(monkeypatch):
-    monkeypatch.setattr("nodes.storage.sqlite.history_index._MERGED_FROM", 5000)
+def test_no_batch_writes_all_rows_of_a_user_who_has_most_of_them(monkeypatch):
+    monkeypatch.setattr("nodes.storage.sqlite.history_index._MERGE_THRESHOLD", 5000)
     connection = make_gateway_store()._connection
     index, written = HistoryIndex(connection), []
     for first in range(1, 4001, 50):
@@ -69,4 +69,4 @@ def test_no_turn_writes_all_entries_of_a_user_who_has_most_of_them(monkeypatch):
         index.add((n, f"u{n}", "shop", Outcome.COMMITTED) for n in range(first, first + 50))
         written.append(connection.total_changes() - before)
     assert 0 < max(written) <= 512
-    assert index.find("shop", 2**62, 5000) == list(range(4000, 0, -1))
+    assert index.sequences("shop", 2**62, 5000) == list(range(4000, 0, -1))

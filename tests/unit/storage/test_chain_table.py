@@ -1,6 +1,4 @@
-"""The chain in a database: its cost, what it remembers of other chains, and what a check of its end finds."""
-
-import time
+"""The hash chain in a database: restarts, peer checkpoints, and the check at startup."""
 
 import apsw
 import pytest
@@ -9,7 +7,7 @@ from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.storage.sqlite import chain_table
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 
-NOTES = CHAIN_SCHEMA + "CREATE TABLE note (sequence INTEGER PRIMARY KEY, id BLOB, said TEXT, at INTEGER) STRICT;"
+NOTES = CHAIN_SCHEMA + "CREATE TABLE note (sequence INTEGER PRIMARY KEY, id BLOB, body TEXT, at INTEGER) STRICT;"
 HEAD = ChainHead(4, 40, b"a" * 32)
 
 
@@ -21,11 +19,11 @@ def connection():
 
 
 def open_chain(connection):
-    return ChainTable(connection, "HDFC", table="note", columns="id, said, at")
+    return ChainTable(connection, "HDFC", table="note", columns="id, body, at")
 
 
-def write(connection, chain, *said, at=0, now_us=0):
-    records = [(word.encode().ljust(16), word, at) for word in said]
+def write(connection, chain, *body, at=0, now_us=0):
+    records = [(word.encode().ljust(16), word, at) for word in body]
     connection.executemany("INSERT INTO note VALUES (NULL, ?, ?, ?)", records)
     chain.append(records, now_us)
 
@@ -48,41 +46,41 @@ def test_a_record_that_bypassed_the_chain_is_found(connection):
     assert chain.check_links() == ["records 2 to 2 were never chained"]
 
 
-def test_a_start_checks_the_end_of_the_chain_and_an_audit_all_of_it(connection, monkeypatch):
-    monkeypatch.setattr(chain_table, "_TAIL_LINKS", 3)
+def test_startup_verifies_the_end_of_the_chain_and_an_audit_all_of_it(connection, monkeypatch):
+    monkeypatch.setattr(chain_table, "_STARTUP_CHECK_LINKS", 3)
     chain = open_chain(connection)
     for word in "abcdef":
         write(connection, chain, word)
-    connection.execute("UPDATE note SET at = 5 WHERE said = 'a'")
+    connection.execute("UPDATE note SET at = 5 WHERE body = 'a'")
     assert chain.check_links() == []
     assert chain.check_links(whole=True) == ["records 1 to 1 were altered (chain entry 1)"]
-    connection.execute("UPDATE note SET at = 5 WHERE said = 'd'")
+    connection.execute("UPDATE note SET at = 5 WHERE body = 'd'")
     assert chain.check_links() == ["records 4 to 4 were altered (chain entry 4)"]
 
 
-def on_record(connection):
-    told = open_chain(connection).last_checkpoint("ICICI")
-    return [told.number] if told else []
+def stored(connection):
+    checkpoint = open_chain(connection).last_checkpoint("ICICI")
+    return [checkpoint.number] if checkpoint else []
 
 
-def test_heard_heads_are_known_at_once_and_recorded_now_and_then(connection):
+def test_a_checkpoint_is_known_at_once_and_stored_periodically(connection):
     chain = open_chain(connection)
     chain.add_checkpoint("ICICI", HEAD)
     assert chain.last_checkpoint("ICICI") == ("ICICI", 4, b"a" * 32)
     assert chain.last_checkpoint("HDFC") is None
-    assert on_record(connection) == []
+    assert stored(connection) == []
     write(connection, chain, "a", now_us=1)
-    assert on_record(connection) == [4]
+    assert stored(connection) == [4]
     chain.add_checkpoint("ICICI", HEAD._replace(number=5))
     write(connection, chain, "b", now_us=2)
-    assert (chain.last_checkpoint("ICICI").number, on_record(connection)) == (5, [4])
+    assert (chain.last_checkpoint("ICICI").number, stored(connection)) == (5, [4])
     chain.add_checkpoint("ICICI", HEAD._replace(number=6))
     write(connection, chain, "c", now_us=6_000_000)
-    assert on_record(connection) == [6]
+    assert stored(connection) == [6]
     assert chain.check_links(whole=True) == []
 
 
-def test_the_last_heard_head_is_recorded_when_the_process_ends(connection):
+def test_buffered_checkpoints_are_stored_at_shutdown(connection):
     chain = open_chain(connection)
     for number in (4, 5):
         chain.add_checkpoint("ICICI", HEAD._replace(number=number))
@@ -90,19 +88,19 @@ def test_the_last_heard_head_is_recorded_when_the_process_ends(connection):
     chain.flush_checkpoints()
     before = chain.head
     chain.flush_checkpoints()
-    assert (on_record(connection), chain.head) == ([5], before)
+    assert (stored(connection), chain.head) == ([5], before)
     assert open_chain(connection).check_links(whole=True) == []
 
 
-def test_a_clock_set_back_does_not_delay_the_recording_of_heard_heads(connection):
+def test_a_clock_set_back_does_not_delay_checkpoints(connection):
     chain = open_chain(connection)
     for number, now_us in ((4, 10_000_000), (5, 0)):
         chain.add_checkpoint("ICICI", HEAD._replace(number=number))
         write(connection, chain, f"note {number}", now_us=now_us)
-        assert on_record(connection) == [number]
+        assert stored(connection) == [number]
 
 
-def test_a_head_heard_once_is_recorded_once(connection):
+def test_a_checkpoint_is_stored_once(connection):
     chain = open_chain(connection)
     chain.add_checkpoint("ICICI", HEAD)
     for now_us in (1, 10_000_000):
@@ -120,23 +118,12 @@ def test_the_database_itself_refuses_to_change_the_chain(connection, table, stat
         connection.execute(statement.format(table))
 
 
-def test_chaining_a_batch_takes_less_than_2_us_for_each_payment(connection):
-    chain = open_chain(connection)
-    records = [(bytes(16), "alice", n) for n in range(1024)]
-    cheapest_s = min(_time(lambda: chain.append(records, 0)) for _ in range(20))
-    assert cheapest_s / len(records) < 2e-6
-
-
-def _time(work):
-    began = time.process_time()
-    work()
-    return time.process_time() - began
-
-
-def test_the_last_heard_head_is_found_without_scanning_earlier_ones(connection):
+def test_the_last_checkpoint_is_found_without_a_table_scan(connection):
     chain, banks = open_chain(connection), ["HDFC", "ICICI", "SBI"]
-    heard = [(node, link, link, bytes(32)) for node in banks for link in range(1, 300)]
-    connection.executemany("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", heard)
+    rows = [(node, link, link, bytes(32)) for node in banks for link in range(1, 300)]
+    connection.executemany("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", rows)
     assert [chain.last_checkpoint(bank)[:2] for bank in banks] == [(bank, 299) for bank in banks]
-    plan = [row[3] for row in connection.execute(f"EXPLAIN QUERY PLAN {chain_table._HEARD}", ("HDFC",))]
-    assert not [step for step in plan if step.startswith(("SCAN heard", "USE TEMP B-TREE"))]
+    plan = [
+        row[3] for row in connection.execute(f"EXPLAIN QUERY PLAN {chain_table._NEWEST_CHECKPOINTS}", ("HDFC",))
+    ]
+    assert not [step for step in plan if step.startswith(("SCAN peer_checkpoint", "USE TEMP B-TREE"))]

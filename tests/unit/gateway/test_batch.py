@@ -1,4 +1,4 @@
-"""One turn of the gateway: what it looks up before it decides, and what it records before it tells anyone."""
+"""One batch of the gateway: what it loads before it decides, and what it commits before it returns."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.support.memory_stores import make_gateway_store
 
 PAYMENT = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 YES = Vote(*PAYMENT.key, 1, VoteKind.YES, Reason.NONE)
-FOUND = Contradiction(b"x" * 16, "alice", 1, "commit", "HDFC: aborted")
+CONTRADICTION = Contradiction(b"x" * 16, "alice", 1, "commit", "HDFC: aborted")
 
 
 class Gateway:
@@ -19,26 +19,28 @@ class Gateway:
     def __init__(self):
         self.store = make_gateway_store()
         self.coordinator = Coordinator(epoch=self.store.begin_epoch(), last_sequence=0, timeout_ms=1000)
-        self.turn(Connected("HDFC", []), Connected("ICICI", []))
+        self.process(Connected("HDFC", []), Connected("ICICI", []))
 
-    def turn(self, *events):
+    def process(self, *events):
         return process_batch(self.coordinator, self.store, list(events), Now(0, 0))
 
     def commit(self):
-        self.turn(Begin(PAYMENT, "caller"))
-        self.turn(Voted("HDFC", [YES], []), Voted("ICICI", [YES], []))
+        self.process(Begin(PAYMENT, "caller"))
+        self.process(Voted("HDFC", [YES], []), Voted("ICICI", [YES], []))
 
     def resolve(self, commit, transaction):
-        word = Resolution(*transaction, commit, "eve", "restored", 5)
+        resolution = Resolution(*transaction, commit, "eve", "restored", 5)
         banks = dict.fromkeys(PAYMENT.banks, TransactionState.PREPARED)
-        [(_, objection)] = self.turn(Resolve(word, settled(word), banks, lambda _: None)).objections
-        return objection
+        [(_, error)] = self.process(
+            Resolve(resolution, implied_decision(resolution), banks, lambda _: None)
+        ).resolutions
+        return str(error or "")
 
 
-def settled(word):
-    payment = PAYMENT._replace(payment_id=word.payment_id, memo=LOST_MEMO)
-    outcome = (Outcome.COMMITTED, Reason.NONE) if word.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
-    return Decision(0, word.epoch, payment, *outcome, 4, 5)
+def implied_decision(resolution):
+    payment = PAYMENT._replace(payment_id=resolution.payment_id, memo=LOST_MEMO)
+    outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
+    return Decision(0, resolution.epoch, payment, *outcome, 4, 5)
 
 
 @pytest.fixture
@@ -47,14 +49,14 @@ def gateway():
 
 
 def test_a_contradiction_is_recorded_before_it_is_reported_even_without_a_decision(gateway):
-    spoken = gateway.turn(Voted("HDFC", [], [FOUND]))
-    assert spoken.contradictions == [FOUND]
-    assert gateway.store.contradictions() == [FOUND]
+    result = gateway.process(Voted("HDFC", [], [CONTRADICTION]))
+    assert result.effects.contradictions == [CONTRADICTION]
+    assert gateway.store.contradictions() == [CONTRADICTION]
 
 
 def test_votes_count_even_beside_a_contradiction_of_another_payment(gateway):
-    gateway.turn(Begin(PAYMENT, "caller"))
-    gateway.turn(Voted("HDFC", [YES], [FOUND]), Voted("ICICI", [YES], []))
+    gateway.process(Begin(PAYMENT, "caller"))
+    gateway.process(Voted("HDFC", [YES], [CONTRADICTION]), Voted("ICICI", [YES], []))
     assert gateway.store.load_decisions([PAYMENT.key])[PAYMENT.key].outcome is Outcome.COMMITTED
 
 
@@ -62,10 +64,10 @@ def test_votes_count_even_beside_a_contradiction_of_another_payment(gateway):
 def test_a_resolution_is_recorded_with_its_decision_before_it_is_announced(gateway, commit):
     gateway.commit()
     assert gateway.resolve(commit, (b"x" * 16, "alice", 9)) == ""
-    [(_, word)] = gateway.store.resolutions()
-    assert word.commit is commit
+    [(_, resolution)] = gateway.store.resolutions()
+    assert resolution.commit is commit
     assert gateway.store.load_decisions([(b"x" * 16, "alice")]) == {
-        (b"x" * 16, "alice"): settled(word)._replace(sequence=2)
+        (b"x" * 16, "alice"): implied_decision(resolution)._replace(sequence=2)
     }
     assert gateway.store.check_tampering() == []
 
@@ -73,11 +75,11 @@ def test_a_resolution_is_recorded_with_its_decision_before_it_is_announced(gatew
 def test_a_resolution_is_recorded_even_if_the_payment_has_a_decision_already(gateway):
     gateway.commit()
     assert gateway.resolve(False, (*PAYMENT.key, 9)) == ""
-    assert [word.transaction for _, word in gateway.store.resolutions()] == [(*PAYMENT.key, 9)]
+    assert [resolution.transaction for _, resolution in gateway.store.resolutions()] == [(*PAYMENT.key, 9)]
 
 
 def test_a_resolution_and_its_decision_are_written_together_or_not_at_all(gateway, monkeypatch):
-    monkeypatch.setattr(gateway.store._index, "add", lambda _: 1 / 0)
+    monkeypatch.setattr(gateway.store._history, "add", lambda _: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         gateway.resolve(True, (b"x" * 16, "alice", 9))
     gateway.store._execute("ROLLBACK")
@@ -90,10 +92,19 @@ def test_a_resolution_against_the_record_is_refused_and_not_recorded(gateway):
     assert gateway.store.resolutions() == []
 
 
-def test_every_payment_of_a_turn_is_looked_up_however_many_there_are(gateway):
+def test_every_payment_of_a_batch_is_loaded_however_many_there_are(gateway):
     gateway.commit()
     others = [PAYMENT._replace(payment_id=bytes([number]) * 16) for number in range(1, 201)]
-    spoken = gateway.turn(*(Begin(each, "caller") for each in [*others, PAYMENT]))
-    [(_, answer)] = spoken.effects.answers
+    result = gateway.process(*(Begin(each, "caller") for each in [*others, PAYMENT]))
+    [(_, answer)] = result.effects.answers
     assert answer.replayed
     assert answer.decision.payment == PAYMENT
+
+
+def test_all_decisions_of_a_batch_share_one_group_commit(gateway):
+    payments = [PAYMENT._replace(payment_id=bytes([number]) * 16) for number in range(1, 201)]
+    gateway.process(*(Begin(payment, "caller") for payment in payments))
+    votes = [YES._replace(payment_id=payment.payment_id) for payment in payments]
+    before = gateway.store.commits
+    gateway.process(Voted("HDFC", votes, []), Voted("ICICI", votes, []))
+    assert (gateway.store.commits - before, gateway.store.counters()) == (1, (200, 0))

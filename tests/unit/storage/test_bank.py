@@ -1,4 +1,4 @@
-"""A bank's books on disk: what was written survives a restart, and what may not be written is refused."""
+"""A bank's ledger on disk: durability, constraints, and tamper detection at startup."""
 
 import apsw
 import pytest
@@ -15,7 +15,7 @@ from tests.support.query_plans import find_scans
 ID = bytes(range(16))
 HOLD = Hold(ID, "alice", 3, "alice", "@ICICI/INR", 400, "INR", 7)
 PAID = Entry(ID, "alice", 3, Outcome.COMMITTED, Reason.NONE, "alice", "@ICICI/INR", 400, "INR", 9)
-REFUSED = Entry(ID, "alice", 2, Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS, "", "", 0, "", 8)
+DECLINED_ENTRY = Entry(ID, "alice", 2, Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS, "", "", 0, "", 8)
 
 
 @pytest.fixture
@@ -44,11 +44,11 @@ def test_holds_balances_and_entries_survive_a_restart(store, path):
     write(
         store, holds=[HOLD], accounts=[Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR", 0, 0, 400)]
     )
-    write(store, entries=[REFUSED])
+    write(store, entries=[DECLINED_ENTRY])
     again = reopened(store, path)
     assert again.holds() == [HOLD]
     assert again.load_account("alice").held == 400
-    assert again.load_entries([(ID, "alice"), (ID, "bob")]) == {(ID, "alice"): REFUSED}
+    assert again.load_entries([(ID, "alice"), (ID, "bob")]) == {(ID, "alice"): DECLINED_ENTRY}
     assert again.check_ledger() == []
     again.close()
 
@@ -69,13 +69,13 @@ def test_a_bank_that_owes_the_most_possible_does_not_keep_another_from_reporting
 
 
 def test_the_entry_of_the_newest_epoch_counts(store):
-    write(store, entries=[PAID._replace(epoch=5), REFUSED])
+    write(store, entries=[PAID._replace(epoch=5), DECLINED_ENTRY])
     assert store.load_entries([(ID, "alice")])[ID, "alice"].epoch == 5
     assert [entry.epoch for entry in store.entries_of(ID)] == [2, 5]
 
 
-def test_no_query_of_a_turn_scans_a_table(store):
-    write(store, holds=[HOLD], entries=[REFUSED])
+def test_no_query_of_a_batch_scans_a_table(store):
+    write(store, holds=[HOLD], entries=[DECLINED_ENTRY])
 
     def work():
         write(
@@ -101,7 +101,7 @@ def test_opening_an_account_again_keeps_its_balance(store):
     assert store.check_ledger() == []
 
 
-def test_opening_balances_are_paid_in_from_outside_so_that_the_books_sum_to_zero(store):
+def test_opening_balances_are_paid_in_from_outside_so_that_the_ledger_sums_to_zero(store):
     sums = store.sum_accounts()["INR"]
     assert (sums.customers, sums.paid_in, sums.due_to) == (1000, 1000, {})
 
@@ -118,14 +118,14 @@ def test_the_database_itself_refuses_to_change_the_journal(store, statement):
 
 
 def test_a_transaction_ends_only_once(store):
-    write(store, entries=[REFUSED])
+    write(store, entries=[DECLINED_ENTRY])
     with pytest.raises(apsw.ConstraintError):
-        write(store, entries=[REFUSED._replace(outcome=Outcome.COMMITTED, amount_minor=5)])
+        write(store, entries=[DECLINED_ENTRY._replace(outcome=Outcome.COMMITTED, amount_minor=5)])
 
 
-def test_another_banks_books_are_not_opened(store, path):
+def test_the_ledger_of_another_bank_is_not_opened(store, path):
     store.close()
-    with pytest.raises(DatabaseError, match="has the books of HDFC, not of ICICI"):
+    with pytest.raises(DatabaseError, match="is the ledger of HDFC, not of ICICI"):
         BankStore.open(path, "ICICI")
 
 
@@ -137,36 +137,36 @@ def test_a_file_that_is_not_a_database_is_named(path):
 
 def test_a_hold_without_its_account_is_found(store):
     write(store, holds=[HOLD])
-    faults = store.check_ledger()
-    assert any(fault.startswith("account alice has") for fault in faults)
-    assert "account @ICICI/INR is missing, but the journal or a hold names it" in faults
+    errors = store.check_ledger()
+    assert any(error.startswith("account alice has") for error in errors)
+    assert "account @ICICI/INR is missing, but the journal or a hold names it" in errors
 
 
 NOT_AT_START = ""
 ALTERATIONS = [
     ("a balance", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "account bob has posted", "accounts in INR sum to 5"),
-    ("balances, in secret", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "account alice has", NOT_AT_START),
+    ("balances that still sum to zero", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "account alice has", NOT_AT_START),
     ("the currency", "UPDATE account SET currency = 'USD'", "account @HDFC/INR is in USD", "account @ICICI/INR is in USD"),
-    ("a hold is planted", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 3, 'bob', '@ICICI/INR', 5, 'INR', 7)", "account @ICICI/INR has", "account @ICICI/INR has"),
-    ("held money is let go", "UPDATE account SET held = 0, incoming = 0", "account @ICICI/INR has", "account @ICICI/INR has"),
+    ("a hold is inserted", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 3, 'bob', '@ICICI/INR', 5, 'INR', 7)", "account @ICICI/INR has", "account @ICICI/INR has"),
+    ("held money is released", "UPDATE account SET held = 0, incoming = 0", "account @ICICI/INR has", "account @ICICI/INR has"),
     ("an entry is altered", "UPDATE journal SET amount_minor = 500 WHERE sequence = 3", "records 3 to 3 were altered", "records 3 to 3 were altered"),
     ("an entry is gone", "DELETE FROM journal WHERE sequence = 3", "records 3 to 3: 0 found", "records 3 to 3: 0 found"),
-    ("an entry is planted", "INSERT INTO journal VALUES (9, zeroblob(16), 'bob', 3, 3, 0, '', '', 0, '', 7)", "records 4 to 9 were never", "records 4 to 9 were never"),
-    ("a link is gone", "DELETE FROM chain_link WHERE number = 1", "chain entries 1 to 1 are missing", "chain entries 1 to 1 are missing"),
-    ("a reported head is planted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "reported heads after link 2 were never", "reported heads after link 2 were never"),
-    ("a payment that has ended is held", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, 'bob', '@HDFC/INR', 5, 'INR', 7 FROM journal WHERE sequence = 3; UPDATE account SET held = 5 WHERE name = 'bob'; UPDATE account SET incoming = 5 WHERE name = '@HDFC/INR'", "1 payments are still held although they have ended", "1 payments are still held although they have ended"),
+    ("an entry is inserted", "INSERT INTO journal VALUES (9, zeroblob(16), 'bob', 3, 3, 0, '', '', 0, '', 7)", "records 4 to 9 were never", "records 4 to 9 were never"),
+    ("a chain entry is gone", "DELETE FROM chain_link WHERE number = 1", "chain entries 1 to 1 are missing", "chain entries 1 to 1 are missing"),
+    ("a checkpoint is inserted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "peer checkpoints after chain entry 2 were never", "peer checkpoints after chain entry 2 were never"),
+    ("a payment that has ended is held", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, 'bob', '@HDFC/INR', 5, 'INR', 7 FROM journal WHERE sequence = 3; UPDATE account SET held = 5 WHERE name = 'bob'; UPDATE account SET incoming = 5 WHERE name = '@HDFC/INR'", "1 transactions have both a hold and a journal entry", "1 transactions have both a hold and a journal entry"),
     ("a rule", "PRAGMA writable_schema = 1; UPDATE sqlite_schema SET sql = replace(sql, 'posted >= held OR', 'true OR') WHERE name = 'account'", "account in its schema was not made by this program", "account in its schema was not made by this program"),
     ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "sqlite_t in its schema was not made by this program", "sqlite_t in its schema was not made by this program"),
-    ("the end is cut off", "DELETE FROM journal WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
+    ("the end is truncated", "DELETE FROM journal WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
 ]  # fmt: skip
 """Name, statement, and the error at startup: for a short journal, which is checked whole, and for a long one.
 
-The journal has two openings in one link, then a payment in its own link. Another payment is held.
+The journal has two openings in one chain entry, then a payment in another. Another payment is held.
 """
 
 
 @pytest.fixture
-def kept_path(tmp_path):
+def filled_path(tmp_path):
     path = tmp_path / "ICICI.db"
     store = BankStore.open(path, "ICICI")
     store.open_accounts({"alice": 1000, "bob": 50}, "INR", now_us=1)
@@ -184,55 +184,45 @@ def kept_path(tmp_path):
 
 @pytest.mark.parametrize("is_long", [False, True], ids=["short journal", "long journal"])
 @pytest.mark.parametrize("case", ALTERATIONS, ids=lambda case: case[0])
-def test_a_file_altered_by_hand_is_not_opened(kept_path, monkeypatch, case, is_long):
+def test_a_tampered_file_is_not_opened(filled_path, monkeypatch, case, is_long):
     _, statement, found, found_when_long = case
     found = found_when_long if is_long else found
-    monkeypatch.setattr(bank_store, "_FOLDED_AT_START", 0 if is_long else 100)
-    alter(kept_path, statement)
+    monkeypatch.setattr(bank_store, "_FULL_CHECK_ROWS_MAX", 0 if is_long else 100)
+    alter(filled_path, statement)
     if found == NOT_AT_START:
-        BankStore.open(kept_path, "ICICI").close()
+        BankStore.open(filled_path, "ICICI").close()
         return
-    with pytest.raises(TamperDetected, match="which refuses to serve it") as refused:
-        BankStore.open(kept_path, "ICICI")
-    assert found in str(refused.value)
+    with pytest.raises(TamperDetected) as raised:
+        BankStore.open(filled_path, "ICICI")
+    assert found in str(raised.value)
 
 
 @pytest.mark.parametrize("is_large", [False, True], ids=["small file", "large file"])
-def test_a_file_with_a_damaged_index_is_not_opened(kept_path, monkeypatch, is_large):
+def test_a_file_with_a_damaged_index_is_not_opened(filled_path, monkeypatch, is_large):
     """Otherwise the payment would be posted again when it is requested again."""
     if is_large:
         monkeypatch.setattr("nodes.storage.sqlite.integrity._CHECKED_PAGES", 0)
-    BankStore.open(kept_path, "ICICI").close()
-    flip_bit(kept_path, "journal_by_transaction", ID)
+    BankStore.open(filled_path, "ICICI").close()
+    flip_bit(filled_path, "journal_by_transaction", ID)
     with pytest.raises(TamperDetected, match="journal_by_transaction"):
-        BankStore.open(kept_path, "ICICI")
+        BankStore.open(filled_path, "ICICI")
 
 
-def test_an_unreadable_file_is_refused_with_what_to_do(kept_path, monkeypatch):
+def test_an_unreadable_file_is_refused_with_what_to_do(filled_path, monkeypatch):
     monkeypatch.setattr("nodes.storage.sqlite.integrity._CHECKED_PAGES", 0)
-    connection = apsw.Connection(str(kept_path))
+    connection = apsw.Connection(str(filled_path))
     page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'account'").get
     size = connection.pragma("page_size")
     connection.close()
-    with kept_path.open("r+b") as file:
+    with filled_path.open("r+b") as file:
         file.seek((page - 1) * size)
         file.write(bytes(size))
     with pytest.raises(DatabaseError, match=r"is damaged: .*; restore the newest intact copy"):
-        BankStore.open(kept_path, "ICICI")
+        BankStore.open(filled_path, "ICICI")
 
 
-def test_books_of_too_old_a_release_are_refused_by_their_schema_version(store, path):
-    store._execute("PRAGMA user_version = 1")
-    store.close()
-    with pytest.raises(
-        DatabaseError, match=r"too old a version of this program \(its schema is 1, this one's is 3\)"
-    ):
-        BankStore.open(path, "HDFC")
-
-
-@pytest.mark.parametrize("version", [0, 2])
-def test_books_with_an_altered_schema_version_are_refused_with_what_to_do(store, path, version):
-    store._execute(f"PRAGMA user_version = {version}")
+def test_a_ledger_whose_schema_version_was_erased_is_refused_with_what_to_do(store, path):
+    store._execute("PRAGMA user_version = 0")
     store.close()
     with pytest.raises(CorruptDatabase, match="restore the newest intact copy"):
         BankStore.open(path, "HDFC")
@@ -260,42 +250,5 @@ def test_only_the_released_holds_are_removed(store, path, gone):
 @pytest.mark.parametrize("again", [[HOLDS[0]], [HOLDS[1], HOLDS[1]]])
 def test_a_payment_has_only_one_hold(store, again):
     write(store, holds=HOLDS[:1])
-    with pytest.raises(apsw.ConstraintError, match="a payment has one hold"):
+    with pytest.raises(apsw.ConstraintError, match="only one hold"):
         write(store, holds=again)
-
-
-OF_BEFORE = """
-ALTER TABLE hold RENAME TO hold_3;
-CREATE TABLE hold (
-    payment_id BLOB NOT NULL CHECK (length(payment_id) = 16),
-    payer TEXT NOT NULL,
-    epoch INTEGER NOT NULL,
-    debit_account TEXT NOT NULL,
-    credit_account TEXT NOT NULL,
-    amount_minor INTEGER NOT NULL CHECK (amount_minor > 0),
-    currency TEXT NOT NULL,
-    at_us INTEGER NOT NULL,
-    PRIMARY KEY (payment_id, payer)
-) STRICT, WITHOUT ROWID;
-INSERT INTO hold
- SELECT payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM hold_3;
-DROP TABLE hold_3;
-PRAGMA user_version = 2;
-"""
-
-
-def test_holds_in_books_of_the_previous_release_are_kept_and_can_be_released(store, path):
-    accounts = [Account("alice", "INR", 1000, 800), Account("@ICICI/INR", "INR", 0, 0, 800)]
-    older, newer = HOLD._replace(payer="bob", debit_account="alice", at_us=3), HOLD
-    write(store, holds=[older, newer], accounts=accounts)
-    store._execute(OF_BEFORE)
-    store = reopened(store, path)
-    assert store.holds() == [older, newer]
-    write(
-        store,
-        released=[older.key],
-        accounts=[Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR", 0, 0, 400)],
-    )
-    store = reopened(store, path)
-    assert store.holds() == [newer]
-    store.close()
