@@ -45,7 +45,7 @@ class ChainCheck:
         if self._rest and self._rest[0]:
             yield f"{len(self._rest[0])} records after {self._chained_until} were never chained"
         if self._next_heard is not None:
-            yield f"reported heads after link {self._before.number} were never chained"
+            yield f"peer checkpoints after chain entry {self._before.number} were never chained"
         if self._acts:
             yield f"{len(self._acts)} operator actions were never chained"
 

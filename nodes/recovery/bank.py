@@ -169,7 +169,7 @@ def _write(bank: Bank, books: BankStore, decided: GatewayStore, known: int) -> R
     name, currency = bank.name, bank.accounts.currency
     heard = decided.chain.last_checkpoint(name)
     is_older = (
-        heard is not None and check_checkpoint(heard, books.chain.head_at(heard.number), "the gateway") != ""
+        heard is not None and check_checkpoint(heard, books.chain.head_at(heard.number), "the gateway") is not None
     )
     now_us = time.time_ns() // 1000
     opened = _open_accounts(bank, books, decided, known)

@@ -56,5 +56,6 @@ def make_chain_anew(path, node):
         for name, link, heard_number, hash_ in heard:
             if link == number:
                 chain.add_checkpoint(name, chain.head._replace(number=heard_number, hash=hash_))
-        chain.append(chain._read(chain.head.last_sequence, last_sequence), at_us * 10_000_000)
+        records = connection.execute(chain._select_records, (chain.head.last_sequence, last_sequence)).fetchall()
+        chain.append(records, at_us * 10_000_000)
     connection.close()

@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.storage.sqlite.chain_table import ChainTable
-from tests.support.paper_cluster import PaperCluster
+from tests.support.in_process_cluster import InProcessCluster
 from tests.support.running_nodes import RunningNodes, read_lines
 from tests.support.watching import wait_until
 
@@ -13,9 +13,9 @@ pytestmark = pytest.mark.cluster
 @pytest.mark.parametrize("is_noticed_by_all", [True, False])
 def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, monkeypatch, is_noticed_by_all):
     """If all nodes are killed, only the bank that has posted the payment notices."""
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.gateway.copy_to(tmp_path / "copy.db")
-    cluster.pay(deaf="ICICI")
+    cluster.pay(missed_by="ICICI")
     if not is_noticed_by_all:
         monkeypatch.setattr(ChainTable, "flush_checkpoints", lambda _: None)
     cluster.stop()

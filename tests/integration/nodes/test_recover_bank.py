@@ -25,7 +25,7 @@ from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support.altered_books import alter, make_chain_anew
-from tests.support.paper_cluster import BANKS, OPENING_MINOR, PaperCluster
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
 
@@ -36,11 +36,11 @@ def cluster(tmp_path):
 
     Alice's last payment takes everything that she has there. It needs every payment before it, in their order.
     """
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.pay(600, payer_bank="HDFC", payee_bank="ICICI")
-    paid, refused = (cluster.pay(amount_minor, deaf="HDFC").bytes for amount_minor in (5, 99_999))
+    paid, refused = (cluster.pay(amount_minor, missed_by="HDFC").bytes for amount_minor in (5, 99_999))
     cluster.banks["HDFC"].copy_to(tmp_path / "copy.db")
-    cluster.tell(
+    cluster.send(
         "HDFC",
         [],
         [DecisionMessage(paid, "alice", 1, commit=True), DecisionMessage(refused, "alice", 1, commit=False)],
@@ -140,7 +140,7 @@ def test_two_banks_that_were_lost_together_are_recovered_one_after_the_other(clu
 def test_a_bank_that_is_lost_again_is_recovered_again(cluster, tmp_path):
     lose(cluster)
     run(cluster)
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.pay(7)
     again.stop()
     before = read_accounts(cluster)
@@ -152,7 +152,7 @@ def test_a_bank_that_is_lost_again_is_recovered_again(cluster, tmp_path):
 
 
 def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(cluster, tmp_path, monkeypatch):
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.banks["HDFC"].copy_to(tmp_path / "young.db")
     again.pay(7)
     with monkeypatch.context() as killed:
@@ -190,11 +190,11 @@ def test_money_held_for_an_undecided_payment_is_free_for_the_payments_made_since
 
 
 def test_money_held_for_a_payment_is_free_where_the_gateways_rebuilt_decline_names_only_the_other_bank(tmp_path):
-    cluster = PaperCluster(tmp_path)
-    declined = cluster.pay(900, payer_bank="SBI", away="HDFC", deaf="SBI")
+    cluster = InProcessCluster(tmp_path)
+    declined = cluster.pay(900, payer_bank="SBI", unavailable="HDFC", missed_by="SBI")
     cluster.banks["SBI"].copy_to(tmp_path / "copy.db")
     for bank in ("HDFC", "SBI"):
-        cluster.tell(bank, [], [DecisionMessage(declined.bytes, "alice", 1, commit=False)])
+        cluster.send(bank, [], [DecisionMessage(declined.bytes, "alice", 1, commit=False)])
     cluster.pay(OPENING_MINOR, payer_bank="SBI")
     cluster.stop()
     before = read_accounts(cluster, "SBI")
@@ -207,17 +207,17 @@ def test_money_held_for_a_payment_is_free_where_the_gateways_rebuilt_decline_nam
 
 
 def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(tmp_path):
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.stop()
     asked = hold(cluster, "HDFC", 1, 900)
     shutil.copy(cluster.paths["HDFC"], tmp_path / "copy.db")
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     payment = Payment(*asked[:2], *asked[3:8], "")
     decided = Decision(1, 2, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)
     again.gateway.commit([decided], [], 7)
     for bank in ("HDFC", "SBI"):
-        again.tell(bank, [asked._replace(epoch=2)], [])
-        again.tell(bank, [], [DecisionMessage(*asked[:2], 2, commit=True)])
+        again.send(bank, [asked._replace(epoch=2)], [])
+        again.send(bank, [], [DecisionMessage(*asked[:2], 2, commit=True)])
     again.stop()
     before = read_accounts(cluster)
     assert before["alice"] == (100, 0, 0)
@@ -228,8 +228,8 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
 
 
 def test_a_hold_that_only_an_operator_can_settle_is_kept(cluster, tmp_path):
-    again = PaperCluster(tmp_path)
-    unknown = again.pay(9, deaf="HDFC ICICI")
+    again = InProcessCluster(tmp_path)
+    unknown = again.pay(9, missed_by="HDFC ICICI")
     again.banks["HDFC"].copy_to(tmp_path / "newer.db")
     again.pay(5)
     again.stop()
@@ -238,7 +238,7 @@ def test_a_hold_that_only_an_operator_can_settle_is_kept(cluster, tmp_path):
     shutil.copy(tmp_path / "newer.db", cluster.paths["HDFC"])
     assert run(cluster).in_doubt == 1
     assert compare(cluster) == ""
-    last = PaperCluster(tmp_path)
+    last = InProcessCluster(tmp_path)
     assert last.settle(unknown, commit=True) == ""
     last.stop()
     assert findings(cluster) == []
@@ -246,13 +246,13 @@ def test_a_hold_that_only_an_operator_can_settle_is_kept(cluster, tmp_path):
 
 def test_a_commit_by_hand_of_another_attempt_than_the_decided_one_is_not_forgotten(cluster, tmp_path):
     """The gateway had served from an old copy, and declined a payment of which banks held a later attempt."""
-    again = PaperCluster(tmp_path)
-    payment_id = again.pay(9, payee_bank="HDFC", away="HDFC").bytes
+    again = InProcessCluster(tmp_path)
+    payment_id = again.pay(9, payee_bank="HDFC", unavailable="HDFC").bytes
     asked = Prepare(payment_id, "alice", 5, "ICICI", "bob", "HDFC", 9, "INR")
     again.gateway.commit([], [], 5, [Resolution(*asked[:3], True, "eve", "the shop has delivered", 5)])
     for bank in ("HDFC", "ICICI"):
-        again.tell(bank, [asked], [])
-        again.tell(bank, [], [DecisionMessage(*asked[:3], commit=True)])
+        again.send(bank, [asked], [])
+        again.send(bank, [], [DecisionMessage(*asked[:3], commit=True)])
     again.stop()
     before = read_accounts(cluster)
     lose(cluster)
@@ -268,7 +268,7 @@ def test_a_commit_by_hand_of_another_attempt_than_the_decided_one_is_not_forgott
 def test_the_gateways_file_is_recovered_from_recovered_books(cluster, tmp_path, is_old):
     lose(cluster)
     run(cluster)
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.gateway.copy_to(tmp_path / "gateway-copy.db")
     again.pay(7, payer_bank="HDFC", payee_bank="SBI")
     again.stop()
@@ -289,9 +289,9 @@ def test_the_gateways_file_is_recovered_from_recovered_books(cluster, tmp_path, 
 
 def make_cluster_with_late_clock(tmp_path, late_us):
     """Return a cluster in which the clock of one bank, SBI, is behind all others."""
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.now_us = 1_000_000_000
-    cluster.late_us["SBI"] = late_us
+    cluster.clock_lag_us["SBI"] = late_us
     return cluster
 
 
@@ -325,17 +325,17 @@ def test_books_and_records_rebuild_each_other_if_money_went_round_while_the_bank
 def test_books_and_records_rebuild_each_other_even_if_a_bank_heard_late_of_a_payment(tmp_path):
     """Its journal and that of the other bank contradict each other."""
     cluster = make_cluster_with_late_clock(tmp_path, 600_000_000)
-    first = cluster.pay(OPENING_MINOR, payer="bob", payer_bank="HDFC", payee_bank="SBI", deaf="SBI")
+    first = cluster.pay(OPENING_MINOR, payer="bob", payer_bank="HDFC", payee_bank="SBI", missed_by="SBI")
     cluster.pay(OPENING_MINOR)
     cluster.pay(OPENING_MINOR, payer="bob", payer_bank="HDFC", payee_bank="SBI")
-    cluster.tell("SBI", [], [DecisionMessage(first.bytes, "bob", 1, commit=True)])
+    cluster.send("SBI", [], [DecisionMessage(first.bytes, "bob", 1, commit=True)])
     cluster.stop()
     require_that_each_rebuilds_the_other(cluster)
 
 
 def test_a_rebuilt_record_spends_no_money_that_a_payment_in_doubt_has_been_promised(tmp_path):
     cluster = make_cluster_with_late_clock(tmp_path, 600_000_000)
-    cluster.pay(OPENING_MINOR, payer_bank="HDFC", payee_bank="ICICI", deaf="HDFC ICICI")
+    cluster.pay(OPENING_MINOR, payer_bank="HDFC", payee_bank="ICICI", missed_by="HDFC ICICI")
     cluster.banks["HDFC"].copy_to(tmp_path / "copy.db")
     cluster.pay(500, payer="bob", payer_bank="ICICI", payee_bank="HDFC")
     cluster.pay(500, payer_bank="HDFC", payee_bank="SBI")
@@ -350,12 +350,12 @@ def test_a_rebuilt_record_spends_no_money_that_a_payment_in_doubt_has_been_promi
 
 
 def test_books_and_records_rebuild_each_other_even_if_the_clock_was_set_back_between_two_starts(tmp_path):
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.now_us = 1_000_000_000
     cluster.pay(OPENING_MINOR, payer_bank="HDFC", payee_bank="SBI")
     cluster.pay(2 * OPENING_MINOR, payer="bob", payer_bank="SBI", payee_bank="HDFC")
     cluster.stop()
-    again = PaperCluster(tmp_path)  # whose clock starts over
+    again = InProcessCluster(tmp_path)  # whose clock starts over
     again.pay(OPENING_MINOR, payer_bank="HDFC", payee_bank="ICICI")
     again.stop()
     require_that_each_rebuilds_the_other(cluster)
@@ -365,7 +365,7 @@ def test_a_gateways_copy_older_than_a_banks_new_books_must_be_moved_away(cluster
     shutil.copy(cluster.paths["gateway"], tmp_path / "gateway-copy.db")
     lose(cluster)
     run(cluster)
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.pay(7)
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
@@ -444,7 +444,7 @@ def test_opening_balances_that_do_not_cover_the_payments_are_refused(cluster):
 @pytest.mark.parametrize("bank", ["HDFC", "SBI"])
 def test_a_gateways_file_that_is_older_than_any_banks_is_refused(cluster, tmp_path, bank):
     shutil.copy(cluster.paths["gateway"], tmp_path / "gateway-copy.db")
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     for _ in range(3):
         again.pay(7, payer_bank="HDFC", payee_bank="SBI")
     again.stop()
@@ -526,7 +526,7 @@ def test_the_old_file_is_refused_when_it_is_put_back(cluster, tmp_path):
 
 def test_an_old_file_of_the_gateway_is_noticed_by_the_new_books(cluster, tmp_path):
     shutil.copy(cluster.paths["gateway"], tmp_path / "before.db")
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.pay(7)
     again.stop()
     lose(cluster)

@@ -29,7 +29,7 @@ from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.records import find_posted, read_journal
 from tests.simulation.simulator.witness import Witness
 from tests.simulation.simulator.world import OPENING_MINOR, World
-from tests.support.paper_cluster import PaperCluster
+from tests.support.in_process_cluster import InProcessCluster
 
 _DAYS = 40
 _LONG_DAY = Theme(steps=200, nodes=1, shells=0.5, users=3)
@@ -76,11 +76,11 @@ def _recover(node: str, folder: Path) -> bool:
     return True
 
 
-def _settle(cluster: PaperCluster, decided: Mapping[PaymentKey, Decision]) -> None:
+def _settle(cluster: InProcessCluster, decided: Mapping[PaymentKey, Decision]) -> None:
     """Let banks inquire about their holds, and an operator who knows the truth settle the rest."""
     for bank, participant in cluster.participants.items():
         effects = cluster.process_batch([Connected(bank, participant.in_doubt())])
-        cluster.tell(bank, [], effects.decision_messages[bank])
+        cluster.send(bank, [], effects.decision_messages[bank])
     for payment_id, payer in sorted({transaction[:2] for transaction in cluster.coordinator.unresolved}):
         decision = decided.get((payment_id, payer))
         is_committed = decision is not None and decision.is_committed
@@ -112,7 +112,7 @@ def test_after_a_recovery_every_told_outcome_holds_and_none_is_in_doubt(tmp_path
         if not _recover(node, folder):
             continue
         recovered += 1
-        cluster = PaperCluster(folder)
+        cluster = InProcessCluster(folder)
         _settle(cluster, witness.decided)
         held = [hold for participant in cluster.participants.values() for hold in participant.in_doubt()]
         cluster.stop()

@@ -12,14 +12,14 @@ from orchestrator.chaos.run.couriers import read_item
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, REFUSED, UNKNOWN, Attempt, Look
 from orchestrator.chaos.run.judge import Evidence, judge
 from tests.support.altered_books import alter
-from tests.support.paper_cluster import BANKS, PaperCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 
 class Case:
     """A stopped cluster in which alice paid bob twice and was declined once, and what alice recorded."""
 
     def __init__(self, folder):
-        cluster = PaperCluster(folder)
+        cluster = InProcessCluster(folder)
         self.paid, self.also_paid = (self._request(cluster.pay(100), 100) for _ in range(2))
         self.declined = self._request(cluster.pay(100_000), 100_000)
         cluster.stop()
@@ -153,8 +153,8 @@ def test_a_momentary_overdraft_is_found(case):
 
 
 def test_money_still_on_hold_is_found(tmp_path):
-    cluster = PaperCluster(tmp_path)
-    cluster.pay(100, deaf="ICICI")
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay(100, missed_by="ICICI")
     cluster.stop()
     evidence = Evidence(cluster.paths["gateway"], {bank: cluster.paths[bank] for bank in BANKS}, [])
     found = {check.name: check.findings for check in judge(evidence) if not check.is_passed}

@@ -170,7 +170,7 @@ async def test_callers_during_a_cut_share_the_next_which_keeps_its_books_if_one_
 async def test_a_bank_that_stays_away_is_named(taken, monkeypatch):
     monkeypatch.setattr(cuts_module, "_BACK_WITHIN_S", 0)
     taken.coordinator.disconnect("SBI")
-    with pytest.raises(SnapshotUnavailable, match="SBI is away"):
+    with pytest.raises(SnapshotUnavailable, match="SBI is unavailable"):
         await taken.cuts.take()
 
 
@@ -178,7 +178,7 @@ async def test_there_is_no_cut_before_all_banks_have_registered(taken, monkeypat
     """An audit reported money as missing, and a settlement left out what that bank owed."""
     monkeypatch.setattr(cuts_module, "_BACK_WITHIN_S", 0)
     taken.coordinator.connected["AXIS"] = False
-    with pytest.raises(SnapshotUnavailable, match="AXIS is away"):
+    with pytest.raises(SnapshotUnavailable, match="AXIS is unavailable"):
         await taken.cuts.take()
     assert taken.links["SBI"].cuts == []
 

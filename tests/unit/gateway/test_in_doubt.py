@@ -53,7 +53,7 @@ async def resolve(links, bank):
     request = operator_pb2.ResolveInDoubtRequest(
         bank=bank, transaction=key(), commit=True, actor="eve", reason="lost"
     )
-    await resolve_in_doubt(SimpleNamespace(links=links, resolve=judge), request)
+    await resolve_in_doubt(SimpleNamespace(connections=links, resolve=judge), request)
     return told[0]
 
 

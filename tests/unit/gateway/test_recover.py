@@ -20,19 +20,19 @@ from nodes.storage.sqlite.database import DatabaseError, TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session
 from tests.support.altered_books import alter, make_chain_anew
-from tests.support.paper_cluster import BANKS, PaperCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 
 @pytest.fixture
 def cluster(tmp_path):
     """Stop a cluster whose gateway file was copied after the first of its payments."""
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.first = cluster.pay()
     cluster.gateway.copy_to(tmp_path / "copy.db")
     cluster.second = cluster.pay(7)
-    cluster.half = cluster.pay(8, deaf="HDFC")
+    cluster.half = cluster.pay(8, missed_by="HDFC")
     cluster.refused = cluster.pay(99_999)
-    cluster.lost = cluster.pay(9, deaf="HDFC ICICI")
+    cluster.lost = cluster.pay(9, missed_by="HDFC ICICI")
     cluster.stop()
     return cluster
 
@@ -125,7 +125,7 @@ def test_a_bad_bank_cannot_plant_an_impossible_record_in_the_gateways_file(clust
 def test_a_resolution_after_the_recovery_is_final_for_the_payer_too(cluster, tmp_path, commit):
     cluster.paths["gateway"].unlink()
     run(cluster)
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     half = cluster.half.bytes, "alice", 1
     held = cluster.lost.bytes, "alice", 1
     recorded = again.gateway.load_decisions([held[:2], half[:2]])
@@ -154,7 +154,7 @@ def test_a_resolution_against_what_the_payer_was_told_is_reported_but_fails_no_a
     """It cannot be taken back, and no backup was possible any more."""
     cluster.paths["gateway"].unlink()
     run(cluster)
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.settle(cluster.lost, commit=False)
     again.stop()
     told = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
@@ -229,9 +229,9 @@ def test_recovered_epochs_clear_the_alarms_that_their_absence_had_raised(cluster
 
 def test_a_payment_declined_before_any_bank_had_heard_of_it_is_no_finding_after_the_recovery(tmp_path):
     """Every later audit failed, and every backup was refused."""
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.pay()
-    unheard = cluster.pay(5, payer_bank="HDFC", away="HDFC")
+    unheard = cluster.pay(5, payer_bank="HDFC", unavailable="HDFC")
     cluster.stop()
     told = ClientReceipt((unheard.bytes, "alice"), "alice@HDFC", "bob@HDFC", 5, "INR", Outcome.DECLINED)
     cluster.paths["gateway"].unlink()
@@ -242,7 +242,7 @@ def test_a_payment_declined_before_any_bank_had_heard_of_it_is_no_finding_after_
 
 
 def test_a_removed_bank_that_never_paid_is_not_needed_though_payments_with_it_were_declined(tmp_path):
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.pay()
     cluster.pay(99_999, payer_bank="SBI")
     cluster.stop()
@@ -256,7 +256,7 @@ def test_a_payment_that_was_unknown_and_is_settled_raises_no_alarm_after_another
     cluster.paths["gateway"].unlink()
     run(cluster)
     shutil.copy(cluster.paths["gateway"], tmp_path / "copy.db")
-    again = PaperCluster(tmp_path)
+    again = InProcessCluster(tmp_path)
     again.settle(cluster.lost, commit=True)
     again.stop()
     restore(cluster)
@@ -302,15 +302,15 @@ def test_heads_heard_since_the_recovery_are_checked_from_its_own_link_on(cluster
     hdfc.chain.add_checkpoint("gateway", ChainHead(recovery.link, 0, bytes(32)))
     hdfc.chain.append([], 10**12)
     hdfc.close()
-    said = f"its chain was rewritten: link {recovery.link} is not the one that HDFC has heard of"
+    said = f"its chain was rewritten: entry {recovery.link} does not match the checkpoint at HDFC"
     assert [line for line in findings(cluster) if line not in before] == [f"heads: gateway: {said}"]
 
 
 def test_a_commit_by_hand_that_one_bank_has_not_heard_of_counts_as_on_its_way(cluster, tmp_path):
     cluster.paths["gateway"].unlink()
     run(cluster)
-    again = PaperCluster(tmp_path)
-    again.settle(cluster.lost, commit=True, deaf="HDFC")
+    again = InProcessCluster(tmp_path)
+    again.settle(cluster.lost, commit=True, missed_by="HDFC")
     again.stop()
     report = cluster.audit()
     assert report.findings == []
@@ -340,7 +340,7 @@ def test_an_earlier_commit_by_hand_without_a_decision_is_no_fault(cluster):
 
 def test_a_lost_file_is_rebuilt_even_if_nobody_had_paid(tmp_path):
     """`cluster audit` advised it, and the missing file was then said to be no older than the banks'."""
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     cluster.stop()
     cluster.paths["gateway"].unlink()
     assert run(cluster)[:2] == (0, 0)

@@ -23,7 +23,7 @@ class Gateway:
     """Loop, store and audit log in one: knows HDFC, ICICI and SBI, and records what it is told."""
 
     def __init__(self):
-        self.coordinator = SimpleNamespace(epoch=EPOCH, open={})
+        self.coordinator = SimpleNamespace(epoch=EPOCH, in_flight={})
         self.recorded = {}
         self.saved = {}
         self.dialled = []

@@ -20,7 +20,9 @@ async def test_a_payment_that_ends_while_banks_are_asked_is_not_shown_as_pending
         return bank_pb2.GetTransactionsResponse()
 
     bank = SimpleNamespace(name="HDFC", transactions=answer_when_it_is_over)
-    loop = SimpleNamespace(coordinator=SimpleNamespace(open=in_flight, epoch=3), sorted_connections=lambda: [bank])
+    loop = SimpleNamespace(
+        coordinator=SimpleNamespace(in_flight=in_flight, epoch=3), sorted_connections=lambda: [bank]
+    )
     store = SimpleNamespace(decisions_of=lambda _: decided, resolutions=list)
     request = operator_pb2.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
     shown = await OperatorService(loop, store, None).TracePayment(request, None)

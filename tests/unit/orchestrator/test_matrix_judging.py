@@ -13,7 +13,7 @@ from orchestrator.chaos.matrix.ground import SHELL_USER
 from orchestrator.chaos.matrix.judging import audit_files, find_lingering, find_money_faults, find_shell_faults
 from orchestrator.chaos.matrix.load import Told
 from tests.support.altered_books import alter
-from tests.support.paper_cluster import BANKS, PaperCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 MEMO = "matrix 1"
 
@@ -154,7 +154,7 @@ def test_created_or_lost_money_is_reported(ground, monkeypatch, faults, due, ack
 
 
 def test_files_that_contradict_each_other_or_a_told_outcome_are_reported(tmp_path):
-    cluster, ground = PaperCluster(tmp_path), Ground(tmp_path)
+    cluster, ground = InProcessCluster(tmp_path), Ground(tmp_path)
     payment_id = str(cluster.pay(100))
     cluster.stop()
     request = PaymentRequest(payment_id, "alice@ICICI", "bob@HDFC", 100, "INR")

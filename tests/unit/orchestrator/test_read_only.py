@@ -9,7 +9,7 @@ import pytest
 from interbank import Outbox, PaymentRequest, new_payment_id
 from orchestrator.config.config import load
 from orchestrator.pki.certificates import ensure_certificates
-from tests.support.paper_cluster import BANKS, PaperCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.powers import WITHOUT_POWERS
 
 WAITING_ID = new_payment_id()
@@ -20,7 +20,7 @@ def call(tmp_path):
     """Run commands on the files of killed nodes. The only payment that was made is only in their logs."""
     state, evidence = tmp_path / "state", tmp_path / "evidence"
     state.mkdir()
-    cluster = PaperCluster(state)
+    cluster = InProcessCluster(state)
     cluster.pay()
     Outbox(state / "outbox.db").save("alice", PaymentRequest(WAITING_ID, "alice@SBI", "bob@SBI", 1, "INR"))
     shutil.copytree(state, evidence / "state")

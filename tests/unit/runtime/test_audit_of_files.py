@@ -10,14 +10,14 @@ from nodes.core.records import RECORDS_PAGE, ClientReceipt
 from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.support.altered_books import alter, flip_bit, make_chain_anew, ruin_page
-from tests.support.paper_cluster import BANKS, OPENING_MINOR, PaperCluster
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 
 PAID_IN = OPENING_MINOR * 2 * len(BANKS)
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = PaperCluster(tmp_path)
+    cluster = InProcessCluster(tmp_path)
     yield cluster
     cluster.stop()
 
@@ -25,7 +25,7 @@ def cluster(tmp_path):
 @pytest.fixture(scope="module")
 def paid_once(tmp_path_factory):
     """Stop a cluster after one payment of alice's, for all tests that copy its files."""
-    cluster = PaperCluster(tmp_path_factory.mktemp("paid"))
+    cluster = InProcessCluster(tmp_path_factory.mktemp("paid"))
     payment_id = cluster.pay()
     cluster.stop()
     return cluster, payment_id
@@ -50,9 +50,9 @@ def test_an_untouched_cluster_has_no_findings(cluster):
     assert not (cluster.paths["HDFC"].parent / "HDFC.db-shm").exists()
 
 
-@pytest.mark.parametrize(("deaf", "in_transit"), [("HDFC", 100), ("ICICI", -100)])
-def test_a_bank_that_has_not_heard_of_a_decision_yet_is_no_fault(cluster, deaf, in_transit):
-    cluster.pay(deaf=deaf)
+@pytest.mark.parametrize(("missed_by", "in_transit"), [("HDFC", 100), ("ICICI", -100)])
+def test_a_bank_that_has_not_heard_of_a_decision_yet_is_no_fault(cluster, missed_by, in_transit):
+    cluster.pay(missed_by=missed_by)
     cluster.stop()
     report = cluster.audit()
     assert report.findings == []
@@ -61,7 +61,7 @@ def test_a_bank_that_has_not_heard_of_a_decision_yet_is_no_fault(cluster, deaf, 
 
 
 def test_an_attempt_that_ended_without_one_of_its_banks_is_no_fault(cluster):
-    cluster.pay(away="HDFC")
+    cluster.pay(unavailable="HDFC")
     cluster.stop()
     assert findings(cluster) == []
 
@@ -159,7 +159,7 @@ def test_an_act_planted_before_the_first_decision_is_found(cluster):
 
 
 def test_a_hold_that_would_credit_another_account_than_decided_is_found(cluster):
-    payment_id = cluster.pay(deaf="HDFC")
+    payment_id = cluster.pay(missed_by="HDFC")
     cluster.stop()
     alter(cluster.paths["HDFC"], "UPDATE hold SET credit_account = 'alice'")
     said = "held as 100 INR from @ICICI/INR to alice; the decision was 100 INR from @ICICI/INR to bob"
@@ -376,7 +376,7 @@ def test_a_file_with_a_damaged_page_is_named(cluster, node, table):
 @pytest.mark.parametrize("statement", ["DROP TABLE chain_link", "ALTER TABLE {} ADD COLUMN planted TEXT"])
 def test_a_file_with_altered_tables_is_named(cluster, node, statement):
     cluster.pay()
-    cluster.pay(deaf="HDFC")
+    cluster.pay(missed_by="HDFC")
     cluster.stop()
     alter(cluster.paths[node], statement.format("decision" if node == "gateway" else "journal"))
     with pytest.raises(DatabaseError, match=rf"{node}\.db cannot be read as a node's database"):
@@ -394,7 +394,7 @@ def test_a_view_in_place_of_a_table_is_not_read(cluster):
 def test_money_on_its_way_is_summed_over_all_parts(cluster, monkeypatch):
     monkeypatch.setattr("nodes.audit.checks._SUSPECTS_AT_ONCE", 3)
     for _ in range(7):
-        cluster.pay(5, deaf="HDFC")
+        cluster.pay(5, missed_by="HDFC")
     cluster.stop()
     report = cluster.audit()
     assert report.findings == []

@@ -27,7 +27,7 @@ from orchestrator.ops.restore import restore_backup
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.books_gone import require_books
 from orchestrator.supervisor.lock import hold
-from tests.support.paper_cluster import BANKS, PaperCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
@@ -48,7 +48,7 @@ def folder(tmp_path):
 
 
 def pay(folder):
-    cluster = PaperCluster(folder.state)
+    cluster = InProcessCluster(folder.state)
     cluster.pay()
     cluster.stop()
 
@@ -150,7 +150,7 @@ def test_where_the_outbox_is_lost_or_damaged_the_shell_sends_what_waited_at_the_
 
 
 def test_restoring_a_folder_copied_by_hand_includes_its_write_ahead_logs(folder):
-    running = PaperCluster(folder.state)
+    running = InProcessCluster(folder.state)
     running.pay()
     copied = Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
     running.stop()

@@ -10,14 +10,14 @@ from orchestrator.ops.doctor import examine
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.books_gone import require_books
 from orchestrator.supervisor.preparing import prepare
-from tests.support.paper_cluster import PaperCluster
+from tests.support.in_process_cluster import InProcessCluster
 
 
 @pytest.fixture
 def folder(tmp_path):
     """Return the folder of a stopped cluster in which ICICI has paid HDFC, and SBI has no payments."""
     (tmp_path / "state").mkdir()
-    cluster = PaperCluster(tmp_path / "state")
+    cluster = InProcessCluster(tmp_path / "state")
     for name in cluster.banks:
         cluster.gateway.save_bank(name, "localhost:1")
     cluster.pay(payer_bank="ICICI", payee_bank="HDFC")
