@@ -23,7 +23,7 @@ from orchestrator.config.config import ClusterConfig
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_money
-from orchestrator.shell.connection import connect
+from orchestrator.shell.session import connect
 from orchestrator.supervisor.control import ask, follow
 
 _AMOUNT_MINOR = 10_000

@@ -1,8 +1,10 @@
 """`cluster shell`: log in, pay, and look at accounts."""
 
+import io
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
@@ -12,14 +14,14 @@ from orchestrator.config.folder import ClusterFolder
 from orchestrator.output.errors import OK
 
 if TYPE_CHECKING:
-    from orchestrator.shell.passwords import Passwords
+    from orchestrator.shell.session import Passwords
 
 
 @click.command()
 @folder_option
 @click.option("-u", "--user", default="", help="Log in as this user first.")
 @click.option("-e", "--execute", "lines", multiple=True, help="Run this line; may be repeated.")
-@click.option("--keep-going", "is_kept_going", is_flag=True, help="Continue after a line that failed.")
+@click.option("--keep-going", is_flag=True, help="Continue after a line that failed.")
 @click.option(
     "--wait",
     "wait_s",
@@ -34,7 +36,7 @@ def shell(
     *,
     user: str,
     lines: tuple[str, ...],
-    is_kept_going: bool,
+    keep_going: bool,
     wait_s: float,
     password: str | None,
     output: str,
@@ -47,7 +49,7 @@ def shell(
 
     \b
     Exit code of a non-interactive shell, for the first line that failed, by its state at the end:
-      1  it could not be carried out
+      1  it could not be executed
       2  it is not a valid command
       3  the payment was declined
       4  the payment is queued, and the next shell will send it: do not pay again
@@ -63,64 +65,72 @@ def shell(
     from nodes.common.failpoints import failpoint
     from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
     from orchestrator.config.config import load
-    from orchestrator.shell.connection import connect
-    from orchestrator.shell.session import ShellSession
-    from orchestrator.shell.terminal import Terminal, ask_person, read_lines, run_interactive, run_lines
+    from orchestrator.shell.commands import Interpreter
+    from orchestrator.shell.session import ShellSession, connect
 
     config = load(folder.config)
     enable_storage_failpoints(folder.crash_order("shell") if config.is_test else None)
     set_failpoint_hook(failpoint if config.is_test else None)
-    is_typed = not lines and sys.stdin.isatty()
-    # Only one shell of a user sends at a time: if Ctrl-Z stopped it, the others would wait for ever.
+    is_interactive = not lines and sys.stdin.isatty()
+    # Only one shell of a user sends at a time, so one that Ctrl-Z suspended would block the others.
     signal.signal(signal.SIGTSTP, signal.SIG_IGN)
-    given = iter(lines) if lines else read_lines()
     with connect(config) as client:
         session = ShellSession(
             client,
             Outbox(folder.outbox),
             config.currency,
-            passwords=_find_passwords(user, password, is_typed=is_typed),
-            patience_s=0.0 if is_typed else wait_s,
+            passwords=_password_sources(user, password, is_interactive=is_interactive),
+            patience_s=0.0 if is_interactive else wait_s,
+            sends_at_login=is_interactive,
         )
-        session.sends_at_login = is_typed
-        # Further answers come from the person who types, or are the lines that follow.
-        ask = ask_person if is_typed else lambda _: next(given, "")
-        terminal = Terminal(session, is_json=output == "json", is_typed=is_typed, ask=ask)
+        script = iter(lines) if lines else _read_stdin()
+        if is_interactive:
+            from orchestrator.shell import repl  # scripts do not load prompt_toolkit
+        # In a script, the lines that follow a menu number are the answers to its prompts.
+        prompt = repl.prompt_user if is_interactive else lambda _: next(script, "")
+        interpreter = Interpreter(session, is_json=output == "json", is_interactive=is_interactive, prompt=prompt)
         try:
             if user:
-                terminal.run_line(f"login {user}")
-            if is_typed:
-                run_interactive(terminal, session, folder.shell_history, list(config.banks))
-            elif terminal.code == OK or is_kept_going:
-                run_lines(terminal, given, is_kept_going=is_kept_going)
+                interpreter.run_line(f"login {user}")
+            if is_interactive:
+                repl.run_repl(interpreter, session, folder.shell_history, list(config.banks))
+                return
+            if interpreter.exit_code == OK or keep_going:
+                interpreter.run_lines(script, keep_going=keep_going)
                 session.finish()
         finally:
             session.close()
-    sys.exit(OK if is_typed else terminal.conclude())
+    interpreter.print_late_outcomes()
+    sys.exit(interpreter.exit_code)
 
 
-def _find_passwords(user: str, given: str | None, *, is_typed: bool) -> "Passwords":
-    from orchestrator.shell.passwords import Passwords
-
-    at_hand = os.environ.get("CLUSTER_PASSWORD") if given is None else given
-    # A person may log in as several users. A script has one password, and with -e perhaps a terminal to ask at.
-    if not is_typed:
-        return Passwords(at_hand, ask=_ask_password if sys.stdin.isatty() else None)
-    return Passwords(at_hand if user else None, user, _ask_password, _ask_new_password)
+def _read_stdin() -> Iterator[str]:
+    """Yield the lines of stdin. Invalid UTF-8 is kept, so that the parser rejects only its line."""
+    if isinstance(sys.stdin, io.TextIOWrapper):
+        sys.stdin.reconfigure(errors="surrogateescape")
+    for line in sys.stdin:
+        yield line.rstrip("\n")
 
 
-def _ask_password(user: str) -> str:
-    return _ask_hidden(f"Password for {user}")
+def _password_sources(user: str, given: str | None, *, is_interactive: bool) -> "Passwords":
+    from orchestrator.shell.session import Passwords
+
+    known = os.environ.get("CLUSTER_PASSWORD") if given is None else given
+    if is_interactive:  # several users may log in, so the known password is only for the one named by -u
+        return Passwords(known if user else None, user, _prompt_password, _prompt_new_password)
+    return Passwords(known, prompt=_prompt_password if sys.stdin.isatty() else None)
 
 
-def _ask_new_password() -> str:
-    return _ask_hidden("New password", is_confirmed=True)
+def _prompt_password(user: str) -> str:
+    return _prompt_hidden(f"Password for {user}", confirm=False)
 
 
-def _ask_hidden(question: str, *, is_confirmed: bool = False) -> str:
+def _prompt_new_password() -> str:
+    return _prompt_hidden("New password", confirm=True)
+
+
+def _prompt_hidden(question: str, *, confirm: bool) -> str:
     try:
-        answer: str = click.prompt(question, hide_input=True, confirmation_prompt=is_confirmed, err=True)
+        return str(click.prompt(question, hide_input=True, confirmation_prompt=confirm, err=True))
     except click.Abort:
-        # Also during a payment: Ctrl-C returns to the shell's prompt, which reports the payment's state.
-        raise KeyboardInterrupt from None
-    return answer
+        raise KeyboardInterrupt from None  # returns to the shell's prompt, which reports a payment in progress

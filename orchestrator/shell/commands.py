@@ -1,110 +1,287 @@
-"""The commands of the shell, as `language` reads them."""
+"""Execution of the shell's commands: dispatch, output, confirmation prompts and the exit code."""
 
-from dataclasses import dataclass
-from enum import Enum, auto
+import json
+import math
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
-from orchestrator.shell.statement import Period
+import click
 
+from interbank import CannotCancel, ClientError, OutboxError, OutboxItem, OutboxState
+from orchestrator.output.console import fit_terminal
+from orchestrator.output.errors import DECLINED, FAILED, OK, QUEUED, USAGE, CommandError
+from orchestrator.shell import parser, rendering
+from orchestrator.shell.parser import Command, ParseError, Simple
+from orchestrator.shell.rendering import Output, describe_item, relabel_fields
+from orchestrator.shell.session import ShellSession
 
-class Plain(Enum):
-    """The commands without arguments."""
-
-    CHANGE_PASSWORD = auto()
-    LIST_LOGINS = auto()
-    LIST_OUTBOX = auto()
-    SEND_OUTBOX = auto()
-    SHOW_MENU = auto()
-    HELP = auto()
-    QUIT = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class LogIn:
-    """Log a user in; ask for the name if it is empty."""
-
-    user: str
-
-
-@dataclass(frozen=True, slots=True)
-class LogOut:
-    """End this login, or all logins of the user."""
-
-    everywhere: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class ShowBalance:
-    """Show balances: at every bank if none is named, of the logged-in user if nobody is named."""
-
-    bank: str
-    user: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Pay:
-    """Make a payment; ``amount`` is as typed."""
-
-    payee_account: str
-    amount: str
-    from_bank: str
-    memo: str
-
-
-@dataclass(frozen=True, slots=True)
-class ShowHistory:
-    """Show the latest payments, of the logged-in user if nobody is named."""
-
-    count: int
-    user: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class ShowPayment:
-    """Show one payment, of the logged-in user if nobody is named."""
-
-    payment_id: str
-    user: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class ShowStatement:
-    """Show the movements on each account in a period, of the logged-in user if nobody is named."""
-
-    period: Period
-    user: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class CancelItem:
-    """Cancel a payment that was never sent."""
-
-    payment_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class Watch:
-    """Show new payments as they arrive, for this many seconds; 0 means until interrupted."""
-
-    seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class Choose:
-    """Choose a number from the menu."""
-
-    number: int
-
-
-Command = (
-    Plain
-    | LogIn
-    | LogOut
-    | ShowBalance
-    | Pay
-    | ShowHistory
-    | ShowPayment
-    | ShowStatement
-    | CancelItem
-    | Watch
-    | Choose
+_NOTICE_DELAY_S = 1.0
+_SAVED_NOTICE = (
+    "No response yet. The payment is saved: Ctrl-C returns to the prompt, and sending continues in the background."
 )
+_UNSAVED_NOTICE = "The payment is not saved yet, because another program is using the outbox. Ctrl-C cancels it."
+_EXIT_CODES = {
+    OutboxState.NEVER_SENT: QUEUED,
+    OutboxState.UNKNOWN: QUEUED,
+    OutboxState.COMMITTED: OK,
+    OutboxState.DECLINED: DECLINED,
+    OutboxState.REJECTED: FAILED,
+    OutboxState.EXPIRED: FAILED,
+    OutboxState.CANCELLED: OK,
+}
+
+
+def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911, PLR0912 - one case per command
+    """Run a command that has one result and needs no further input."""
+    match command:
+        case parser.LogIn(user):
+            return rendering.render_login(user, *session.log_in(user))
+        case Simple.LOG_OUT | Simple.LOG_OUT_EVERYWHERE:
+            return rendering.render_logout(*session.log_out(everywhere=command is Simple.LOG_OUT_EVERYWHERE))
+        case Simple.CHANGE_PASSWORD:
+            session.change_password()
+            return rendering.render_password_change(session.user)
+        case Simple.LIST_SESSIONS:
+            return rendering.render_sessions(session.query(lambda client: client.sessions()))
+        case parser.ShowBalance(bank, user):
+            return rendering.render_balances(session.query(lambda client: client.balances(bank, user)))
+        case parser.ShowHistory(count, user):
+            page = session.history(count, user)
+            return rendering.render_history(
+                user or session.user, page.payments, has_more=bool(page.next_page_token)
+            )
+        case parser.ShowPayment(payment_id, user):
+            view = session.query(lambda client: client.payment(payment_id, user))
+            return rendering.render_history(user or session.user, [view])
+        case parser.ShowStatement(period, user):
+            return rendering.render_statements(period, session.statements(period, user))
+        case parser.Pay():
+            return rendering.render_payment(*session.pay(command))
+        case parser.CancelPayment(payment_id):
+            return rendering.render_payment(session.cancel(payment_id))
+        case Simple.LIST_OUTBOX:
+            return rendering.render_outbox(session.outbox_items(), were_sent=False)
+        case Simple.SEND_OUTBOX:
+            return rendering.render_outbox(session.send_outbox(), were_sent=True)
+        case _:
+            raise AssertionError(f"{command} is run by the interpreter")
+
+
+class Interpreter:
+    """Runs lines in a session and prints the results. ``prompt`` reads one more line of input."""
+
+    def __init__(
+        self, session: ShellSession, *, is_json: bool, is_interactive: bool, prompt: Callable[[str], str]
+    ) -> None:
+        self.has_quit = False
+        self._session = session
+        self._is_json = is_json
+        self._is_interactive = is_interactive
+        self._prompt = prompt
+        self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of failed lines by number
+        self._late_outcomes: list[OutboxItem] = []
+        session.pending.on_final = self._report_final
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of the first line that failed. A payment counts with its latest state."""
+        return next(filter(None, self._exit_codes.values()), OK)
+
+    def run_lines(self, lines: Iterable[str], *, keep_going: bool) -> None:
+        """Run lines until `quit` or the first failure. With ``keep_going``, a failure does not stop them."""
+        for line in lines:
+            code = self.run_line(line)
+            if self.has_quit or (code and not keep_going):
+                break
+
+    def run_line(self, line: str) -> int:
+        """Run one line, and return its exit code."""
+        try:
+            command = parser.parse(line)
+            return OK if command is None else self._run(command)
+        except ParseError as error:
+            return self._print_error(error, USAGE)
+        except (CommandError, CannotCancel, ClientError, OutboxError) as error:
+            return self._print_error(error, FAILED)
+
+    def print_late_outcomes(self) -> None:
+        """Print as JSON the outcomes of payments that were shown as pending.
+
+        This comes last, because a program that reads one object per command would take them for the next result.
+        """
+        for item in self._late_outcomes if self._is_json else ():
+            click.echo(json.dumps(rendering.render_payment(item).fields, ensure_ascii=False))
+
+    def _run(self, command: Command) -> int:
+        match command:
+            case Simple.QUIT:
+                self.has_quit = True
+            case Simple.HELP | Simple.SHOW_MENU:
+                click.echo(parser.HELP if command is Simple.HELP else parser.MENU)
+            case parser.Watch(seconds):
+                self._watch(seconds or math.inf)
+            case parser.MenuChoice(number):
+                return self._run(self._prompt_for_command(number))
+            case parser.LogIn(""):
+                return self._run(parser.LogIn(self._prompt_until_valid("User: ", parser.parse_user)))
+            case parser.Pay():
+                return self._pay(command)
+            case Simple.SEND_OUTBOX:
+                return self._send_outbox()
+            case _:
+                return self._print(execute(self._session, command))
+        return OK
+
+    def _watch(self, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        try:
+            for payments in self._session.watch():
+                if payments:
+                    self._print(rendering.render_history(self._session.user, payments))
+                if time.monotonic() >= deadline:
+                    return
+        except KeyboardInterrupt:
+            click.echo("", err=True)
+
+    def _send_outbox(self) -> int:
+        output = execute(self._session, Simple.SEND_OUTBOX)
+        reason = relabel_fields(self._session.wait_reason)
+        code = self._print(output)
+        if reason and (waiting := sum(not item.state.is_final for item in output.payments)):
+            order = ", to be sent in this order" if waiting > 1 else ""
+            click.echo(f"{waiting} still waiting{order}: {reason}", err=True)
+        return code
+
+    # Payments
+
+    def _pay(self, command: parser.Pay) -> int:
+        if self._is_interactive and not self._confirm_if_duplicate(command):
+            click.echo("Not paid a second time.")
+            return OK
+        try:
+            with self._notice_if_slow():
+                output = execute(self._session, command)
+            return self._print(output)
+        except KeyboardInterrupt:
+            self._report_interrupted()
+            raise
+        finally:
+            self._session.pending.release_current()
+
+    def _confirm_if_duplicate(self, command: parser.Pay) -> bool:
+        """Return whether to pay. People often repeat a payment that seems to hang."""
+        with self._notice_if_slow():
+            duplicate = self._session.duplicate_of(command)
+        if duplicate is None:
+            return True
+        state = describe_item(duplicate, self._session.wait_reason)
+        click.echo(f"You have already requested the same payment. {state}", err=True)
+        return self._prompt("Pay a second time? Type yes: ").strip().lower() == "yes"
+
+    def _report_interrupted(self) -> None:
+        item = self._session.resume_interrupted()
+        if item is None:
+            click.echo("Nothing was saved, and nothing was paid.", err=True)
+        elif item.state.is_final:
+            self._print(rendering.render_payment(item))
+        else:
+            click.echo(
+                f"The payment is saved as {item.request.payment_id}: `outbox ls` shows its state.", err=True
+            )
+
+    def _report_final(self, item: OutboxItem) -> None:
+        if item.request.payment_id in self._exit_codes:
+            self._record_exit_codes([item])
+            self._late_outcomes.append(item)
+        click.echo(describe_item(item), err=True)
+
+    @contextmanager
+    def _notice_if_slow(self) -> Iterator[None]:
+        """While the block takes long, show an interactive user what Ctrl-C would do."""
+        done = threading.Event()
+
+        def show_notices() -> None:
+            shown = ""
+            while not done.wait(_NOTICE_DELAY_S):
+                notice = _SAVED_NOTICE if self._session.pending.is_current_saved else _UNSAVED_NOTICE
+                if notice != shown and not self._session.needs_login:  # which means a password prompt
+                    click.echo(shown := notice, err=True)
+
+        if self._is_interactive:
+            threading.Thread(target=show_notices, daemon=True).start()
+        try:
+            yield
+        finally:
+            done.set()
+
+    # The menu
+
+    def _prompt_for_command(self, number: int) -> Command:
+        ask = self._prompt_until_valid
+        match number:
+            case 1:
+                return parser.LogIn()
+            case 2:
+                return parser.Pay(
+                    ask("Pay to, such as bob@HDFC: ", parser.parse_account),
+                    self._prompt("Amount: ").strip(),
+                    ask("From your account at the bank, such as ICICI: ", parser.parse_bank),
+                    self._prompt("Memo (optional): "),
+                )
+            case 3:
+                bank = ask("Bank (empty for all): ", lambda text: text.strip() and parser.parse_bank(text))
+                return parser.ShowBalance(bank)
+            case 4:
+                return parser.ShowHistory()
+            case _:
+                return Simple.LOG_OUT
+
+    def _prompt_until_valid(self, question: str, parse: Callable[[str], str]) -> str:
+        """Prompt until the input is valid. A script gets only one attempt."""
+        while True:
+            try:
+                return parse(self._prompt(question))
+            except ParseError as error:
+                if not self._is_interactive:
+                    raise
+                click.echo(f"error: {error}", err=True)
+
+    # Output
+
+    def _print(self, output: Output) -> int:
+        """Print a result, and return its exit code."""
+        try:
+            if self._is_json:
+                click.echo(json.dumps(output.fields, ensure_ascii=False))
+            else:
+                click.echo("\n".join(fit_terminal(output.lines)))
+        except OSError as error:
+            if not output.payments:
+                raise
+            # An error would make the user pay again.
+            _discard_stdout()
+            click.echo(f"This could not be printed ({error.strerror}): " + "\n".join(output.lines), err=True)
+        return self._record_exit_codes(output.payments)
+
+    def _print_error(self, error: Exception, code: int) -> int:
+        self._exit_codes[len(self._exit_codes)] = code
+        message = relabel_fields(str(error))
+        if self._is_json:
+            click.echo(json.dumps({"error": message, "exit_code": code}, ensure_ascii=False))
+        click.echo(f"error: {message}", err=True)
+        return code
+
+    def _record_exit_codes(self, items: Sequence[OutboxItem]) -> int:
+        codes = {item.request.payment_id: _EXIT_CODES[item.state] for item in items}
+        self._exit_codes.update(codes.items())
+        return next(filter(None, codes.values()), OK)
+
+
+def _discard_stdout() -> None:
+    """Redirect stdout to /dev/null, so that Python does not fail again when it flushes at exit."""
+    with suppress(OSError, ValueError):  # stdout may not be a file
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,13 +1,8 @@
-"""Sends a user's queued payments in the background while the shell is open.
+"""Background delivery of a user's payments while the shell is open, and tracking of those still pending.
 
-`OutboxSender` sends waiting payments in order. After any trouble, a round starts with a query that moves no
-money. So nothing is sent while the gateway is unavailable, and payments queued by then stay *never sent* and
-can still be cancelled; an expired login is also renewed before it is needed. Between queries tenacity waits
-with capped exponential back-off and full jitter.
-
-After queueing a payment, call `carry`. It starts a round, or resumes a paused one at once, and waits
-until the payment has ended or there is trouble. The thread then continues on its own, so an
-interrupted caller loses nothing.
+The worker runs `OutboxSender` in rounds. After any error, a round starts with a read-only probe, retried with
+back-off. Nothing is sent while the gateway is unavailable, so payments queued meanwhile can still be cancelled,
+and an expired session is renewed before a payment needs it.
 """
 
 import threading
@@ -15,7 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from tenacity import Retrying, retry_if_exception_type, wait_random_exponential
+from tenacity import Retrying, retry_if_exception_type
 
 from interbank import (
     Client,
@@ -25,27 +20,108 @@ from interbank import (
     OutboxError,
     OutboxItem,
     OutboxSender,
+    OutboxState,
     OutcomeUnknown,
+    PaymentRequest,
     PermissionDenied,
     Unauthenticated,
     Unavailable,
 )
+from interbank.failpoints import failpoint
+from interbank.outbox_sender import BACKOFF
 
-_WAIT_FIRST_S = 0.2
-_WAIT_MAX_S = 5.0
-_ROUND_MAX_S = 12.0
-"""Longer than any single call: stop waiting for a round that shows neither trouble nor a result."""
-_OLD_TROUBLE_S = 1.0
-"""Long enough to notice that the gateway is back, but short if it hangs."""
+UNREACHABLE = (Unavailable, OutcomeUnknown)
+
+_ROUND_TIMEOUT_S = 12.0
+"""How long a caller waits for a round with neither an error nor a result. Longer than any single call."""
+_RECHECK_TIMEOUT_S = 1.0
+"""How long it waits after an earlier error: enough to notice that the gateway is back, but short if it hangs."""
 
 
-class Courier:
-    """The background sender of one user.
+class PendingPayments:
+    """A user's payments that are not final, so that each outcome is reported once, whichever shell sent it.
 
-    ``is_logged_in`` is the state of the client at the start. ``log_in_again`` logs it in and returns whether
-    that worked. ``on_change`` is called with each item that has ended and that nobody waits for, and with None
-    when nothing is left to send, since another shell may have sent it; then it returns whether any item was
-    never sent. Both are called on the courier's thread.
+    The *current* payment is the one that a `pay` command is making. That command reports it.
+    """
+
+    def __init__(self, outbox: Outbox) -> None:
+        self.on_final: Callable[[OutboxItem], None] = lambda _: None
+        """Called, usually on the worker's thread, for each payment other than the current that became final."""
+        self.is_current_saved = False
+        self._outbox = outbox
+        self._user = ""
+        self._items: dict[str, OutboxItem] = {}
+        self._current_id = ""
+        self._lock = threading.Lock()
+
+    @property
+    def items(self) -> tuple[OutboxItem, ...]:
+        """The pending payments, oldest first."""
+        return tuple(sorted(self._items.values(), key=lambda item: item.saved_at))
+
+    def switch_user(self, user: str) -> None:
+        """Forget the payments of the previous user."""
+        self._user, self._items = user, {}
+
+    def refresh(self) -> bool:
+        """Read the outbox and report the payments that became final; return whether any was never sent."""
+        with self._lock:
+            waiting = {item.request.payment_id: item for item in self._outbox.waiting(self._user)}
+            ended = [each for each in self._items if each not in waiting and each != self._current_id]
+            items = [self._outbox.find(self._items.pop(each).user, each) for each in ended]
+            self._items |= waiting
+        for item in filter(None, items):
+            self.on_final(item)
+        return any(item.state is OutboxState.NEVER_SENT for item in waiting.values())
+
+    def record_final(self, item: OutboxItem) -> None:
+        """Report one payment without reading the outbox, which may be long."""
+        payment_id = item.request.payment_id
+        with self._lock:
+            is_news = payment_id != self._current_id and self._items.pop(payment_id, None) is not None
+        if is_news:
+            self.on_final(item)
+
+    def cancel(self, payment_id: str) -> OutboxItem:
+        """Cancel a payment that was never sent. Raises `CannotCancel`."""
+        with self._lock:
+            item = self._outbox.cancel(self._user, payment_id)
+            self._items.pop(payment_id, None)
+        return item
+
+    def save_current(self, request: PaymentRequest) -> OutboxItem:
+        """Save a new payment in the outbox, and make it the current one."""
+        self._current_id = request.payment_id
+        failpoint("client.payment.before-save")
+        item = self._outbox.save(self._user, request)
+        with self._lock:
+            self._items[request.payment_id] = item
+        self.is_current_saved = True
+        failpoint("client.payment.after-save")
+        return item
+
+    def load_current(self) -> OutboxItem | None:
+        """Return the current payment, or None if it was not saved. A final one is no longer tracked."""
+        with self._lock:
+            item = self._outbox.find(self._user, self._current_id)
+            if item is not None and not item.state.is_final:
+                self._items[self._current_id] = item
+            else:
+                self._items.pop(self._current_id, None)
+        return item
+
+    def release_current(self) -> None:
+        """Treat the current payment like any other from now on."""
+        released, self._current_id, self.is_current_saved = self._current_id, "", False
+        if released in self._items:
+            with suppress(OutboxError):  # the next refresh reports it
+                self.refresh()
+
+
+class OutboxWorker:
+    """The thread that sends one user's payments. It continues if a waiting caller is interrupted.
+
+    ``renew_session`` is called on that thread. It logs in without prompting, and returns whether it succeeded.
     """
 
     def __init__(
@@ -53,153 +129,131 @@ class Courier:
         outbox: Outbox,
         client: Client,
         user: str,
+        pending: PendingPayments,
         *,
         is_logged_in: bool,
-        log_in_again: Callable[[], bool],
-        on_change: Callable[[OutboxItem | None], bool],
+        renew_session: Callable[[], bool],
     ) -> None:
         self.user = user
-        self.trouble = ""
-        self.is_login_needed = False
-        self._delivery = OutboxSender(outbox, client, user, self._on_report)
+        self.error = ""
+        """Why payments are waiting. Empty while they are being sent."""
+        self.needs_login = False
+        self._sender = OutboxSender(outbox, client, user, self._on_report)
         self._client = client
-        self._log_in_again = log_in_again
-        self._on_change = on_change
+        self._pending: PendingPayments | None = pending
+        self._renew_session = renew_session
         self._changed = threading.Condition()
-        self._again = threading.Event()
-        self._is_doubtful = not is_logged_in
-        self._is_trouble_new = False
-        self._is_resting = True
+        self._wakeup = threading.Event()
+        self._needs_probe = not is_logged_in
+        self._is_error_new = False
+        self._is_idle = True
         self._is_stopping = False
-        self._awaited = ""
-        self._thread = threading.Thread(target=self._run, daemon=True, name="courier")
+        self._awaited_id = ""
+        self._thread = threading.Thread(target=self._run, daemon=True, name="outbox-worker")
         self._thread.start()
 
-    def carry(self, payment_id: str = "", *, within_s: float) -> None:
-        """Send what is waiting; return when all of it, or ``payment_id``, has ended.
-
-        If there is trouble, keep trying for ``within_s`` before returning.
-        """
-        with self._changed:
-            self._awaited = payment_id
-            self._start_round()
-            try:
-                self._wait(payment_id, within_s)
-            finally:
-                self._awaited = ""
-
     def wake(self) -> None:
-        """Start sending what is waiting, and return at once."""
+        """Start a round, or cut a back-off short."""
         with self._changed:
-            self._start_round()
+            if self._is_idle:
+                self.error = ""
+            self._is_idle = self._is_error_new = False
+            self._wakeup.set()
 
-    def stop(self, within_s: float) -> None:
-        """Stop sending. Wait up to ``within_s`` for a payment in flight; its end is not reported after that."""
+    def flush(self, payment_id: str = "", *, patience_s: float) -> None:
+        """Wake the worker and wait for all payments, or for one. After an error, wait only ``patience_s``."""
+        deadline = time.monotonic() + patience_s
+        with self._changed:
+            self._awaited_id = payment_id
+            try:
+                self.wake()
+                while not self._is_idle and (not payment_id or self._awaited_id):
+                    grace_s = 0.0 if self._is_error_new else _RECHECK_TIMEOUT_S if self.error else _ROUND_TIMEOUT_S
+                    remaining_s = deadline + grace_s - time.monotonic()
+                    if remaining_s <= 0:
+                        return
+                    self._changed.wait(remaining_s)
+            finally:
+                self._awaited_id = ""
+
+    def stop(self, timeout_s: float) -> None:
+        """Stop sending, and wait up to ``timeout_s`` for a payment in flight."""
         self._is_stopping = True
-        self._again.set()
-        self._thread.join(within_s)
-        self._on_change = lambda _: False
-
-    # -- callers' threads -------------------------------------------------------
-
-    def _start_round(self) -> None:
-        if self._is_resting:
-            self.trouble = ""
-        self._is_resting = self._is_trouble_new = False
-        self._again.set()
-
-    def _wait(self, payment_id: str, within_s: float) -> None:
-        began = time.monotonic()
-        while not self._is_resting and (not payment_id or self._awaited):
-            left_s = began + within_s + self._grace_s() - time.monotonic()
-            if left_s <= 0:
-                return
-            self._changed.wait(left_s)
-
-    def _grace_s(self) -> float:
-        if self._is_trouble_new:
-            return 0.0
-        return _OLD_TROUBLE_S if self.trouble else _ROUND_MAX_S
-
-    # -- the courier's thread ---------------------------------------------------
+        self._wakeup.set()
+        self._thread.join(timeout_s)
+        self._pending = None  # a later outcome must not be shown to the next user
 
     def _run(self) -> None:
         while not self._is_stopping:
-            self._again.wait()
-            self._again.clear()
-            self._do_round()
+            self._sleep(None)
+            self._run_round()
             with self._changed:
-                self._is_resting = not self._again.is_set()
+                self._is_idle = not self._wakeup.is_set()
                 self._changed.notify_all()
 
-    def _do_round(self) -> None:
+    def _sleep(self, seconds: float | None) -> None:
+        self._wakeup.wait(seconds)
+        self._wakeup.clear()
+
+    def _run_round(self) -> None:
         try:
-            if self._is_doubtful:
-                self._reach()
-            if not self._is_stopping:
-                for item in self._delivery.deliver_all(until=self._again):
-                    if not item.state.is_final:
-                        self._note(item.reason)
-                if self._on_change(None):
-                    self._again.set()  # Another shell has saved it since.
+            if self._needs_probe:
+                Retrying(
+                    wait=BACKOFF,
+                    retry=retry_if_exception_type(UNREACHABLE),
+                    stop=lambda _: self._is_stopping,
+                    sleep=self._sleep,
+                    reraise=True,
+                )(self._probe)
+            if self._is_stopping:
+                return
+            for item in self._sender.deliver_all(until=self._wakeup):
+                if not item.state.is_final:
+                    self._record_error(item.reason)
+            if (pending := self._pending) and pending.refresh():
+                self._wakeup.set()  # another shell has saved a payment during the round
         except DeliveryError as error:
             if not isinstance(error.__cause__, Unauthenticated):
-                self._note(str(error))
+                self._record_error(str(error))
             elif not self._is_stopping:
-                # The login ended while a payment was waiting: the next round starts by renewing it.
-                self._is_doubtful = True
-                self._again.set()
+                self._needs_probe = True  # which renews the session
+                self._wakeup.set()
         except (ClientError, OutboxError) as error:
-            self._note(str(error), is_login_needed=isinstance(error, Unauthenticated))
+            self._record_error(str(error), needs_login=isinstance(error, Unauthenticated))
 
-    def _reach(self) -> None:
-        """Wait until the gateway answers with a valid login."""
-        Retrying(
-            wait=wait_random_exponential(multiplier=_WAIT_FIRST_S, max=_WAIT_MAX_S),
-            retry=retry_if_exception_type((Unavailable, OutcomeUnknown)),
-            stop=lambda _: self._is_stopping,
-            sleep=self._pause,
-            reraise=True,
-        )(self._ask)
-
-    def _ask(self) -> None:
+    def _probe(self) -> None:
+        """Check that the gateway responds and that the session is valid, renewing it if necessary."""
         try:
-            self._touch()
+            self._ping()
         except Unauthenticated:
-            if self._is_stopping or not self._log_in_again():
+            if self._is_stopping or not self._renew_session():
                 raise
-            self._touch()
-        except (Unavailable, OutcomeUnknown) as error:
-            self._note(str(error))
+            self._ping()
+        except UNREACHABLE as error:
+            self._record_error(str(error))
             raise
-        self.trouble = ""
-        self.is_login_needed = self._is_doubtful = self._is_trouble_new = False
+        self.error = ""
+        self.needs_login = self._needs_probe = self._is_error_new = False
 
-    def _touch(self) -> None:
-        # A user who may not list payments may still pay, or will be told why not.
-        with suppress(PermissionDenied):
+    def _ping(self) -> None:
+        with suppress(PermissionDenied):  # the session is valid, though its role may not list payments
             self._client.payments(1)
-
-    def _pause(self, seconds: float) -> None:
-        self._again.wait(seconds)
-        self._again.clear()
 
     def _on_report(self, item: OutboxItem, reason: str) -> None:
         if not item.state.is_final:
-            self._note(reason)
+            self._record_error(reason)
             return
         with self._changed:
-            is_awaited = item.request.payment_id == self._awaited
+            is_awaited = item.request.payment_id == self._awaited_id
             if is_awaited:
-                self._awaited = ""
-            self.trouble = ""
-            self._is_trouble_new = False
+                self._awaited_id = ""
+            self.error, self._is_error_new = "", False
             self._changed.notify_all()
-        if not is_awaited:
-            self._on_change(item)
+        if not is_awaited and (pending := self._pending):
+            pending.record_final(item)
 
-    def _note(self, trouble: str, *, is_login_needed: bool = False) -> None:
+    def _record_error(self, message: str, *, needs_login: bool = False) -> None:
         with self._changed:
-            self.trouble, self.is_login_needed = trouble, is_login_needed
-            self._is_doubtful = self._is_trouble_new = True
+            self.error, self.needs_login = message, needs_login
+            self._needs_probe = self._is_error_new = True
             self._changed.notify_all()

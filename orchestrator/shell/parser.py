@@ -1,30 +1,14 @@
-"""The shell's language: each line is a command, or a mistake reported with an example of the correct form."""
+"""The shell's command language. A line is a command, or a `ParseError` that shows the correct form."""
 
 import re
 import shlex
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from datetime import datetime, timedelta
+from enum import Enum, auto
 
 from interbank.names import is_bank_name, is_user_name, split_account
-from orchestrator.shell.commands import (
-    CancelItem,
-    Choose,
-    Command,
-    LogIn,
-    LogOut,
-    Pay,
-    Plain,
-    ShowBalance,
-    ShowHistory,
-    ShowPayment,
-    ShowStatement,
-    Watch,
-)
 from orchestrator.shell.statement import Period
-
-HISTORY_COUNT = 20
-_HISTORY_MAX = 500
-_PERIOD = re.compile(r"([0-9]{4})-([0-9]{2})(?:-([0-9]{2}))?")
 
 HELP = """\
 login [USER]                                 log in; asks for the password
@@ -32,13 +16,13 @@ balance [BANK]                               your balance at one bank, or at all
 pay USER@BANK AMOUNT from BANK [memo "..."]  pay from your account at a bank
 history [-n COUNT]                           your payments, newest first
 payment ID                                   one payment
-statement [2026-12 | 2026-12-31]             your accounts this month, or then
-outbox ls | send | cancel ID                 payments made here, and waiting
+statement [2026-12 | 2026-12-31]             your accounts in a month or a day
+outbox ls | send | cancel ID                 payments made on this machine
 watch [--for 10s]                            show new payments as they arrive
 balance, history, statement ... of USER      of another user, for auditors
-password                                     change it; ends your other logins
-logins                                       where you are logged in
-logout [everywhere]                          end this login, or all of yours
+password                                     change it; ends your other sessions
+logins                                       your active sessions
+logout [everywhere]                          end this session, or all of yours
 menu                                         the menu; its numbers work, too
 help, quit"""
 
@@ -49,219 +33,280 @@ MENU = """\
 4  history
 5  logout"""
 
-
-_TYPED = {
-    "amount_minor": "amount",
-    "new_password": "new password",
-    "payee_account": "payee",
-    "payer_account": "payer",
-    "payment_id": "ID",
-}
-_FIELD = re.compile(rf"\b(?:{'|'.join(_TYPED)})(?=:| differs)")
+_HISTORY_MAX = 500
+_PERIOD = re.compile(r"([0-9]{4})-([0-9]{2})(?:-([0-9]{2}))?")
 
 
-class Mistake(Exception):
-    """A line that is not a valid command; the message shows the correct form."""
+class ParseError(Exception):
+    """A line is not a valid command. The message shows the correct form."""
 
 
-def name_as_typed(said: str) -> str:
-    """Return a refusal with the names of request fields replaced by the parts of a line that people type."""
-    return _FIELD.sub(lambda found: _TYPED[found[0]], said)
+class Simple(Enum):
+    """The commands without parameters."""
+
+    LOG_OUT = auto()
+    LOG_OUT_EVERYWHERE = auto()
+    CHANGE_PASSWORD = auto()
+    LIST_SESSIONS = auto()
+    LIST_OUTBOX = auto()
+    SEND_OUTBOX = auto()
+    SHOW_MENU = auto()
+    HELP = auto()
+    QUIT = auto()
+
+
+@dataclass(frozen=True)
+class LogIn:
+    """Log in. An empty ``user`` is prompted for."""
+
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class Pay:
+    """Make a payment. ``amount`` is as typed."""
+
+    payee_account: str
+    amount: str
+    from_bank: str
+    memo: str
+
+
+@dataclass(frozen=True)
+class CancelPayment:
+    """Cancel a payment that was never sent."""
+
+    payment_id: str
+
+
+@dataclass(frozen=True)
+class ShowBalance:
+    """Show the balance at one bank, or at all. Here and below, an empty ``user`` is the logged-in user."""
+
+    bank: str
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class ShowHistory:
+    """Show the newest payments."""
+
+    count: int = 20
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class ShowPayment:
+    """Show one payment."""
+
+    payment_id: str
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class ShowStatement:
+    """Show a statement for each account."""
+
+    period: Period
+    user: str = ""
+
+
+@dataclass(frozen=True)
+class Watch:
+    """Show new payments as they arrive. 0 ``seconds`` means until interrupted."""
+
+    seconds: float
+
+
+@dataclass(frozen=True)
+class MenuChoice:
+    """Run a command of the menu, prompting for its parameters."""
+
+    number: int
+
+
+Command = (
+    Simple
+    | LogIn
+    | Pay
+    | CancelPayment
+    | ShowBalance
+    | ShowHistory
+    | ShowPayment
+    | ShowStatement
+    | Watch
+    | MenuChoice
+)
 
 
 def parse(line: str) -> Command | None:
-    """Return the command in a line, None if it is empty; raises `Mistake`."""
+    """Return the command in a line, or None for an empty line or a comment. Raises `ParseError`."""
     if line.lstrip().startswith("#"):
-        return None  # A comment. Elsewhere # is an ordinary character, since many memos are like invoice#42.
+        return None  # elsewhere # is an ordinary character, as in the memo invoice#42
     try:
         line.encode()
-    except UnicodeEncodeError as error:
-        raise Mistake("this line is not valid UTF-8") from error
-    try:
         words = shlex.split(line)
+    except UnicodeEncodeError as error:
+        raise ParseError("this line is not valid UTF-8") from error
     except ValueError as error:
-        raise Mistake('a closing quote is missing; write: memo "bob\'s rent"') from error
+        raise ParseError('a closing quote is missing; write: memo "bob\'s rent"') from error
     if not words:
         return None
     name, arguments = words[0].lower(), words[1:]
     if name.isascii() and name.isdigit() and not arguments:
-        return _choose(name)
-    reader = _READERS.get(name)
-    if reader is None:
-        raise Mistake(f"there is no command {words[0][:40]!r}; `help` lists all")
-    return reader(arguments)
+        if not 1 <= _parse_number(name) <= len(MENU.splitlines()):
+            raise ParseError(f"there is no {name[:40]} in the menu; `menu` shows it")
+        return MenuChoice(int(name))
+    if name in _SIMPLE:
+        if arguments:
+            raise ParseError("this command takes no arguments")  # not quoted: they may be a password
+        return _SIMPLE[name]
+    if name not in _PARSERS:
+        raise ParseError(f"there is no command {words[0][:40]!r}; `help` lists all")
+    return _PARSERS[name](arguments)
 
 
-def _choose(text: str) -> Choose:
-    number = _read_number(text)
-    if not 1 <= number <= 5:
-        raise Mistake(f"there is no {text[:40]} in the menu; `menu` shows it")
-    return Choose(number)
-
-
-def _read_number(text: str) -> int:
-    """Return a whole number of at most 6 digits; 0 for anything else."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= 6 else 0
-
-
-def _read_login(words: list[str]) -> LogIn:
-    if len(words) > 1 or (words and not is_user_name(words[0])):
-        raise Mistake("write: login alice")
-    return LogIn(words[0] if words else "")
-
-
-def _read_logout(words: list[str]) -> LogOut:
-    if words not in ([], ["everywhere"]):
-        raise Mistake("write: logout, or logout everywhere")
-    return LogOut(everywhere=bool(words))
-
-
-def _split_subject(words: list[str]) -> tuple[list[str], str]:
-    """Take ``of USER`` off the end of a command; the user is empty if nobody is named."""
-    if len(words) >= 2 and words[-2].lower() == "of":
-        return words[:-2], read_user(words[-1])
-    return words, ""
-
-
-def _read_balance(words: list[str]) -> ShowBalance:
-    words, user = _split_subject(words)
-    bank = words[0].upper() if words else ""
-    if len(words) > 1 or (bank and not is_bank_name(bank)):
-        raise Mistake("write: balance, or balance HDFC")
-    return ShowBalance(bank, user)
-
-
-def read_account(text: str) -> str:
-    """Return the account in ``text``, with the bank in capitals; raises `Mistake`."""
+def parse_account(text: str) -> str:
+    """Return an account with its bank in upper case. Raises `ParseError`."""
     user, _, bank = text.strip().partition("@")
     account = f"{user}@{bank.upper()}"
     if split_account(account) is None:
-        raise Mistake(f"{text[:40]!r} is not an account like bob@HDFC")
+        raise ParseError(f"{text[:40]!r} is not an account like bob@HDFC")
     return account
 
 
-def read_bank(text: str) -> str:
-    """Return the bank in ``text``, in capitals; raises `Mistake`."""
-    bank = text.strip().upper()
-    if not is_bank_name(bank):
-        raise Mistake(f"{text[:40]!r} is not a bank like ICICI")
+def parse_bank(text: str) -> str:
+    """Return the name of a bank in upper case. Raises `ParseError`."""
+    if not is_bank_name(bank := text.strip().upper()):
+        raise ParseError(f"{text[:40]!r} is not a bank like ICICI")
     return bank
 
 
-def read_user(text: str) -> str:
-    """Return the user in ``text``; raises `Mistake`."""
-    user = text.strip()
-    if not is_user_name(user):
-        raise Mistake(f"{text[:40]!r} is not a user like alice")
+def parse_user(text: str) -> str:
+    """Return the name of a user. Raises `ParseError`."""
+    if not is_user_name(user := text.strip()):
+        raise ParseError(f"{text[:40]!r} is not a user like alice")
     return user
 
 
-def _read_pay(words: list[str]) -> Pay:
-    form = 'write: pay bob@HDFC 1000 from ICICI memo "rent"'
-    memo = ""
-    if len(words) == 6 and words[4].lower() == "memo":
-        memo = words[5]
-    elif len(words) != 4:
-        raise Mistake(form)
-    payee, amount, preposition, bank = words[:4]
-    if preposition.lower() != "from":
-        raise Mistake(form)
+def _parse_number(text: str) -> int:
+    """Return a whole number of at most 6 digits, or 0 for anything else."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= 6 else 0
+
+
+def _split_user(words: list[str]) -> tuple[list[str], str]:
+    """Remove a trailing ``of USER``; return the other words and the user, who may be empty."""
+    if len(words) >= 2 and words[-2].lower() == "of":
+        return words[:-2], parse_user(words[-1])
+    return words, ""
+
+
+def _parse_login(words: list[str]) -> Command:
+    if len(words) > 1 or (words and not is_user_name(words[0])):
+        raise ParseError("write: login alice")
+    return LogIn(*words)
+
+
+def _parse_logout(words: list[str]) -> Command:
+    if words not in ([], ["everywhere"]):
+        raise ParseError("write: logout, or logout everywhere")
+    return Simple.LOG_OUT_EVERYWHERE if words else Simple.LOG_OUT
+
+
+def _parse_balance(words: list[str]) -> Command:
+    words, user = _split_user(words)
+    bank = words[0].upper() if words else ""
+    if len(words) > 1 or (bank and not is_bank_name(bank)):
+        raise ParseError("write: balance, or balance HDFC")
+    return ShowBalance(bank, user)
+
+
+def _parse_pay(words: list[str]) -> Command:
+    usage = 'write: pay bob@HDFC 1000 from ICICI memo "rent"'
+    has_memo = len(words) == 6 and words[4].lower() == "memo"
+    if not (has_memo or len(words) == 4) or words[2].lower() != "from":
+        raise ParseError(usage)
     try:
-        return Pay(read_account(payee), amount, read_bank(bank), memo)
-    except Mistake as error:
-        raise Mistake(f"{error}; {form}") from error
+        return Pay(parse_account(words[0]), words[1], parse_bank(words[3]), words[5] if has_memo else "")
+    except ParseError as error:
+        raise ParseError(f"{error}; {usage}") from error
 
 
-def _read_history(words: list[str]) -> ShowHistory:
-    words, user = _split_subject(words)
+def _parse_history(words: list[str]) -> Command:
+    words, user = _split_user(words)
     if not words:
-        return ShowHistory(HISTORY_COUNT, user)
-    count = _read_number(words[1]) if len(words) == 2 and words[0] == "-n" else 0
+        return ShowHistory(user=user)
+    count = _parse_number(words[1]) if len(words) == 2 and words[0] == "-n" else 0
     if not 1 <= count <= _HISTORY_MAX:
-        raise Mistake(f"write: history, or history -n 50 (at most {_HISTORY_MAX})")
+        raise ParseError(f"write: history, or history -n 50 (at most {_HISTORY_MAX})")
     return ShowHistory(count, user)
 
 
-def _read_payment(words: list[str]) -> ShowPayment:
-    words, user = _split_subject(words)
+def _parse_payment(words: list[str]) -> Command:
+    words, user = _split_user(words)
     if len(words) != 1:
-        raise Mistake("write: payment 01890a5d-ac96-774b-bcce-b302099a8057")
+        raise ParseError("write: payment 01890a5d-ac96-774b-bcce-b302099a8057")
     return ShowPayment(words[0].lower(), user)
 
 
-def _read_statement(words: list[str]) -> ShowStatement:
-    words, user = _split_subject(words)
-    words = words or [f"{datetime.now().astimezone():%Y-%m}"]
-    match = _PERIOD.fullmatch(words[0]) if len(words) == 1 else None
+def _parse_statement(words: list[str]) -> Command:
+    words, user = _split_user(words)
+    usage = "write: statement 2026-12, or statement 2026-12-31"
+    match = _PERIOD.fullmatch(" ".join(words) or f"{datetime.now().astimezone():%Y-%m}")
+    if match is None:
+        raise ParseError(usage)
+    year, month, day = int(match[1]), int(match[2]), int(match[3] or 0)
     try:
-        if match is not None:
-            return ShowStatement(_find_period(int(match[1]), int(match[2]), int(match[3] or 0)), user)
-    except (ValueError, OverflowError):
-        pass  # no such date
-    raise Mistake("write: statement 2026-12, or statement 2026-12-31")
+        start = datetime(year, month, day or 1)
+        end = start + timedelta(days=1) if day else start.replace(year + month // 12, month % 12 + 1)
+        return ShowStatement(Period(start.astimezone(), end.astimezone()), user)
+    except (ValueError, OverflowError) as error:
+        raise ParseError(usage) from error
 
 
-def _find_period(year: int, month: int, day: int) -> Period:
-    """Return a day, or a whole month if ``day`` is 0, from midnight to midnight in local time."""
-    begins = datetime(year, month, day or 1)
-    ends = begins + timedelta(days=1) if day else begins.replace(year + month // 12, month % 12 + 1)
-    return Period(begins.astimezone(), ends.astimezone())
-
-
-def _read_outbox(words: list[str]) -> Command:
+def _parse_outbox(words: list[str]) -> Command:
     match words:
         case [] | ["ls"]:
-            return Plain.LIST_OUTBOX
+            return Simple.LIST_OUTBOX
         case ["send"]:
-            return Plain.SEND_OUTBOX
+            return Simple.SEND_OUTBOX
         case ["cancel", payment_id]:
-            return CancelItem(payment_id.lower())
+            return CancelPayment(payment_id.lower())
         case _:
-            raise Mistake("write: outbox ls, outbox send, or outbox cancel ID")
+            raise ParseError("write: outbox ls, outbox send, or outbox cancel ID")
 
 
-def _read_watch(words: list[str]) -> Watch:
+def _parse_watch(words: list[str]) -> Command:
     if words[:1] == ["--for"] and len(words) == 2:
         words = words[1:]
-    seconds = _read_number(words[0].removesuffix("s")) if len(words) == 1 else 0
+    seconds = _parse_number(words[0].removesuffix("s")) if len(words) == 1 else 0
     if words and not seconds:
-        raise Mistake("write: watch, or watch --for 10s")
+        raise ParseError("write: watch, or watch --for 10s")
     return Watch(float(seconds))
 
 
-def _plain(command: Command) -> Callable[[list[str]], Command]:
-    def read(words: list[str]) -> Command:
-        if words:
-            # Not repeated: after `password`, they are one.
-            raise Mistake("this command takes no arguments")
-        return command
-
-    return read
-
-
-_READERS: dict[str, Callable[[list[str]], Command]] = {
-    "login": _read_login,
-    "logout": _read_logout,
-    "password": _plain(Plain.CHANGE_PASSWORD),
-    "logins": _plain(Plain.LIST_LOGINS),
-    "balance": _read_balance,
-    "pay": _read_pay,
-    "history": _read_history,
-    "payment": _read_payment,
-    "statement": _read_statement,
-    "outbox": _read_outbox,
-    "watch": _read_watch,
-    "menu": _plain(Plain.SHOW_MENU),
-    "help": _plain(Plain.HELP),
-    "?": _plain(Plain.HELP),
-    "quit": _plain(Plain.QUIT),
-    "exit": _plain(Plain.QUIT),
+_PARSERS: dict[str, Callable[[list[str]], Command]] = {
+    "login": _parse_login,
+    "logout": _parse_logout,
+    "balance": _parse_balance,
+    "pay": _parse_pay,
+    "history": _parse_history,
+    "payment": _parse_payment,
+    "statement": _parse_statement,
+    "outbox": _parse_outbox,
+    "watch": _parse_watch,
 }
-
-COMMAND_WORDS = tuple(name for name in _READERS if name.isalpha())
-"""The words that can start a line."""
-
-_FURTHER_WORDS = {
+_SIMPLE = {
+    "password": Simple.CHANGE_PASSWORD,
+    "logins": Simple.LIST_SESSIONS,
+    "menu": Simple.SHOW_MENU,
+    "help": Simple.HELP,
+    "?": Simple.HELP,
+    "quit": Simple.QUIT,
+    "exit": Simple.QUIT,
+}
+COMMAND_WORDS = tuple(name for name in (*_PARSERS, *_SIMPLE) if name.isalpha())
+_KEYWORDS = {
     "balance": ("of",),
     "history": ("-n", "of"),
     "logout": ("everywhere",),
@@ -274,12 +319,12 @@ _FURTHER_WORDS = {
 
 
 def complete(line: str, banks: Iterable[str]) -> list[str]:
-    """Return what the last word of an unfinished line can become."""
+    """Return the completions of the last word of an unfinished line."""
     before, _, word = line.lstrip().rpartition(" ")
     candidates = COMMAND_WORDS
     if before:
         command = before.split()[0].lower()
         user, at, _ = word.rpartition("@")
-        places = [f"{user}{at}{bank}" for bank in banks] if command in ("balance", "pay") else []
-        candidates = (*_FURTHER_WORDS.get(command, ()), *places)
+        accounts = [f"{user}{at}{bank}" for bank in banks] if command in ("balance", "pay") else []
+        candidates = (*_KEYWORDS.get(command, ()), *accounts)
     return [each for each in candidates if each.lower().startswith(word.lower())]

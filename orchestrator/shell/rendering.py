@@ -1,188 +1,192 @@
-"""Formats results: as text for people, or as one JSON object for each command for programs."""
+"""The shell's results, each as lines for people and as a JSON object for programs.
 
+JSON has amounts in minor units and times in UTC. Text has local times.
+"""
+
+import re
 from collections.abc import Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
-from interbank import ActiveSession, Balance, Balances, OutboxItem, OutboxState, PaymentRequest, PaymentView
+from interbank import ActiveSession, Balances, OutboxItem, OutboxState, PaymentRequest, PaymentView, SessionInfo
+from interbank.errors import GATEWAY
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import format_money
-from orchestrator.shell.parser import name_as_typed
-from orchestrator.shell.results import (
-    Listed,
-    LoggedIn,
-    LoggedInAt,
-    LoggedOut,
-    NamedOnly,
-    Outboxed,
-    PasswordChanged,
-    Result,
-    Sent,
-    Stated,
-)
 from orchestrator.shell.statement import Period, Statement
 
 _STATES = {
     OutboxState.NEVER_SENT: "never sent",
-    OutboxState.UNKNOWN: "sent, answer unknown",
+    OutboxState.UNKNOWN: "sent, outcome unknown",
     OutboxState.COMMITTED: "paid",
     OutboxState.DECLINED: "failed",
-    OutboxState.REJECTED: "refused",
+    OutboxState.REJECTED: "rejected",
     OutboxState.EXPIRED: "expired",
     OutboxState.CANCELLED: "cancelled",
 }
-
+_FIELD_LABELS = {
+    "amount_minor": "amount",
+    "new_password": "new password",
+    "payee_account": "payee",
+    "payer_account": "payer",
+    "payment_id": "ID",
+}
+_FIELD = re.compile(rf"\b(?:{'|'.join(_FIELD_LABELS)})(?=:| differs)")
+_UNAVAILABLE = re.compile(rf"({GATEWAY}|\b[A-Z][A-Z0-9]+) is unavailable")
 _NO_ACCOUNTS = "No accounts. `cluster up` opens those that are new in users.json."
 
 
-def render_text(result: Result) -> list[str]:  # noqa: PLR0911 - one return a kind of result
-    """Return the lines to show to people."""
-    match result:
-        case LoggedIn(session, waiting):
-            until = session.expires_at.astimezone().strftime("%H:%M")
-            lines = [f"Logged in as {session.user} ({session.role}) until {until}."]
-            return lines + describe_waiting(waiting, "will be sent")
-        case NamedOnly(user):
-            return [
-                "The gateway is away; `cluster status` shows why.",
-                f"Payments of {user} are saved here, and sent when it is back.",
-            ]
-        case LoggedOut(user, waiting):
-            return [f"Logged out {user}.", *describe_waiting(waiting, f"are sent when {user} logs in again")]
-        case PasswordChanged(user):
-            return [f"{user} has a new password. All other logins have ended."]
-        case LoggedInAt(logins):
-            return _show_logins(logins)
-        case Balances(balances, away):
-            lines = render_table([_show_balance(balance) for balance in balances])
-            lines += [f"{bank} is away; its balance is unknown." for bank in away]
-            return lines or [_NO_ACCOUNTS]
-        case Sent(item, trouble):
-            return [describe_item(item, trouble)]
-        case Listed(user, payments, has_more):
-            more = ["There are older ones: `history -n COUNT` and `statement` show them."] if has_more else []
-            return [*_show_payments(payments, user), *more] if payments else ["No payments."]
-        case Stated(period, statements):
-            return [line for each in statements for line in _show_statement(each, period)] or [_NO_ACCOUNTS]
-        case Outboxed(items, was_sent):
-            nothing = "Nothing was waiting to be sent." if was_sent else "The outbox is empty."
-            return _show_items(items) if items else [nothing]
+class Output(NamedTuple):
+    """The result of a command. The states of its ``payments`` determine the exit code."""
+
+    lines: list[str]
+    fields: dict[str, Any]
+    payments: Sequence[OutboxItem] = ()
 
 
-def render_json(result: Result) -> dict[str, Any]:  # noqa: PLR0911 - one return a kind of result
-    """Return the JSON object for programs, with amounts in minor units and times in UTC."""
-    match result:
-        case LoggedIn(session, waiting):
-            return {
-                "user": session.user,
-                "role": session.role,
-                "expires_at": _utc(session.expires_at),
-                "waiting": [_item_fields(item) for item in waiting],
-            }
-        case NamedOnly(user):
-            return {"user": user, "gateway": "away"}
-        case LoggedOut(user, waiting):
-            return {"user": user, "logged_out": True, "waiting": [_item_fields(item) for item in waiting]}
-        case PasswordChanged(user):
-            return {"user": user, "password_changed": True}
-        case LoggedInAt(logins):
-            return {"logins": [_login_fields(login) for login in logins]}
-        case Balances(balances, away):
-            fields = [{name: getattr(balance, name) for name in Balance.__slots__} for balance in balances]
-            return {"balances": fields, "unavailable_banks": list(away)}
-        case Sent(item, trouble):
-            return {"payment": _item_fields(item), "trouble": trouble}
-        case Listed(_, payments):
-            return {"payments": [_payment_fields(view) for view in payments]}
-        case Stated(period, statements):
-            return {"statements": [_statement_fields(each, period) for each in statements]}
-        case Outboxed(items):
-            return {"outbox": [_item_fields(item) for item in items]}
+def relabel_fields(message: str) -> str:
+    """Replace the names of request fields in an error message by the words that the shell uses."""
+    return _FIELD.sub(lambda match: _FIELD_LABELS[match[0]], message)
 
 
-def describe_waiting(items: Sequence[OutboxItem], what_next: str) -> list[str]:
-    """Return lines that list the waiting payments and say what happens next; none if nothing waits."""
-    return [f"These payments are waiting, and {what_next}:", *_show_items(items)] if items else []
+def render_login(user: str, info: SessionInfo | None, pending: Sequence[OutboxItem]) -> Output:
+    """Render `login`. ``info`` is None if the gateway is unavailable."""
+    if info is None:
+        lines = [
+            "The gateway is unavailable; `cluster status` shows why.",
+            f"Payments of {user} are saved here, and sent when it is back.",
+        ]
+        return Output(lines, {"user": user, "gateway": "unavailable"})
+    greeting = f"Logged in as {info.user} ({info.role}) until {info.expires_at.astimezone():%H:%M}."
+    fields = {**_json_fields(info), "waiting": [*map(_item_fields, pending)]}
+    return Output([greeting, *describe_pending(pending, "will be sent")], fields)
 
 
-def describe_item(item: OutboxItem, trouble: str = "") -> str:
-    """Describe the state of a payment in a sentence, and what it waits for."""
-    request = item.request
+def render_logout(user: str, pending: Sequence[OutboxItem]) -> Output:
+    """Render `logout`."""
+    lines = [f"Logged out {user}.", *describe_pending(pending, f"are sent when {user} logs in again")]
+    return Output(lines, {"user": user, "logged_out": True, "waiting": [*map(_item_fields, pending)]})
+
+
+def render_password_change(user: str) -> Output:
+    """Render `password`."""
+    line = f"{user} has a new password. All other sessions have ended."
+    return Output([line], {"user": user, "password_changed": True})
+
+
+def render_sessions(sessions: Sequence[ActiveSession]) -> Output:
+    """Render `logins`."""
+    rows = [
+        (_local(each.created_at), _local(each.expires_at), each.certificate, "this one" if each.is_current else "")
+        for each in sessions
+    ]
+    lines = render_table([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
+    return Output(lines, {"sessions": [*map(_json_fields, sessions)]})
+
+
+def render_balances(found: Balances) -> Output:
+    """Render `balance`."""
+    rows = [
+        (
+            balance.account,
+            format_money(balance.available_minor, balance.currency),
+            f"({format_money(balance.held_minor, balance.currency)} held)" if balance.held_minor else "",
+        )
+        for balance in found.balances
+    ]
+    missing = [f"{bank} is unavailable; its balance is unknown." for bank in found.unavailable_banks]
+    return Output(render_table(rows) + missing or [_NO_ACCOUNTS], asdict(found))
+
+
+def render_history(user: str, payments: Sequence[PaymentView], *, has_more: bool = False) -> Output:
+    """Render `history`, `payment` and `watch`, from the point of view of ``user``."""
+    header = ("TIME", "ID", "DIRECTION", "COUNTERPARTY", "AMOUNT", "OUTCOME", "MEMO")
+    rows = [_history_row(view, user) for view in payments]
+    lines = render_table([header, *rows]) if rows else ["No payments."]
+    if has_more:
+        lines.append("There are older ones: `history -n COUNT` and `statement` show them.")
+    return Output(lines, {"payments": [*map(_json_fields, payments)]})
+
+
+def render_statements(period: Period, statements: Sequence[Statement]) -> Output:
+    """Render `statement`."""
+    lines = [line for statement in statements for line in _statement_lines(statement, period)]
+    return Output(
+        lines or [_NO_ACCOUNTS], {"statements": [_statement_fields(each, period) for each in statements]}
+    )
+
+
+def render_payment(item: OutboxItem, wait_reason: str = "") -> Output:
+    """Render `pay` and `outbox cancel`."""
+    fields = {"payment": _item_fields(item), "wait_reason": wait_reason}
+    return Output([describe_item(item, wait_reason)], fields, [item])
+
+
+def render_outbox(items: Sequence[OutboxItem], *, were_sent: bool) -> Output:
+    """Render `outbox ls`, or with ``were_sent``, `outbox send`."""
+    empty = "Nothing was waiting to be sent." if were_sent else "The outbox is empty."
+    return Output(
+        _outbox_table(items) or [empty], {"outbox": [*map(_item_fields, items)]}, items if were_sent else ()
+    )
+
+
+def describe_pending(items: Sequence[OutboxItem], what_next: str) -> list[str]:
+    """Return lines that list pending payments and say what happens next, or no lines if there are none."""
+    return [f"These payments are waiting, and {what_next}:", *_outbox_table(items)] if items else []
+
+
+def describe_item(item: OutboxItem, wait_reason: str = "") -> str:
+    """Describe the state of a payment in one sentence."""
+    request, payment_id = item.request, item.request.payment_id
     what = f"{format_money(request.amount_minor, request.currency)} to {request.payee_account}"
-    payment_id = request.payment_id
     match item.state:
         case OutboxState.COMMITTED:
             return f"Paid {what} from {request.payer_account}.  {payment_id}"
         case OutboxState.NEVER_SENT:
-            return f"Queued as {payment_id}, {what}: {_describe_wait(request, trouble)}"
+            return f"Queued as {payment_id}, {what}: {_describe_wait(request, wait_reason)}"
         case OutboxState.UNKNOWN:
-            why = f" ({name_as_typed(trouble)})" if trouble else ""
-            return f"Sent, answer unknown: {payment_id}, {what}{why}; do not repeat it: the shell will ask again."
+            why = f" ({relabel_fields(wait_reason)})" if wait_reason else ""
+            return f"Sent, outcome unknown: {payment_id}, {what}{why}; do not repeat it: the shell will retry."
         case OutboxState.CANCELLED:
             return f"Cancelled {what}.  {payment_id}"
         case _:
-            return f"Not paid, {what}: {_STATES[item.state]}: {_describe_reason(item.reason)}.  {payment_id}"
+            return f"Not paid, {what}: {_describe_state(item).removesuffix('.')}.  {payment_id}"
 
 
-def _describe_reason(reason: str) -> str:
-    return name_as_typed(reason).replace("_", " ")
+def _describe_wait(request: PaymentRequest, wait_reason: str) -> str:
+    match = _UNAVAILABLE.search(wait_reason)
+    if match is None:
+        return f"{relabel_fields(wait_reason) or 'other payments are ahead of it'}; it will be sent after that."
+    banks = (account.partition("@")[2] for account in (request.payer_account, request.payee_account))
+    if match[1] in (GATEWAY, *banks):
+        return f"{match[0]}; the payment will be sent when {match[1]} is back."
+    return f"{match[0]}, and a payment there is ahead of it: `outbox ls` shows its ID, `outbox cancel ID` ends it."
 
 
-def _describe_wait(request: PaymentRequest, trouble: str) -> str:
-    who, _, _ = trouble.replace("is unavailable", "is away").partition(";")
-    if who.endswith("is away"):
-        accounts = request.payer_account, request.payee_account
-        if who.removesuffix(" is away") in ("the gateway", *(account.rpartition("@")[2] for account in accounts)):
-            return f"{who}; the payment will be sent when {who.removesuffix(' is away')} is back."
-        return f"{who}, and a payment there is ahead of it: `outbox ls` shows its ID, `outbox cancel ID` ends it."
-    return f"{name_as_typed(trouble) or 'other payments are ahead of it'}; it will be sent after that."
+def _describe_state(item: OutboxItem) -> str:
+    return _STATES[item.state] + (f": {relabel_fields(item.reason).replace('_', ' ')}" if item.reason else "")
 
 
-def _show_logins(logins: Sequence[ActiveSession]) -> list[str]:
-    rows = [
-        (
-            _local(login.created_at),
-            _local(login.expires_at),
-            login.certificate,
-            "this one" if login.is_current else "",
-        )
-        for login in logins
-    ]
-    return render_table([("SINCE", "UNTIL", "CERTIFICATE", ""), *rows])
-
-
-def _show_balance(balance: Balance) -> tuple[str, str, str]:
-    held = f"({format_money(balance.held_minor, balance.currency)} held)" if balance.held_minor else ""
-    return balance.account, format_money(balance.available_minor, balance.currency), held
-
-
-def _show_payments(payments: Sequence[PaymentView], user: str) -> list[str]:
-    head = ("TIME", "ID", "DIRECTION", "COUNTERPARTY", "AMOUNT", "OUTCOME", "MEMO")
-    return render_table([head, *(_show_payment(view, user) for view in payments)])
-
-
-def _show_payment(view: PaymentView, user: str) -> tuple[str, ...]:
-    is_incoming = view.direction == "incoming"
-    counterparty = view.payer_account if is_incoming else view.payee_account
-    own = view.payee_account if is_incoming else view.payer_account
-    outcome = {"committed": "paid", "declined": f"failed: {_describe_reason(view.reason)}"}.get(
-        view.outcome, "pending"
-    )
+def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
+    own, counterparty = view.payer_account, view.payee_account
+    if view.direction == "incoming":
+        own, counterparty = counterparty, own
     direction = {"incoming": "in to", "outgoing": "out of"}.get(view.direction, "own, from")
+    outcomes = {"committed": "paid", "declined": f"failed: {view.reason.replace('_', ' ')}", "pending": "pending"}
     return (
         _local(view.decided_at or view.created_at),
         view.payment_id,
-        f"{direction} {own.partition('@')[2] if own.startswith(f'{user}@') else own}",
+        f"{direction} {own.removeprefix(f'{user}@')}",
         counterparty,
         format_money(view.amount_minor, view.currency),
-        outcome,
+        outcomes[view.outcome],
         view.memo,
     )
 
 
-def _show_statement(statement: Statement, period: Period) -> list[str]:
-    account, currency, before_minor, after_minor, movements = statement
-    rows = [
+def _statement_lines(statement: Statement, period: Period) -> list[str]:
+    currency = statement.currency
+    movements = [
         (
             _local(payment.decided_at or payment.created_at),
             payment.payment_id,
@@ -191,63 +195,48 @@ def _show_statement(statement: Statement, period: Period) -> list[str]:
             format_money(balance_minor, currency),
             payment.memo,
         )
-        for payment, change_minor, balance_minor in movements
+        for payment, change_minor, balance_minor in statement.movements
     ]
-    last = "so far" if period.ends > datetime.now(UTC) else "after"
-    return [
-        f"{account}, from {period.begins:%Y-%m-%d %H:%M %z} to {period.ends:%Y-%m-%d %H:%M %z}",
-        *render_table(
-            [
-                ("TIME", "ID", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"),
-                ("before", "", "", "", format_money(before_minor, currency), ""),
-                *rows,
-                (last, "", "", "", format_money(after_minor, currency), ""),
-            ]
-        ),
+    closing = "so far" if period.end > datetime.now(UTC) else "closing"
+    rows = [
+        ("TIME", "ID", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"),
+        ("opening", "", "", "", format_money(statement.opening_minor, currency), ""),
+        *movements,
+        (closing, "", "", "", format_money(statement.closing_minor, currency), ""),
     ]
+    title = f"{statement.account}, from {period.start:%Y-%m-%d %H:%M %z} to {period.end:%Y-%m-%d %H:%M %z}"
+    return [title, *render_table(rows)]
 
 
-def _show_items(items: Sequence[OutboxItem]) -> list[str]:
+def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:
     rows = [
         (
-            _local(datetime.fromtimestamp(item.saved_at).astimezone()),
+            _local(datetime.fromtimestamp(item.saved_at, UTC)),
             item.request.payment_id,
             f"to {item.request.payee_account} from {item.request.payer_account}",
             format_money(item.request.amount_minor, item.request.currency),
-            _STATES[item.state] + (f": {_describe_reason(item.reason)}" if item.reason else ""),
+            _describe_state(item),
         )
         for item in items
     ]
     return render_table(rows)
 
 
+def _json_fields(record: ActiveSession | PaymentRequest | PaymentView | SessionInfo) -> dict[str, Any]:
+    values = {name: getattr(record, name) for name in record.__slots__}
+    return {name: _utc(value) if isinstance(value, datetime) else value for name, value in values.items()}
+
+
 def _item_fields(item: OutboxItem) -> dict[str, Any]:
-    request = item.request
-    return {
-        **{name: getattr(request, name) for name in type(request).__slots__},
-        "state": item.state.name.lower(),
-        "reason": item.reason,
-    }
-
-
-def _login_fields(login: ActiveSession) -> dict[str, Any]:
-    times = {"since": _utc(login.created_at), "expires_at": _utc(login.expires_at)}
-    return {**times, "certificate": login.certificate, "is_current": login.is_current}
-
-
-def _payment_fields(view: PaymentView) -> dict[str, Any]:
-    fields = {name: getattr(view, name) for name in PaymentView.__slots__}
-    times = {name: _utc(fields[name]) for name in ("created_at", "decided_at") if fields[name] is not None}
-    return {**fields, **times}
+    return {**_json_fields(item.request), "state": item.state.name.lower(), "reason": item.reason}
 
 
 def _statement_fields(statement: Statement, period: Period) -> dict[str, Any]:
     movements = [
-        {**_payment_fields(payment), "change_minor": change_minor, "balance_minor": balance_minor}
+        {**_json_fields(payment), "change_minor": change_minor, "balance_minor": balance_minor}
         for payment, change_minor, balance_minor in statement.movements
     ]
-    times = {name: _utc(at.astimezone(UTC)) for name, at in period._asdict().items()}
-    return {**statement._asdict(), **times, "movements": movements}
+    return {**statement._asdict(), "start": _utc(period.start), "end": _utc(period.end), "movements": movements}
 
 
 def _local(at: datetime) -> str:
@@ -255,4 +244,4 @@ def _local(at: datetime) -> str:
 
 
 def _utc(at: datetime) -> str:
-    return at.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return at.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -1,17 +1,16 @@
-"""Carries out a user's commands at the gateway, one after another, without any terminal.
+"""The shell's session at the gateway: logging in, queries and payments, independent of any terminal.
 
-Every payment is saved in the outbox before it is sent. While the gateway is unavailable it waits there,
-and a courier keeps trying in the background (`courier`). The user gets the payment's id and its state:
-never sent, sent without a known answer, or final. An expired login is renewed if the password is known;
-else the user is asked for it.
+Every payment is saved in the outbox before it is sent, and an `OutboxWorker` retries it in the background. An
+expired session is renewed with the known password, or else the user is prompted.
 """
 
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import takewhile
 from typing import TypeVar
 
 from interbank import (
@@ -20,62 +19,82 @@ from interbank import (
     OutboxError,
     OutboxItem,
     OutboxState,
-    OutcomeUnknown,
     Page,
     PaymentRequest,
     PaymentView,
+    SessionInfo,
     Unauthenticated,
-    Unavailable,
     new_payment_id,
 )
+from interbank.failpoints import failpoint
 from interbank.money import parse_amount
-from nodes.common.failpoints import failpoint
+from interbank.names import Identity, PeerKind
+from interbank.tls import TlsFiles, load_tls
 from nodes.core.validation import ValidationError, parse_payment
+from nodes.rpc.client_calls import BlockingClientCalls
+from nodes.telemetry.logs import open_event_log
+from orchestrator.config.config import ClusterConfig
+from orchestrator.config.folder import require_certificates
 from orchestrator.output.errors import CommandError
-from orchestrator.shell.commands import (
-    CancelItem,
-    Command,
-    LogIn,
-    LogOut,
-    Pay,
-    Plain,
-    ShowBalance,
-    ShowHistory,
-    ShowPayment,
-    ShowStatement,
-)
-from orchestrator.shell.outbox_worker import Courier
-from orchestrator.shell.passwords import Passwords
-from orchestrator.shell.pending import WaitingPayments
-from orchestrator.shell.results import (
-    Listed,
-    LoggedIn,
-    LoggedInAt,
-    LoggedOut,
-    NamedOnly,
-    Outboxed,
-    PasswordChanged,
-    Result,
-    Sent,
-    Stated,
-)
-from orchestrator.shell.statement import Period, make_statements
+from orchestrator.proxy.addresses import CLIENT, GATEWAY
+from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments
+from orchestrator.shell.parser import Pay
+from orchestrator.shell.statement import Period, Statement, make_statements
 
-WATCH_EVERY_S = 1.0
-_PAGE_PAYMENTS = 100
-_STATEMENT_PAGE_PAYMENTS = 500
-_QUIET_TRIES = 50
-_LAST_SEND_S = 1.0
-_MOMENT_S = 60.0
-"""Repeating a payment within this time may be a mistake, so the user is asked."""
+_WATCH_INTERVAL_S = 1.0
+_WATCH_PAGE_SIZE = 100
+_STATEMENT_PAGE_SIZE = 500
+_STATEMENT_ATTEMPTS = 50
+_STOP_TIMEOUT_S = 1.0
+_DUPLICATE_WINDOW_S = 60.0
 
 T = TypeVar("T")
 
 
-class ShellSession:
-    """A session at the gateway, with one user at a time.
+def connect(config: ClusterConfig) -> Client:
+    """Return a client with the shell's certificate. Raises `CertificateError` and `CommandError`."""
+    folder = config.folder
+    require_certificates(folder)
+    files = TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"), folder.revoked)
+    log = open_event_log(folder.logs / "shell.log", "shell")
+    tls = load_tls(files, kind=PeerKind.CLIENT, name="shell")
+    gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
+    return Client(config.address_for(CLIENT, GATEWAY), tls, [BlockingClientCalls(log, gateway)])
 
-    If there is trouble, `perform` waits ``patience_s`` before it leaves a payment to the courier.
+
+@dataclass
+class Passwords:
+    """The sources of passwords, which never include the command line.
+
+    ``known`` is the password of ``owner``, or of whoever logs in if that is empty. ``prompt`` asks for a user's
+    password and ``prompt_new`` for a new one; they are None if there is nobody to ask.
+    """
+
+    known: str | None = None
+    owner: str = ""
+    prompt: Callable[[str], str] | None = None
+    prompt_new: Callable[[], str] | None = None
+
+    def get(self, user: str) -> str | None:
+        """Return the user's password if it is known."""
+        return self.known if self.owner in ("", user) else None
+
+    def get_or_prompt(self, user: str) -> str | None:
+        """Return the user's password, or None if it is unknown and there is nobody to ask."""
+        password = self.get(user)
+        return self.prompt(user) if password is None and self.prompt is not None else password
+
+    def invalidate(self) -> None:
+        """Forget the known password, which may be outdated, provided that another can be prompted for."""
+        if self.prompt is not None:
+            self.known = None
+
+
+class ShellSession:
+    """The session of one user at a time. Methods raise `CommandError`, `ClientError` and `OutboxError`.
+
+    After an error, a payment is retried for ``patience_s`` before it is left to the worker. Without
+    ``sends_at_login``, payments left by an earlier shell can be cancelled until the next payment or `finish`.
     """
 
     def __init__(
@@ -86,212 +105,140 @@ class ShellSession:
         *,
         passwords: Passwords,
         patience_s: float = 0.0,
+        sends_at_login: bool = True,
     ) -> None:
         self.user = ""
         self.is_logged_in = False
-        self.waiting = WaitingPayments(outbox)
+        self.pending = PendingPayments(outbox)
         self._client = client
         self._outbox = outbox
         self._currency = currency
         self._passwords = passwords
         self._patience_s = patience_s
-        self.sends_at_login = True
-        """Whether a login sends what waits; if not, it can be cancelled until the next payment or `finish`."""
-        self._is_patience_spent = False  # whether the latest attempt to send ended in trouble
-        self._courier: Courier | None = None
-        self._kept_password: str | None = None  # typed while the gateway was away; forgotten once it was tried
-        self._logging_in = threading.Lock()
+        self._sends_at_login = sends_at_login
+        self._has_flush_failed = False
+        self._worker: OutboxWorker | None = None
+        self._untried_password: str | None = None  # entered while the gateway was unavailable
+        self._login_lock = threading.Lock()
 
     @property
-    def trouble(self) -> str:
-        """Why payments are waiting; empty if none are, or if they are being sent."""
-        return self._courier.trouble if self._courier is not None else ""
+    def wait_reason(self) -> str:
+        """Why payments are waiting. Empty if none are, or if they are being sent."""
+        return self._worker.error if self._worker else ""
 
     @property
-    def is_login_needed(self) -> bool:
-        """Whether waiting payments cannot be sent before the user logs in."""
-        return self._courier is not None and self._courier.is_login_needed
+    def needs_login(self) -> bool:
+        """Whether the pending payments cannot be sent until the user logs in."""
+        return self._worker is not None and self._worker.needs_login
 
     def finish(self) -> None:
-        """Send waiting payments before a non-interactive shell ends, unless that has just failed."""
-        if self._courier is not None and self.waiting.items and not self._is_patience_spent:
-            with suppress(OutboxError):  # The next shell sends it.
-                self._carry_all(self._courier)
+        """Send the pending payments before a non-interactive shell exits, unless that has just failed."""
+        if self._worker is not None and self.pending.items and not self._has_flush_failed:
+            with suppress(OutboxError):  # the next shell sends them
+                self._flush_all()
 
     def close(self) -> None:
-        """Stop sending; waiting payments stay in the outbox."""
-        if self._courier is not None:
-            self._courier.stop(_LAST_SEND_S)
-            self._courier = None
-            with suppress(OutboxError):  # The next shell will find out what has ended.
-                self.waiting.look()
+        """Stop the worker. Pending payments stay in the outbox."""
+        if self._worker is not None:
+            self._worker.stop(_STOP_TIMEOUT_S)
+            self._worker = None
+            with suppress(OutboxError):
+                self.pending.refresh()
 
-    def perform(self, command: Command) -> Result:  # noqa: PLR0911, PLR0912 - one return a command
-        """Carry out a command; raises `CommandError`, or a `ClientError` from the gateway."""
-        match command:
-            case LogIn(user):
-                return self._log_in(user)
-            case LogOut(everywhere):
-                return self._log_out(everywhere=everywhere)
-            case Plain.CHANGE_PASSWORD:
-                return self._change_password()
-            case Plain.LIST_LOGINS:
-                return LoggedInAt(self._ask(self._client.sessions))
-            case ShowBalance(bank, user):
-                return self._ask(lambda: self._client.balances(bank, user))
-            case Pay():
-                return self._pay(command)
-            case ShowHistory(count, user):
-                page = self._ask(lambda: self._client.payments(count, user=user))
-                return Listed(user or self.user, page.payments, bool(page.next_page_token))
-            case ShowPayment(payment_id, user):
-                return Listed(user or self.user, (self._ask(lambda: self._client.payment(payment_id, user)),))
-            case ShowStatement(period, user):
-                return self._make_statements(period, user)
-            case Plain.LIST_OUTBOX:
-                return Outboxed(tuple(self._outbox.items(self._require_courier().user)))
-            case Plain.SEND_OUTBOX:
-                return self._send_all()
-            case CancelItem(payment_id):
-                self._require_courier()
-                return Sent(self.waiting.cancel(payment_id))
-            case _:
-                raise AssertionError(f"{command} is the terminal's business")
+    # Authentication
 
-    def watch(self) -> Iterator[Listed]:
-        """Yield new payments, each once, until the caller stops."""
-        known = self._ask_for_page("").payments
-        while True:
-            time.sleep(WATCH_EVERY_S)
-            new = self._find_new({(view.payment_id, view.payer_account) for view in known})
-            known = (new + known)[:_PAGE_PAYMENTS]
-            yield Listed(self.user, new)
+    def log_in(self, user: str) -> tuple[SessionInfo | None, tuple[OutboxItem, ...]]:
+        """Log in; return the session and the payments that earlier shells left pending.
 
-    def _find_new(self, known: set[tuple[str, str]]) -> tuple[PaymentView, ...]:
-        """Return the payments after the known page, latest first, reading as many pages as necessary."""
-        found: list[PaymentView] = []
-        page = self._ask_for_page("")
-        while True:
-            new = [view for view in page.payments if (view.payment_id, view.payer_account) not in known]
-            found += new
-            if len(new) < len(page.payments) or not page.next_page_token:
-                return tuple(found)
-            page = self._ask_for_page(page.next_page_token)
-
-    def _ask_for_page(self, token: str) -> Page:
-        return self._ask(lambda: self._client.payments(_PAGE_PAYMENTS, token))
-
-    def _make_statements(self, period: Period, user: str) -> Stated:
-        """Compute statements from balances read while no payment ended; else one might be missing or included."""
-        for _ in range(_QUIET_TRIES):
-            newest = self._ask(lambda: self._client.payments(1, user=user)).payments
-            seen = self._ask(lambda: self._client.balances(user=user))
-            if seen.unavailable_banks:
-                raise CommandError(f"{', '.join(seen.unavailable_banks)} is away, so its balance is unknown")
-            page = self._ask(lambda: self._client.payments(_STATEMENT_PAGE_PAYMENTS, user=user))
-            if page.payments[:1] == newest:
-                return Stated(period, tuple(make_statements(seen.balances, self._read_on(page, user), period)))
-        raise CommandError("payments arrive too fast to read a consistent balance; try again when there are fewer")
-
-    def _read_on(self, page: Page, user: str) -> Iterator[PaymentView]:
-        """Yield the payments of a page and of all following pages."""
-        yield from page.payments
-        while token := page.next_page_token:
-            page = self._ask(partial(self._client.payments, _STATEMENT_PAGE_PAYMENTS, token, user))
-            yield from page.payments
-
-    # -- logins -----------------------------------------------------------------
-
-    def _log_in(self, user: str) -> Result:
+        If the gateway is unavailable, the session is None. The user can then queue payments, and is logged in when
+        the gateway is back.
+        """
         if self.is_logged_in:
             raise CommandError(f"{self.user} is logged in; run `logout` first")
-        password = self._passwords.find_or_ask(user)
+        password = self._passwords.get_or_prompt(user)
         if password is None:
             raise CommandError(
                 "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"
             )
         try:
-            session = self._client.log_in(user, password)
+            info = self._client.log_in(user, password)
         except Unauthenticated:
-            self._forget_password()
+            self._passwords.invalidate()
             raise
-        except (Unavailable, OutcomeUnknown):
-            self._kept_password = password
-            self._serve(user).wake()
-            return NamedOnly(user)
+        except UNREACHABLE:
+            self._untried_password = password
+            self._start_worker(user).wake()
+            return None, ()
         self.is_logged_in = True
-        courier, waiting = self._serve(session.user), self.waiting.items
-        if waiting and self.sends_at_login:
-            courier.wake()
-        return LoggedIn(session, waiting)
+        worker, pending = self._start_worker(info.user), self.pending.items
+        if pending and self._sends_at_login:
+            worker.wake()
+        return info, pending
 
-    def _serve(self, user: str) -> Courier:
+    def log_out(self, *, everywhere: bool) -> tuple[str, tuple[OutboxItem, ...]]:
+        """End this session, or all of the user's; return the user and the payments left pending."""
+        user = self._require_worker().user
+        if everywhere and not self.is_logged_in:
+            raise CommandError(f"log in first: login {user}")
         self.close()
-        self.user = user
-        self.waiting.change_user(user)
-        self.waiting.look()
-        self._courier = Courier(
-            self._outbox,
-            self._client,
-            user,
-            is_logged_in=self.is_logged_in,
-            log_in_again=partial(self._log_in_again, user),
-            on_change=self.waiting.note_change,
-        )
-        return self._courier
+        pending = self.pending.items
+        with self._login_lock:  # a session that the worker is renewing must end as well
+            try:
+                if everywhere:
+                    self._client.log_out(everywhere=True)
+                elif self.is_logged_in:
+                    with suppress(Unauthenticated, *UNREACHABLE):  # the token is discarded and expires
+                        self._client.log_out()
+            finally:
+                self.user, self.is_logged_in, self._untried_password = "", False, None
+                self.pending.switch_user("")
+        return user, pending
 
-    def _change_password(self) -> PasswordChanged:
-        user, passwords = self._require_courier().user, self._passwords
-        if passwords.ask is None or passwords.ask_new is None:
+    def change_password(self) -> None:
+        """Prompt for the current password and a new one, and change it."""
+        user, passwords = self._require_worker().user, self._passwords
+        if passwords.prompt is None or passwords.prompt_new is None:
             raise CommandError(
                 "a password can be changed only in an interactive shell, or with the client library"
             )
         if not self.is_logged_in:
             raise CommandError(f"log in first: login {user}")
-        given = passwords.ask(user), passwords.ask_new()
-        self._forget_password()
-        with self._logging_in:
+        current, new = passwords.prompt(user), passwords.prompt_new()
+        passwords.invalidate()
+        with self._login_lock:
             try:
-                self._client.change_password(*given)
-            except Unauthenticated as error:
-                raise CommandError(str(error)) from error
-            except (Unavailable, OutcomeUnknown) as error:
-                said = "your password may be the new one or still the old one: try both"
-                raise CommandError(f"{error}; {said}") from error
-        return PasswordChanged(user)
+                self._client.change_password(current, new)
+            except UNREACHABLE as error:
+                raise CommandError(
+                    f"{error}; your password may be the new one or the old one: try both"
+                ) from error
 
-    def _forget_password(self) -> None:
-        """Forget the known password, which may be outdated, and ask from now on, if anybody can be asked."""
-        if self._passwords.ask is not None:
-            self._passwords = replace(self._passwords, at_hand=None)
-
-    def _log_out(self, *, everywhere: bool) -> LoggedOut:
-        user = self._require_courier().user
-        if everywhere and not self.is_logged_in:
-            raise CommandError(f"log in first: login {user}")
+    def _start_worker(self, user: str) -> OutboxWorker:
         self.close()
-        waiting = self.waiting.items
-        with self._logging_in:  # a login that the courier is just renewing must end as well
-            try:
-                if everywhere:
-                    self._client.log_out(everywhere=True)
-                elif self.is_logged_in:
-                    # An unreachable gateway lets the login expire within the hour; here it is forgotten at once.
-                    with suppress(Unauthenticated, Unavailable, OutcomeUnknown):
-                        self._client.log_out()
-            finally:
-                self.user, self.is_logged_in, self._kept_password = "", False, None
-                self.waiting.change_user("")
-        return LoggedOut(user, waiting)
+        self.user = user
+        self.pending.switch_user(user)
+        self.pending.refresh()
+        renew = partial(self._renew_silently, user)
+        self._worker = OutboxWorker(
+            self._outbox, self._client, user, self.pending, is_logged_in=self.is_logged_in, renew_session=renew
+        )
+        return self._worker
 
-    def _log_in_again(self, user: str) -> bool:
-        """Log in if the password is known; never ask, since this also runs on the courier's thread."""
-        return self._try_password(user, self._kept_password or self._passwords.find(user))
+    def _require_worker(self) -> OutboxWorker:
+        if self._worker is None:
+            raise CommandError("log in first: login alice")
+        return self._worker
 
-    def _try_password(self, user: str, password: str | None) -> bool:
-        with self._logging_in:
+    def _renew_silently(self, user: str) -> bool:
+        return self._renew(user, self._untried_password or self._passwords.get(user))
+
+    def _renew_with_prompt(self) -> bool:
+        return self._renew(self.user, self._passwords.get_or_prompt(self.user))
+
+    def _renew(self, user: str, password: str | None) -> bool:
+        with self._login_lock:
             if user != self.user:
-                return False  # the user has logged out since, and stays so
+                return False  # the user has logged out in the meantime
             self.is_logged_in = False
             if password is not None:
                 try:
@@ -299,77 +246,119 @@ class ShellSession:
                     self.is_logged_in = True
                     failpoint("client.session.renewed")
                 except Unauthenticated:
-                    self._forget_password()
-                self._kept_password = None
+                    self._passwords.invalidate()
+                self._untried_password = None
             return self.is_logged_in
 
-    def _ask_for_login(self, user: str) -> bool:
-        return self._try_password(user, self._passwords.find_or_ask(user))
+    # Queries
 
-    def _require_courier(self) -> Courier:
-        if self._courier is None:
-            raise CommandError("log in first: login alice")
-        return self._courier
-
-    def _ask(self, call: Callable[[], T]) -> T:
-        """Call the gateway, renewing the login if it has ended."""
-        courier = self._require_courier()
+    def query(self, call: Callable[[Client], T]) -> T:
+        """Make a read-only call, renewing the session if it has ended."""
+        worker = self._require_worker()
         try:
             try:
-                return call()
+                return call(self._client)
             except Unauthenticated:
-                if not (self._log_in_again(self.user) or self._ask_for_login(self.user)):
+                if not (self._renew_silently(self.user) or self._renew_with_prompt()):
                     raise
-                if courier.is_login_needed:
-                    courier.wake()
-                return call()
+                if worker.needs_login:
+                    worker.wake()
+                return call(self._client)
         except Unauthenticated as error:
             raise CommandError(f"{error}; write: login {self.user}") from error
-        except (Unavailable, OutcomeUnknown):
-            # The courier finds out when the gateway is back.
-            courier.wake()
+        except UNREACHABLE:
+            worker.wake()  # it detects when the gateway is back
             raise
 
-    # -- payments ---------------------------------------------------------------
+    def statements(self, period: Period, user: str) -> list[Statement]:
+        """Return a statement for each account. The balances must be read while no payment is decided."""
+        for _ in range(_STATEMENT_ATTEMPTS):
+            newest = self.history(1, user).payments
+            found = self.query(lambda client: client.balances(user=user))
+            if found.unavailable_banks:
+                raise CommandError(
+                    f"{', '.join(found.unavailable_banks)} is unavailable, so its balance is unknown"
+                )
+            page = self.history(_STATEMENT_PAGE_SIZE, user)
+            if page.payments[:1] == newest:
+                return make_statements(
+                    found.balances, self._follow_pages(page, _STATEMENT_PAGE_SIZE, user), period
+                )
+        raise CommandError("payments arrive too fast to read a consistent balance; try again when there are fewer")
 
-    def _pay(self, command: Pay) -> Sent:
-        courier = self._require_courier()
-        item = self.waiting.save(self._write_request(courier.user, command))
-        try:
-            self._carry(courier, item.request.payment_id)
-            return Sent(self.waiting.find_saved() or item, courier.trouble)
-        except OutboxError as error:
-            # With only an error the user would pay again, while this payment is sent once the outbox can be read.
-            return Sent(replace(item, state=OutboxState.UNKNOWN), str(error))
+    def history(self, page_size: int, user: str = "", page_token: str = "") -> Page:
+        """Return a page of payments, newest first."""
+        return self.query(lambda client: client.payments(page_size, page_token, user))
 
-    def find_same(self, command: Pay) -> OutboxItem | None:
-        """Return a payment that differs only in its id, and is still waiting or was made a moment ago.
+    def watch(self) -> Iterator[tuple[PaymentView, ...]]:
+        """Poll for new payments, and yield those of each poll, newest first."""
+        recent = self.history(_WATCH_PAGE_SIZE).payments
+        while True:
+            time.sleep(_WATCH_INTERVAL_S)
+            new = self._newer_than({(view.payment_id, view.payer_account) for view in recent})
+            recent = (new + recent)[:_WATCH_PAGE_SIZE]
+            yield new
 
-        The user may be repeating it in the belief that it was lost, even if it has completed in the meantime.
+    def _newer_than(self, known: set[tuple[str, str]]) -> tuple[PaymentView, ...]:
+        payments = self._follow_pages(self.history(_WATCH_PAGE_SIZE), _WATCH_PAGE_SIZE, "")
+        return tuple(takewhile(lambda view: (view.payment_id, view.payer_account) not in known, payments))
+
+    def _follow_pages(self, page: Page, page_size: int, user: str) -> Iterator[PaymentView]:
+        yield from page.payments
+        while page.next_page_token:
+            page = self.history(page_size, user, page.next_page_token)
+            yield from page.payments
+
+    # Payments
+
+    def pay(self, command: Pay) -> tuple[OutboxItem, str]:
+        """Save and send a payment; return it in its latest state, and the reason if it is still pending.
+
+        Call ``pending.release_current`` once the result has been shown.
         """
-        user = self._require_courier().user
-        request = self._write_request(user, command)
-        for item in reversed(self._outbox.items(user)):
-            is_new = item.state is OutboxState.COMMITTED and time.time() - item.saved_at < _MOMENT_S
+        item = self.pending.save_current(self._build_request(command))
+        try:
+            self._flush(item.request.payment_id)
+            return self.pending.load_current() or item, self.wait_reason
+        except OutboxError as error:
+            # After an error the user would pay again, although this payment is sent once the outbox works.
+            return replace(item, state=OutboxState.UNKNOWN), str(error)
+
+    def resume_interrupted(self) -> OutboxItem | None:
+        """Leave an interrupted payment to the worker and return it, or None if it was not saved."""
+        worker, item = self._require_worker(), self.pending.load_current()
+        if item is not None:
+            worker.wake()
+        return item
+
+    def duplicate_of(self, command: Pay) -> OutboxItem | None:
+        """Return a pending or recently committed payment that differs from this one only in its id."""
+        request = self._build_request(command)
+        for item in reversed(self.outbox_items()):
+            is_recent = item.state is OutboxState.COMMITTED and time.time() - item.saved_at < _DUPLICATE_WINDOW_S
             is_same = replace(item.request, payment_id=request.payment_id) == request
-            if is_same and (is_new or not item.state.is_final):
+            if is_same and (is_recent or not item.state.is_final):
                 return item
         return None
 
-    def find_interrupted(self) -> Sent | None:
-        """Return the state of the last payment after its `perform` was interrupted; None if it was not saved.
+    def cancel(self, payment_id: str) -> OutboxItem:
+        """Cancel a payment that was never sent. Raises `CannotCancel`."""
+        self._require_worker()
+        return self.pending.cancel(payment_id)
 
-        A saved payment will still be sent.
-        """
-        courier = self._require_courier()
-        item = self.waiting.find_saved()
-        if item is None:
-            return None
-        courier.wake()
-        return Sent(item, courier.trouble)
+    def outbox_items(self) -> list[OutboxItem]:
+        """Return the user's recent and pending payments in the outbox, oldest first."""
+        return self._outbox.items(self._require_worker().user)
 
-    def _write_request(self, user: str, command: Pay) -> PaymentRequest:
-        accounts = f"{user}@{command.from_bank}", command.payee_account
+    def send_outbox(self) -> list[OutboxItem]:
+        """Send the pending payments, and return them in their latest states."""
+        ids = self._waiting_ids()
+        self._flush_all()
+        items = self._outbox.all_items()
+        return [item for item in items if item.user == self.user and item.request.payment_id in ids]
+
+    def _build_request(self, command: Pay) -> PaymentRequest:
+        accounts = f"{self._require_worker().user}@{command.from_bank}", command.payee_account
         try:
             amount_minor = parse_amount(command.amount, self._currency)
             request = PaymentRequest(new_payment_id(), *accounts, amount_minor, self._currency, command.memo)
@@ -378,28 +367,20 @@ class ShellSession:
             raise CommandError(str(error)) from error
         return request
 
-    def _send_all(self) -> Outboxed:
-        courier = self._require_courier()
-        before = self._find_waiting(courier)
-        self._carry_all(courier)
-        found = [item for item in self._outbox.all_items() if item.user == courier.user]
-        asked_for = tuple(item for item in found if item.request.payment_id in before)
-        return Outboxed(asked_for, was_sent=True, trouble=courier.trouble)
+    def _flush(self, payment_id: str = "") -> None:
+        worker = self._require_worker()
+        worker.flush(payment_id, patience_s=self._patience_s)
+        if worker.needs_login and self._renew_with_prompt():
+            worker.flush(payment_id, patience_s=self._patience_s)
+        self._has_flush_failed = bool(worker.error)
 
-    def _carry(self, courier: Courier, payment_id: str = "") -> None:
-        """Send what is waiting; if that needs a login, ask for the password."""
-        courier.carry(payment_id, within_s=self._patience_s)
-        if courier.is_login_needed and self._ask_for_login(courier.user):
-            courier.carry(payment_id, within_s=self._patience_s)
-        self._is_patience_spent = bool(courier.trouble)
+    def _flush_all(self) -> None:
+        """Wait for the payments that are pending now, for as long as there is progress."""
+        before = self._waiting_ids()
+        self._flush()
+        while not self.wait_reason and (left := before & self._waiting_ids()) and left != before:
+            before = left
+            self._flush()
 
-    def _carry_all(self, courier: Courier) -> None:
-        """Send everything that waits now, as long as there is progress; not what others save in the meantime."""
-        left = self._find_waiting(courier)
-        self._carry(courier)
-        while not courier.trouble and (now := left & self._find_waiting(courier)) and now != left:
-            left = now
-            self._carry(courier)
-
-    def _find_waiting(self, courier: Courier) -> set[str]:
-        return {item.request.payment_id for item in self._outbox.waiting(courier.user)}
+    def _waiting_ids(self) -> set[str]:
+        return {item.request.payment_id for item in self._outbox.waiting(self._require_worker().user)}

@@ -1,12 +1,12 @@
-"""Account statements: the movements on each of a user's accounts in a period, with the balances around them.
+"""Account statements: the movements on each of a user's accounts in a period, with running balances.
 
-Payments are read latest first and balances are current, so a statement is computed backwards from now. A
-period ends with the last payment decided before its end, and starts after the last one decided before its
-start. So consecutive statements always join, even if a clock was wrong at midnight.
+The gateway returns current balances and lists payments newest first, so a statement is computed backwards from
+now. A period ends with the last payment decided before its end, and starts after the last one decided before its
+start. Consecutive statements therefore always join, even if the clock was wrong at midnight.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
@@ -14,10 +14,10 @@ from interbank import Balance, PaymentView
 
 
 class Period(NamedTuple):
-    """The time from ``begins``, inclusive, to ``ends``, exclusive."""
+    """The time from ``start``, inclusive, to ``end``, exclusive."""
 
-    begins: datetime
-    ends: datetime
+    start: datetime
+    end: datetime
 
 
 class Movement(NamedTuple):
@@ -29,48 +29,42 @@ class Movement(NamedTuple):
 
 
 class Statement(NamedTuple):
-    """An account in a period; movements are oldest first."""
+    """One account in one period. Movements are oldest first."""
 
     account: str
     currency: str
-    before_minor: int
-    after_minor: int
+    opening_minor: int
+    closing_minor: int
     movements: Sequence[Movement]
 
 
 def make_statements(
-    balances: Iterable[Balance], newest_first: Iterable[PaymentView], period: Period
+    balances: Sequence[Balance], newest_first: Iterable[PaymentView], period: Period
 ) -> list[Statement]:
-    """Return a statement for each account; payments are read back only to the start of the period."""
-    balances = list(balances)
-    balance_minor = {balance.account: balance.posted_minor for balance in balances}
-    after_minor: dict[str, int] = {}
+    """Return a statement for each account. ``newest_first`` is consumed only back to the start of the period."""
+    running = {balance.account: balance.posted_minor for balance in balances}
+    closing: dict[str, int] = {}
     movements: defaultdict[str, list[Movement]] = defaultdict(list)
     for payment in newest_first:
         decided_at = payment.decided_at or payment.created_at
-        if decided_at < period.begins:
+        if decided_at < period.start:
             break
-        if decided_at < period.ends and not after_minor:
-            after_minor = dict(balance_minor)
-        for account, change_minor in _changes(payment):
-            if account in balance_minor:
-                if after_minor:
-                    movements[account].append(Movement(payment, change_minor, balance_minor[account]))
-                balance_minor[account] -= change_minor
+        if decided_at < period.end and not closing:
+            closing = dict(running)
+        changes = (payment.payee_account, payment.amount_minor), (payment.payer_account, -payment.amount_minor)
+        for account, change_minor in changes:
+            if payment.outcome == "committed" and account in running:
+                if closing:
+                    movements[account].append(Movement(payment, change_minor, running[account]))
+                running[account] -= change_minor
+    closing = closing or running
     return [
         Statement(
-            account,
-            currency,
-            balance_minor[account],
-            (after_minor or balance_minor)[account],
-            movements[account][::-1],
+            each.account,
+            each.currency,
+            running[each.account],
+            closing[each.account],
+            movements[each.account][::-1],
         )
-        for account, currency in ((balance.account, balance.currency) for balance in balances)
+        for each in balances
     ]
-
-
-def _changes(payment: PaymentView) -> Iterator[tuple[str, int]]:
-    if payment.outcome == "committed":
-        # Backwards in time: money leaves one account before it reaches another, so undo the credit first.
-        yield payment.payee_account, payment.amount_minor
-        yield payment.payer_account, -payment.amount_minor

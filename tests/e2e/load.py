@@ -4,7 +4,7 @@ from functools import partial
 
 from interbank import PaymentRequest, Unauthenticated, new_payment_id
 from orchestrator.config.config import load
-from orchestrator.shell.connection import connect
+from orchestrator.shell.session import connect
 from tests.support.load import ROUTES, Load
 
 _PER_CLIENT = 20

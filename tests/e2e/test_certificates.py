@@ -12,7 +12,7 @@ from orchestrator.config.folder import ClusterFolder
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import issue_leaf, list_leaves
-from orchestrator.shell.connection import connect
+from orchestrator.shell.session import connect
 from tests.e2e.load import customers_of
 from tests.support.watching import wait_until
 

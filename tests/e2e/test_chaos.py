@@ -8,7 +8,7 @@ import pytest
 
 from interbank import PaymentRequest, new_payment_id
 from orchestrator.config.config import load
-from orchestrator.shell.connection import connect
+from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.watching import wait_until
 

@@ -9,7 +9,7 @@ import pytest
 from interbank import PaymentRequest, Unavailable, new_payment_id
 from orchestrator.config.config import load
 from orchestrator.config.folder import ClusterFolder
-from orchestrator.shell.connection import connect
+from orchestrator.shell.session import connect
 
 pytestmark = pytest.mark.cluster
 

@@ -333,7 +333,7 @@ def all_targets() -> list[Target]:
         TokenTarget(),
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, cluster_config.ConfigMistaken),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
-        TextTarget("a shell line", _SHELL_LINES, language.parse, language.Mistake),
+        TextTarget("a shell line", _SHELL_LINES, language.parse, language.ParseError),
         TextTarget("a control request", _CONTROL_LINES, _read_control, ValueError),
     ]
 

@@ -30,9 +30,9 @@ def test_a_day_has_the_payments_committed_from_midnight_to_midnight():
         pay("bob@HDFC", "alice@HDFC", 4000, MIDNIGHT - timedelta(microseconds=1)),
     ]
     hdfc, sbi = make_statements(balances(HDFC=5000, SBI=50), newest_first, Period(MIDNIGHT, MIDNIGHT + DAY))
-    assert (hdfc.before_minor, hdfc.after_minor) == (4721, 5001)
+    assert (hdfc.opening_minor, hdfc.closing_minor) == (4721, 5001)
     assert [movement[1:] for movement in hdfc.movements] == [(300, 5021), (-20, 5001)]
-    assert (sbi.before_minor, sbi.after_minor) == (30, 50)
+    assert (sbi.opening_minor, sbi.closing_minor) == (30, 50)
     assert [movement[1:] for movement in sbi.movements] == [(20, 50)]
 
 
@@ -57,13 +57,13 @@ def test_each_day_opens_with_the_previous_closing_balance(drawn):
         for (payer, payee, _), amount_minor, hours, is_paid in drawn
     ]
     days = [Period(MIDNIGHT + number * DAY, MIDNIGHT + (number + 1) * DAY) for number in range(-3, 5)]
-    told = [make_statements(balances(HDFC=5000, SBI=50), newest_first, day) for day in days]
-    for number, statements in enumerate(told):
+    by_day = [make_statements(balances(HDFC=5000, SBI=50), newest_first, day) for day in days]
+    for number, statements in enumerate(by_day):
         for account, statement in enumerate(statements):
-            balance_minor = statement.before_minor
+            balance_minor = statement.opening_minor
             for _, change_minor, after_minor in statement.movements:
                 balance_minor += change_minor
                 assert balance_minor == after_minor
-            assert balance_minor == statement.after_minor
+            assert balance_minor == statement.closing_minor
             if number:
-                assert statement.before_minor == told[number - 1][account].after_minor
+                assert statement.opening_minor == by_day[number - 1][account].closing_minor

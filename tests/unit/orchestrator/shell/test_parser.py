@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nodes.core.validation import ValidationError, parse_payment
-from orchestrator.shell import commands
-from orchestrator.shell.parser import COMMAND_WORDS, HELP, Mistake, complete, name_as_typed, parse
+from orchestrator.shell import parser
+from orchestrator.shell.parser import COMMAND_WORDS, HELP, ParseError, complete, parse
+from orchestrator.shell.rendering import relabel_fields
 from orchestrator.shell.statement import Period
 
 ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
@@ -19,37 +20,37 @@ ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
     [
         ("", None),
         ("   # a comment", None),
-        ("login", commands.LogIn("")),
-        ("LOGIN alice", commands.LogIn("alice")),
-        ("logout", commands.LogOut()),
-        ("logout everywhere", commands.LogOut(everywhere=True)),
-        ("password", commands.Plain.CHANGE_PASSWORD),
-        ("logins", commands.Plain.LIST_LOGINS),
-        ("balance", commands.ShowBalance("")),
-        ("balance hdfc", commands.ShowBalance("HDFC")),
-        ("pay bob@hdfc 1,000.50 from icici", commands.Pay("bob@HDFC", "1,000.50", "ICICI", "")),
-        ('pay bob@HDFC 1000 from ICICI memo "the rent"', commands.Pay("bob@HDFC", "1000", "ICICI", "the rent")),
-        ("pay bob@HDFC 1 from ICICI memo invoice#42", commands.Pay("bob@HDFC", "1", "ICICI", "invoice#42")),
-        ("pay bob@HDFC 1 from ICICI memo #42", commands.Pay("bob@HDFC", "1", "ICICI", "#42")),
-        ("history", commands.ShowHistory(20)),
-        ("history -n 500", commands.ShowHistory(500)),
-        (f"payment {ID.upper()}", commands.ShowPayment(ID)),
-        ("balance of bob", commands.ShowBalance("", "bob")),
-        ("balance hdfc of bob", commands.ShowBalance("HDFC", "bob")),
-        ("history -n 5 of bob", commands.ShowHistory(5, "bob")),
-        ("history of bob", commands.ShowHistory(20, "bob")),
-        (f"payment {ID} OF bob", commands.ShowPayment(ID, "bob")),
-        ("outbox", commands.Plain.LIST_OUTBOX),
-        ("outbox ls", commands.Plain.LIST_OUTBOX),
-        ("outbox send", commands.Plain.SEND_OUTBOX),
-        (f"outbox cancel {ID}", commands.CancelItem(ID)),
-        ("watch", commands.Watch(0.0)),
-        ("watch 10s", commands.Watch(10.0)),
-        ("watch --for 10s", commands.Watch(10.0)),
-        ("menu", commands.Plain.SHOW_MENU),
-        ("2", commands.Choose(2)),
-        ("help", commands.Plain.HELP),
-        ("exit", commands.Plain.QUIT),
+        ("login", parser.LogIn("")),
+        ("LOGIN alice", parser.LogIn("alice")),
+        ("logout", parser.Simple.LOG_OUT),
+        ("logout everywhere", parser.Simple.LOG_OUT_EVERYWHERE),
+        ("password", parser.Simple.CHANGE_PASSWORD),
+        ("logins", parser.Simple.LIST_SESSIONS),
+        ("balance", parser.ShowBalance("")),
+        ("balance hdfc", parser.ShowBalance("HDFC")),
+        ("pay bob@hdfc 1,000.50 from icici", parser.Pay("bob@HDFC", "1,000.50", "ICICI", "")),
+        ('pay bob@HDFC 1000 from ICICI memo "the rent"', parser.Pay("bob@HDFC", "1000", "ICICI", "the rent")),
+        ("pay bob@HDFC 1 from ICICI memo invoice#42", parser.Pay("bob@HDFC", "1", "ICICI", "invoice#42")),
+        ("pay bob@HDFC 1 from ICICI memo #42", parser.Pay("bob@HDFC", "1", "ICICI", "#42")),
+        ("history", parser.ShowHistory(20)),
+        ("history -n 500", parser.ShowHistory(500)),
+        (f"payment {ID.upper()}", parser.ShowPayment(ID)),
+        ("balance of bob", parser.ShowBalance("", "bob")),
+        ("balance hdfc of bob", parser.ShowBalance("HDFC", "bob")),
+        ("history -n 5 of bob", parser.ShowHistory(5, "bob")),
+        ("history of bob", parser.ShowHistory(20, "bob")),
+        (f"payment {ID} OF bob", parser.ShowPayment(ID, "bob")),
+        ("outbox", parser.Simple.LIST_OUTBOX),
+        ("outbox ls", parser.Simple.LIST_OUTBOX),
+        ("outbox send", parser.Simple.SEND_OUTBOX),
+        (f"outbox cancel {ID}", parser.CancelPayment(ID)),
+        ("watch", parser.Watch(0.0)),
+        ("watch 10s", parser.Watch(10.0)),
+        ("watch --for 10s", parser.Watch(10.0)),
+        ("menu", parser.Simple.SHOW_MENU),
+        ("2", parser.MenuChoice(2)),
+        ("help", parser.Simple.HELP),
+        ("exit", parser.Simple.QUIT),
     ],
 )
 def test_each_form_is_parsed_as_its_command(line, command):
@@ -57,9 +58,9 @@ def test_each_form_is_parsed_as_its_command(line, command):
 
 
 def test_a_statement_without_a_period_covers_this_month():
-    said = parse("statement of bob")
-    assert isinstance(said, commands.ShowStatement)
-    assert said.period.begins <= datetime.now().astimezone() < said.period.ends
+    command = parse("statement of bob")
+    assert isinstance(command, parser.ShowStatement)
+    assert command.period.start <= datetime.now().astimezone() < command.period.end
 
 
 @pytest.mark.parametrize(
@@ -72,11 +73,11 @@ def test_a_statement_without_a_period_covers_this_month():
 )
 def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, user):
     period = Period(*(datetime.fromisoformat(day).astimezone() for day in (first, last)))
-    assert parse(line) == commands.ShowStatement(period, user)
+    assert parse(line) == parser.ShowStatement(period, user)
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("statement december", "statement 2026-12"),
         ("statement 2026-13", "statement 2026-12"),
@@ -102,42 +103,42 @@ def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, us
         ("logout now", "logout everywhere"),
     ],
 )
-def test_an_invalid_line_is_answered_with_the_right_form(line, said):
-    with pytest.raises(Mistake) as mistake:
+def test_an_invalid_line_is_answered_with_the_right_form(line, message):
+    with pytest.raises(ParseError) as error:
         parse(line)
-    assert said in str(mistake.value)
-    assert len(str(mistake.value)) < 200
+    assert message in str(error.value)
+    assert len(str(error.value)) < 200
 
 
 @given(
     st.text()
     | st.lists(st.sampled_from([*COMMAND_WORDS, "-n", "--for", "²", "bob@HDFC", '"', "from"])).map(" ".join)
 )
-def test_any_line_is_either_a_command_or_a_mistake(line):
+def test_any_line_is_either_a_command_or_a_parse_error(line):
     try:
         parse(line)
-    except Mistake as mistake:
-        assert str(mistake)  # noqa: PT017 - both results are valid
+    except ParseError as error:
+        assert str(error)  # noqa: PT017 - both results are valid
 
 
 @pytest.mark.parametrize("line", ["login alice hunter2", "password hunter2", "password old hunter2"])
 def test_a_password_typed_after_a_command_is_not_repeated(line):
     """What a script prints may end up in a log."""
-    with pytest.raises(Mistake) as mistake:
+    with pytest.raises(ParseError) as error:
         parse(line)
-    assert "hunter2" not in str(mistake.value)
-    assert "old" not in str(mistake.value)
+    assert "hunter2" not in str(error.value)
+    assert "old" not in str(error.value)
 
 
 def test_payment_errors_use_the_words_that_the_user_typed():
-    with pytest.raises(ValidationError) as refused:
+    with pytest.raises(ValidationError) as error:
         parse_payment("x", ("alice", "bob"), 0, "inr", "\n")
-    said = name_as_typed(str(refused.value))
-    assert [part.partition(":")[0] for part in said.split("; ")] == [
+    message = relabel_fields(str(error.value))
+    assert [part.partition(":")[0] for part in message.split("; ")] == [
         "ID", "payer", "payee", "amount", "currency", "memo",
     ]  # fmt: skip
     used = "this payment id was used for another payment: amount_minor differs; use a new id"
-    assert name_as_typed(used) == used.replace("amount_minor", "amount")
+    assert relabel_fields(used) == used.replace("amount_minor", "amount")
 
 
 @pytest.mark.parametrize(
@@ -155,7 +156,7 @@ def test_payment_errors_use_the_words_that_the_user_typed():
         ("quit ", []),
     ],
 )
-def test_a_word_is_completed_to_what_can_stand_there(line, found):
+def test_a_word_is_completed_to_what_is_valid_there(line, found):
     assert complete(line, ["HDFC", "ICICI"]) == found
 
 

@@ -1,4 +1,4 @@
-"""A fake client for the shell's tests. It keeps its books in memory, and its gateway can be away."""
+"""A fake client for the shell's tests. It keeps balances in memory, and its gateway can be unavailable."""
 
 import threading
 from datetime import UTC, datetime, timedelta
@@ -30,13 +30,13 @@ class FakeGateway:
         self.passwords = {}
         self.ended = []
         self.login_count = 0
-        self.is_away = False
+        self.is_down = False
         self.hold = threading.Event()
         self.hold.set()
         self._user = ""
 
     def log_in(self, user, password):
-        self._require_presence()
+        self._require_up()
         if password != self.passwords.get(user, f"{user}123"):
             raise Unauthenticated("user or password is wrong")
         self._user = user
@@ -49,12 +49,12 @@ class FakeGateway:
         return session
 
     def sessions(self):
-        self._require_login()
+        self._require_session()
         now = datetime.now(UTC)
         return (ActiveSession(now, now + timedelta(hours=1), "client/shell", is_current=True),)
 
     def log_out(self, *, everywhere=False):
-        self._require_login()
+        self._require_session()
         self.ended.append("all" if everywhere else "one")
         self._user = ""
 
@@ -62,7 +62,7 @@ class FakeGateway:
         self._user = ""
 
     def pay(self, request, *, as_user=""):
-        self._require_login()
+        self._require_session()
         if as_user not in ("", self._user):
             raise Unauthenticated(f"{as_user} is not logged in")
         if not request.payer_account.startswith(f"{self._user}@"):
@@ -75,20 +75,20 @@ class FakeGateway:
         return PaymentResult(view.payment_id, view.outcome, view.reason, replayed=False)
 
     def payment(self, payment_id, user="", payer=""):
-        self._require_login()
+        self._require_session()
         if payment_id not in self.views:
             raise NotFound(f"{self._user} has no payment {payment_id}")
         return self.views[payment_id]
 
     def payments(self, page_size=20, page_token="", user=""):
-        self._require_login()
+        self._require_session()
         newest_first = list(self.views.values())[::-1]
         begin = len(self.views) - int(page_token) if page_token else 0
         left = len(newest_first) - begin - page_size
         return Page(tuple(newest_first[begin : begin + page_size]), str(left) if left > 0 else "")
 
     def balances(self, bank="", user=""):
-        self._require_login()
+        self._require_session()
         return Balances(
             tuple(
                 Balance(account, minor, 0, minor, "INR")
@@ -117,11 +117,11 @@ class FakeGateway:
             decided_at=datetime.now(UTC),
         )
 
-    def _require_presence(self):
-        if self.is_away:
-            raise Unavailable("the gateway is away")
+    def _require_up(self):
+        if self.is_down:
+            raise Unavailable("the gateway is unavailable")
 
-    def _require_login(self):
-        self._require_presence()
+    def _require_session(self):
+        self._require_up()
         if not self._user:
-            raise Unauthenticated("the login is over")
+            raise Unauthenticated("the session has expired")

@@ -1,0 +1,376 @@
+"""Scripted lines end with an exit code; typed lines go through prompt_toolkit."""
+
+import io
+import json
+import sys
+import threading
+
+import click
+import pytest
+from prompt_toolkit.application import create_app_session
+from prompt_toolkit.input import create_pipe_input
+from prompt_toolkit.output import DummyOutput
+from prompt_toolkit.utils import get_cwidth
+
+from interbank import Outbox, OutboxError, OutcomeUnknown, PaymentRequest, new_payment_id
+from nodes.core.validation import MEMO_MAX
+from orchestrator.cli.shell import _prompt_password, _read_stdin
+from orchestrator.shell import commands, session
+from orchestrator.shell.commands import Interpreter
+from orchestrator.shell.repl import prompt_user, run_repl
+from orchestrator.shell.session import Passwords, ShellSession
+from tests.support.watching import wait_until
+from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
+
+
+class Shell:
+    def __init__(self, path, *, is_json=False, is_interactive=False, passwords=None, answers=()):
+        self.gateway = FakeGateway()
+        passwords = passwords or Passwords("alice123")
+        self.session = ShellSession(self.gateway, Outbox(path / "outbox.db"), "INR", passwords=passwords)
+        given = iter(answers)
+        self.interpreter = Interpreter(
+            self.session, is_json=is_json, is_interactive=is_interactive, prompt=lambda _: next(given)
+        )
+
+    def run(self, *lines, keep_going=False):
+        self.interpreter.run_lines(lines, keep_going=keep_going)
+        return self.interpreter.exit_code
+
+    def close(self):
+        self.gateway.hold.set()
+        self.session.close()
+
+
+@pytest.fixture
+def open_shell(tmp_path, closed_at_end):
+    """Return a function that opens a shell at a terminal, and closes it when the test is over."""
+    return lambda **options: closed_at_end(Shell(tmp_path, **options))
+
+
+@pytest.fixture
+def shell(open_shell):
+    return open_shell()
+
+
+PAY = "pay bob@HDFC 1 from ICICI"
+
+
+@pytest.mark.parametrize(
+    ("lines", "code"),
+    [
+        (["login alice", "balance HDFC", PAY, "logout"], 0),
+        (["balance HDFC"], 1),
+        (["login alice", "pya"], 2),
+        (["login alice", "pay bob@HDFC 999999 from ICICI"], 3),
+        (["quit", "pya"], 0),
+    ],
+)
+def test_the_exit_code_is_that_of_the_failure(shell, lines, code):
+    assert shell.run(*lines) == code
+
+
+@pytest.mark.parametrize("error", [BrokenPipeError(32, "Broken pipe"), OSError(28, "No space left on device")])
+@pytest.mark.parametrize("is_json", [False, True])
+def test_a_payment_whose_outcome_cannot_be_printed_has_not_failed(open_shell, monkeypatch, capsys, error, is_json):
+    shell = open_shell(is_json=is_json)
+    shell.run("login alice")
+    echo = click.echo
+
+    def write_no_answer(text, *, err=False):
+        if not err:
+            raise error
+        echo(text, err=True)
+
+    monkeypatch.setattr(click, "echo", write_no_answer)
+    monkeypatch.setattr(commands, "_discard_stdout", lambda: None)
+    assert shell.run(PAY) == 0
+    printed = capsys.readouterr().err
+    assert error.strerror in printed
+    assert "Paid ₹1.00 to bob@HDFC" in printed
+
+
+def test_the_exit_code_counts_the_final_outcome_of_a_payment(open_shell, capsys):
+    shell = open_shell(is_json=True)
+    shell.run("login alice")
+    pay = shell.gateway.pay
+
+    def lose_the_answer(request, **options):
+        shell.gateway.pay = pay
+        pay(request, **options)
+        shell.gateway.hold.clear()
+        raise OutcomeUnknown("no answer in time")
+
+    shell.gateway.pay = lose_the_answer
+    shell.run(PAY)
+    shell.gateway.hold.set()
+    wait_until(lambda: not shell.session.pending.items, "it is asked for again")
+    shell.session.close()
+    shell.interpreter.print_late_outcomes()
+    assert shell.interpreter.exit_code == 0
+    shown = capsys.readouterr()
+    states = [json.loads(line)["payment"]["state"] for line in shown.out.splitlines()[1:]]
+    assert (states, shown.err.count("Paid")) == (["unknown", "committed"], 1)
+
+
+@pytest.mark.parametrize("is_interactive", [True, False])
+def test_only_an_interactive_user_is_told_that_an_answer_is_late(open_shell, monkeypatch, is_interactive):
+    shell = open_shell(is_interactive=is_interactive)
+    printed = []
+
+    def record(text, **_):
+        printed.append(text)
+        if "No response yet" in text:  # on a slow disk, it first says that the payment is not saved yet
+            shell.gateway.hold.set()
+
+    monkeypatch.setattr(commands.click, "echo", record)
+    monkeypatch.setattr(commands, "_NOTICE_DELAY_S", 0.01)
+    shell.interpreter.run_line("login alice")
+    if is_interactive:
+        shell.gateway.hold.clear()
+    shell.interpreter.run_line(PAY)
+    assert any("Ctrl-C returns to the prompt" in line for line in printed) is is_interactive
+
+
+def test_a_payment_is_not_reported_as_saved_while_the_outbox_is_slow(open_shell, monkeypatch):
+    shell = open_shell(is_interactive=True)
+    shell.interpreter.run_line("login alice")
+    printed, notified, save = [], threading.Event(), shell.session._outbox.save
+
+    def save_late(*what):
+        assert notified.wait(10)
+        return save(*what)
+
+    monkeypatch.setattr(shell.session._outbox, "save", save_late)
+    monkeypatch.setattr(commands.click, "echo", lambda text, **_: printed.append(text) or notified.set())
+    monkeypatch.setattr(commands, "_NOTICE_DELAY_S", 0.01)
+    shell.interpreter.run_line(PAY)
+    assert printed[0].startswith("The payment is not saved yet")
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_an_interrupted_payment_is_reported_as_saved_or_not(open_shell, capsys, monkeypatch, is_saved):
+    shell = open_shell(is_interactive=True)
+    shell.interpreter.run_line("login alice")
+    shell.gateway.hold.clear()
+    outbox = shell.session._outbox
+    save = outbox.save
+
+    def interrupt(*what):
+        if is_saved:
+            save(*what)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(outbox, "save", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        shell.interpreter.run_line(PAY)
+    assert len(shell.session.pending.items) == len(outbox.items("alice")) == int(is_saved)
+    printed = capsys.readouterr().err
+    if is_saved:
+        [item] = outbox.items("alice")
+        assert f"The payment is saved as {item.request.payment_id}" in printed
+        wait_until(lambda: shell.gateway.sent, "it goes out by itself")
+    else:
+        assert "Nothing was saved" in printed
+    shell.gateway.hold.set()
+
+
+def test_interrupting_a_payment_before_it_begins_does_not_report_the_last_one(shell, capsys, monkeypatch):
+    shell.run("login alice", PAY)
+    capsys.readouterr()
+
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(shell.session, "pay", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        shell.run(PAY)
+    shown = capsys.readouterr()
+    assert (shown.out, "Nothing was saved" in shown.err) == ("", True)
+
+
+def test_interrupting_a_finished_payment_reports_its_outcome(shell, capsys, monkeypatch):
+    shell.run("login alice")
+    find = shell.session._outbox.find
+
+    def interrupt(*which):
+        monkeypatch.setattr(shell.session._outbox, "find", find)
+        raise KeyboardInterrupt
+
+    flush = shell.session._flush
+    monkeypatch.setattr(
+        shell.session,
+        "_flush",
+        lambda *what: flush(*what) or monkeypatch.setattr(shell.session._outbox, "find", interrupt),
+    )
+    with pytest.raises(KeyboardInterrupt):
+        shell.run(PAY)
+    assert "Paid ₹1.00 to bob@HDFC" in capsys.readouterr().out
+
+
+def test_repeating_a_recent_payment_asks_for_confirmation(open_shell, capsys, monkeypatch):
+    shell = open_shell(is_interactive=True, answers=["", "yes"])
+    shell.run("login alice", PAY, PAY)
+    assert len(shell.gateway.sent) == 1
+    assert f"payment. Paid ₹1.00 to bob@HDFC from alice@ICICI.  {shell.gateway.sent[0]}" in capsys.readouterr().err
+    shell.run(PAY, f"{PAY} memo another")
+    assert len(shell.gateway.sent) == 3
+    monkeypatch.setattr(session, "_DUPLICATE_WINDOW_S", 0.0)
+    shell.run(PAY)
+    assert len(shell.gateway.sent) == 4
+
+
+def test_repeating_a_waiting_payment_asks_for_confirmation(open_shell, capsys):
+    shell = open_shell(is_interactive=True, answers=["", "yes"])
+    shell.run("login alice")
+    shell.gateway.is_down = True
+    shell.run(PAY)
+    shell.run(PAY)
+    [item] = shell.session.pending.items
+    printed = capsys.readouterr().err
+    assert "You have already requested the same payment" in printed
+    assert item.request.payment_id in printed
+    assert "the gateway is unavailable" in printed, "and not that it waits for another payment"
+    shell.run("pay bob@HDFC 2 from ICICI", PAY, keep_going=True)
+    assert [item.request.amount_minor for item in shell.session.pending.items] == [100, 200, 100]
+
+
+def test_the_first_failed_line_is_the_last_unless_kept_going(shell):
+    assert shell.run("login alice", "pya", PAY) == 2
+    assert shell.gateway.sent == []
+    assert shell.run("pya", PAY, keep_going=True) == 2
+    assert len(shell.gateway.sent) == 1
+
+
+def test_json_output_is_one_object_per_command_mistakes_included(open_shell, capsys):
+    shell = open_shell(is_json=True)
+    shell.run("login alice", PAY, "history -n ²", keep_going=True)
+    objects = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [next(iter(each)) for each in objects] == ["user", "payment", "error"]
+
+
+@pytest.mark.parametrize("padding", [".", " ", "\u00a0", "\u754c"])
+@pytest.mark.parametrize("columns", [1, 80, 132, 160])
+def test_a_long_memo_cannot_wrap_into_a_forged_payment(shell, capsys, monkeypatch, columns, padding):
+    forged = "2026-12-19 23:04:11  01a2090b-a7e9-72e2-957f-38c243214b85  in to HDFC  bob@SBI  ₹5,000.00  paid"
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    shell.run("login alice")
+    memos = [padding * count + forged for count in range(1, MEMO_MAX + 1 - len(forged))]
+    for memo in memos:
+        shell.gateway.pay(PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR", memo))
+    capsys.readouterr()
+    shell.run("history -n 100")
+    shown = click.unstyle(capsys.readouterr().out).splitlines()
+    assert max(map(get_cwidth, shown)) <= max(columns, 6)
+    assert sum(not line.startswith(" ") for line in shown) == len(["TIME", *memos])
+
+
+def test_an_unusable_outbox_is_reported_in_one_line(shell, capsys, monkeypatch):
+    shell.run("login alice")
+
+    def fail(*_):
+        raise OutboxError("state/outbox.db is not a database: move it away")
+
+    monkeypatch.setattr(shell.session._outbox, "save", fail)
+    assert shell.run(PAY) == 1
+    assert "error: state/outbox.db is not a database" in capsys.readouterr().err
+
+
+def test_the_menu_asks_for_each_part_of_a_payment(open_shell):
+    shell = open_shell(answers=["alice", "bob@HDFC", "10", "ICICI", "it's for lunch"])
+    assert shell.run("1", "2", "4", "5") == 0
+    [view] = shell.gateway.views.values()
+    assert (view.amount_minor, view.memo) == (1000, "it's for lunch")
+
+
+def test_the_menu_asks_again_after_an_invalid_answer(open_shell, capsys):
+    answers = ["Alice!", "alice", "bob", "bob@hdfc", "10", "", "icici", ""]
+    shell = open_shell(is_interactive=True, answers=answers)
+    assert shell.run("1", "2") == 0
+    errors = capsys.readouterr().err
+    for printed in ("'Alice!' is not a user", "'bob' is not an account", "'' is not a bank"):
+        assert printed in errors
+    assert len(shell.gateway.views) == 1
+
+
+def test_in_a_script_an_invalid_menu_answer_ends_the_command(open_shell):
+    shell = open_shell(answers=["alice", "bob", "bob@HDFC"])
+    assert shell.run("1", "2") == 2
+    assert shell.gateway.sent == []
+
+
+def test_a_piped_line_that_is_not_text_is_a_mistake(shell, monkeypatch):
+    lines = io.BytesIO(b'login alice\npay bob@HDFC 1 from ICICI memo "\xff"\n')
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(lines, encoding="utf-8"))
+    shell.interpreter.run_lines(_read_stdin(), keep_going=True)
+    assert (shell.interpreter.exit_code, shell.gateway.sent) == (2, [])
+
+
+def test_a_password_typed_after_a_command_is_not_saved_in_the_history(open_shell, tmp_path):
+    shell = open_shell(is_interactive=True)
+    history = tmp_path / "state" / "shell_history"
+    with create_pipe_input() as typed, create_app_session(input=typed, output=DummyOutput()):
+        typed.send_text("login alice alice123\ralice123\rpassword alice123\rlogin alice\rquit\r")
+        run_repl(shell.interpreter, shell.session, history)
+    kept = [line for line in history.read_text().splitlines() if line.startswith("+")]
+    assert kept == ["+login alice", "+quit"]
+    assert history.stat().st_mode & 0o077 == 0
+
+
+def test_pasted_lines_run_one_by_one(open_shell, tmp_path, capsys):
+    shell = open_shell(is_interactive=True)
+    with create_pipe_input() as typed, create_app_session(input=typed, output=DummyOutput()):
+        typed.send_text(f"\x1b[200~login alice\n{PAY}\nnonsense\n{PAY} memo 2\n\x1b[201~\rquit\r")
+        run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
+    assert capsys.readouterr().out.count("Paid ₹1.00 to bob@HDFC") == 2
+
+
+def test_ctrl_d_leaves_the_prompt_and_ctrl_c_does_not(open_shell, tmp_path, capsys):
+    shell = open_shell()
+    with create_pipe_input() as typed, create_app_session(input=typed, output=DummyOutput()):
+        typed.send_text("\x03help\n\x04")
+        run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
+    assert "history [-n COUNT]" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("key", ["\x03", "\x04"], ids=["ctrl-c", "ctrl-d"])
+def test_ctrl_c_and_ctrl_d_at_a_question_lead_back_to_the_prompt(open_shell, tmp_path, capsys, key):
+    shell = open_shell(is_interactive=True)
+    shell.interpreter._prompt = prompt_user
+    with create_pipe_input() as typed, create_app_session(input=typed, output=DummyOutput()):
+        typed.send_text(f"login alice\r2\rbpb@HDFC\x1b[D\x1b[D\x1b[D\x1b[D\x1b[D\x1b[D\x7fo\r{key}help\r\x04")
+        run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
+    shown = capsys.readouterr()
+    assert "history [-n COUNT]" in shown.out
+    assert (shown.err, shell.gateway.sent) == ("", [])
+
+
+def test_ctrl_c_at_the_password_prompt_of_a_payment_leaves_it_queued(open_shell, tmp_path, capsys, monkeypatch):
+    shell = open_shell(is_interactive=True, passwords=Passwords("alice123", "alice", _prompt_password))
+    shell.run("login alice")
+    shell.session._passwords.invalidate()
+    shell.gateway.expire()
+
+    def press_ctrl_c(*_, **__):
+        raise click.Abort
+
+    monkeypatch.setattr(click, "prompt", press_ctrl_c)
+    with create_pipe_input() as typed, create_app_session(input=typed, output=DummyOutput()):
+        typed.send_text(f"{PAY}\nhelp\n\x04")
+        run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
+    shown = capsys.readouterr()
+    [item] = shell.session.pending.items
+    assert f"The payment is saved as {item.request.payment_id}" in shown.err
+    assert "1 queued and sent after you log in: login alice." in shown.out
+    _, _, after = shown.out.partition("history [-n COUNT]")
+    assert "are sent when alice logs in again" in after
+    assert item.request.payment_id in after
+
+
+def test_a_failed_outbox_send_says_why_and_has_its_own_exit_code(shell, capsys):
+    shell.gateway.is_down = True
+    assert shell.run("login alice", PAY, PAY, keep_going=True) == 4
+    assert shell.interpreter.run_line("outbox ls") == 0
+    assert shell.run("outbox send") == 4
+    assert "2 still waiting, to be sent in this order: the gateway is unavailable" in capsys.readouterr().err
