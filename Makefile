@@ -79,7 +79,7 @@ matrix: setup ## crash at every crash point under load, and check the result; SE
 	$(PY) -m orchestrator chaos matrix --every-bank --seed $(or $(SEED),0)
 
 login-timing: setup ## test whether response times reveal who has an account; SAMPLES=n of each
-	$(PY) -m tests.integration.security.login_timing --samples $(or $(SAMPLES),500)
+	$(PY) -m tests.benchmarks.login_timing --samples $(or $(SAMPLES),500)
 
 fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at most, SEED=n, TARGETS="Pay users"
 	$(PY) -m tests.integration.fuzz --for $(or $(FOR),60s) --seed $(or $(SEED),0) \

@@ -114,25 +114,15 @@ class Peer:
     identity: Identity | None
     """None if ``uri`` does not name a member of a cluster."""
     thumbprint: str
-    """Empty if there is no certificate."""
+    """Empty if there is no certificate.
+
+    Apply limits by identity instead: a client keeps its old certificates after a renewal, and can derive a second
+    thumbprint from each, because an ECDSA signature (r, s) is equally valid as (r, -s).
+    """
     valid_from: float
     """Unix time, like ``valid_until``."""
     valid_until: float = math.inf
     certificate_pem: bytes = b""
-
-    @property
-    def kind(self) -> PeerKind | None:
-        """The kind of ``identity``, if there is one."""
-        return self.identity.kind if self.identity is not None else None
-
-    @property
-    def holder(self) -> str:
-        """The key for limits: the identity, not the thumbprint.
-
-        A client keeps its old certificates after a renewal. It can also derive a second thumbprint from each,
-        because an ECDSA signature (r, s) is equally valid as (r, -s).
-        """
-        return self.uri or self.thumbprint
 
     def is_revoked(self, revoked: RevocationList) -> bool:
         """Return whether the certificate is on the revocation list."""

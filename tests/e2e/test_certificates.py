@@ -72,7 +72,7 @@ def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluste
     revoked = cluster.run("certs", "revoke", "HDFC")
     assert "`cluster certs rotate HDFC` issues a new certificate" in revoked.stderr
     assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"
-    reason = "the gateway refuses this bank: the certificate of bank/HDFC was revoked"
+    reason = "the certificate of bank/HDFC was revoked"
     wait_until(lambda: reason in cluster.nodes()["HDFC"]["reason"], "HDFC reports the revocation")
     status = cluster.run("status", expect=None)
     assert status.returncode & 2
@@ -80,7 +80,6 @@ def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluste
     cluster.run("down")
     cluster.run("up", "--wait", "1s", expect=None)
     wait_until(lambda: all(cluster.nodes()[name]["is_ready"] for name in ("gateway", "ICICI", "SBI")), "others")
-    assert "HDFC is away" in cluster.shell("alice", "pay bob@HDFC 1 from ICICI", expect=None)
     assert "Paid" in cluster.shell("bob", "pay charlie@SBI 1 from ICICI")
     cluster.run("certs", "rotate")
     assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"

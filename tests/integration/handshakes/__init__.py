@@ -1,6 +1,5 @@
-"""A storm of TLS handshakes at a server whose certificate is replaced again and again.
+"""A stress test of TLS handshakes with a server whose certificate is replaced repeatedly.
 
-The server is its own process, as a node is, so a crash of gRPC's core is visible as such. Each
-handshake is made by the standard library's TLS with a client certificate, and counts only once the
-server's HTTP/2 preface arrives: then the server has accepted the client.
+The server runs in its own process, so that a crash in gRPC's core shows as an exit code. A handshake counts only
+once the server's HTTP/2 preface arrives, which proves that it accepted the client certificate.
 """

@@ -1,32 +1,34 @@
-"""A long storm for the terminal: ``python -m tests.integration.handshakes --handshakes 100000``."""
+"""The long stress test: ``make handshakes``."""
 
-import argparse
 import sys
 import tempfile
 import time
 from pathlib import Path
 
-from tests.integration.handshakes.storm import run_storm
+import click
+
+from tests.integration.handshakes.stress import run_stress
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.integration.handshakes", description=__doc__)
-    parser.add_argument("--handshakes", type=int, default=100_000)
-    parser.add_argument("--every", type=float, default=0.05, help="seconds between two replacements")
-    flags = parser.parse_args()
-    began = time.monotonic()
+@click.command()
+@click.option("--handshakes", default=100_000, show_default=True)
+@click.option("--every", default=0.05, show_default=True, help="Seconds between two replacements.")
+def main(handshakes: int, every: float) -> None:
+    """Make TLS handshakes while the server's certificate is replaced."""
+    started = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
-        storm = run_storm(Path(folder), handshakes=flags.handshakes, replaced_every_s=flags.every)
-    print(
-        f"{storm.handshakes} handshakes in {time.monotonic() - began:.0f} s, {storm.replacements} replacements,"
-        f" {len(storm.served)} certificates seen, {len(storm.failures)} failures"
+        result = run_stress(Path(folder), handshakes=handshakes, replace_every_s=every)
+    click.echo(
+        f"{result.handshakes} handshakes in {time.monotonic() - started:.0f} s,"
+        f" {result.replacements} replacements, {len(result.served)} certificates seen,"
+        f" {len(result.failures)} failures"
     )
-    for failure in storm.failures[:5]:
-        print(f"  {failure}")
-    if storm.exit_code is not None:
-        print(f"the server ended with {storm.exit_code}")
-    return 1 if storm.failures or storm.exit_code is not None else 0
+    for failure in result.failures[:5]:
+        click.echo(f"  {failure}")
+    if result.exit_code is not None:
+        click.echo(f"the server exited with {result.exit_code}")
+    sys.exit(1 if result.failures or result.exit_code is not None else 0)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

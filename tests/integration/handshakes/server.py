@@ -1,4 +1,4 @@
-"""The server of a storm: ``python -m tests.integration.handshakes.server CA CERTIFICATE KEY``; prints its port."""
+"""The server under test: ``python -m tests.integration.handshakes.server CA CERTIFICATE KEY``; prints its port."""
 
 import asyncio
 import sys
@@ -10,7 +10,7 @@ from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
 
-_LOOK_EVERY_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
 async def serve(files: TlsFiles) -> None:
@@ -20,7 +20,7 @@ async def serve(files: TlsFiles) -> None:
     print(server.port, flush=True)
     while True:
         # Far more often than a node does, so that no replacement is missed.
-        await asyncio.sleep(_LOOK_EVERY_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
         server.watch.poll()
 
 

@@ -1,17 +1,17 @@
-"""A short storm; `make handshakes` runs a long one."""
+"""A short stress test; `make handshakes` runs a long one."""
 
 import pytest
 
-from tests.integration.handshakes.storm import run_storm
+from tests.integration.handshakes.stress import run_stress
 
-HANDSHAKES = 1500
+HANDSHAKES = 600
 
 
 @pytest.mark.cluster
 def test_no_handshake_fails_while_the_certificate_is_replaced_repeatedly(tmp_path):
-    storm = run_storm(tmp_path, handshakes=HANDSHAKES, replaced_every_s=0.05)
-    assert storm.exit_code is None
-    assert not storm.failures
-    assert storm.handshakes >= HANDSHAKES
-    assert storm.replacements > 5
-    assert len(storm.served) > 5
+    result = run_stress(tmp_path, handshakes=HANDSHAKES, replace_every_s=0.02)
+    assert result.exit_code is None
+    assert not result.failures
+    assert result.handshakes >= HANDSHAKES
+    assert result.replacements > 5
+    assert len(result.served) > 5

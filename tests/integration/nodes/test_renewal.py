@@ -12,7 +12,7 @@ from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from tests.integration.handshakes.storm import shake_hands
+from tests.integration.handshakes.stress import handshake
 from tests.support.authority import Authority, swap_in
 from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, RunningNodes, read_lines
@@ -27,11 +27,11 @@ PER_CHANNEL = 25
 
 def customers_of(nodes: RunningNodes, channels: Counter[str] | None = None) -> Load:
     """Return customers who open a new channel every few payments; ``channels`` counts them by user."""
-    begun: Counter[str] = Counter() if channels is None else channels
+    opened: Counter[str] = Counter() if channels is None else channels
 
     def pay_on_a_new_channel(route: tuple[str, str, str], load: Load) -> None:
         user, payer, payee = route
-        begun[user] += 1
+        opened[user] += 1
         with nodes.client(user) as caller:
             for _ in range(PER_CHANNEL):
                 paid = caller.pay(payee, 1, payer=payer)
@@ -42,12 +42,12 @@ def customers_of(nodes: RunningNodes, channels: Counter[str] | None = None) -> L
 
 
 def served_serial(nodes: RunningNodes, name: str) -> str:
-    """Shake hands with a node, and return the serial of the certificate that it presents."""
+    """Return the serial of the certificate that a node presents in a handshake."""
     files = nodes.operator_files
     context = ssl.create_default_context(cafile=str(files.ca))
     context.load_cert_chain(files.certificate, files.key)
     context.set_alpn_protocols(["h2"])
-    return shake_hands(context, int(nodes.addresses[name].rpartition(":")[2]))
+    return handshake(context, int(nodes.addresses[name].rpartition(":")[2]))
 
 
 def uses(nodes: RunningNodes, name: str, serial: str) -> bool:
@@ -70,11 +70,11 @@ def replace(nodes: RunningNodes, name: str, authority: Authority) -> str:
     authority.replace_leaf(identity, files)
     serial = load_tls(files, kind=kind).serial
     wait_until(lambda: uses(nodes, name, serial), f"{name} uses its new certificate")
-    wait_until(lambda: served_serial(nodes, name) == serial, f"{name} shows its new certificate")
+    wait_until(lambda: served_serial(nodes, name) == serial, f"{name} presents its new certificate")
     return serial
 
 
-def lines(nodes: RunningNodes, name: str, event: str) -> list[dict]:
+def log_events(nodes: RunningNodes, name: str, event: str) -> list[dict]:
     return [line for line in read_lines(nodes.folder / f"{name}.log") if line["event"] == event]
 
 
@@ -84,19 +84,19 @@ def test_every_certificate_is_replaced_twice_under_load_and_no_payment_fails(nod
             for name in NODES:
                 serial = replace(nodes, name, nodes.authority)
                 load.pay_more(10)
-                assert lines(nodes, name, "certificate_served")[-1]["serial"] == serial
+                assert log_events(nodes, name, "certificate_served")[-1]["serial"] == serial
     assert not load.failures
     assert load.rounds > len(ROUTES)
-    assert not lines(nodes, "gateway", "bank_away")
+    assert not log_events(nodes, "gateway", "bank_unavailable")
     # Each bank connects once at the start, and again for each replacement at the gateway.
-    assert len(lines(nodes, "gateway", "bank_connected")) == len(BANKS) * 3
+    assert len(log_events(nodes, "gateway", "bank_connected")) == len(BANKS) * 3
 
 
 def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trusted(nodes, tmp_path):
     old, new = nodes.authority, Authority(tmp_path / "new")
     old_pem = old.ca.read_bytes()
     both = tuple(authority.serial for authority in (old, new))
-    stale = Authority.leaf(old, old.identity(PeerKind.OPERATOR), file_name="stale")
+    stale = old.leaf(old.identity(PeerKind.OPERATOR), file_name="stale")
     credentials = grpc.ssl_channel_credentials(
         *(each.read_bytes() for each in (old.ca, stale.key, stale.certificate))
     )
@@ -121,20 +121,20 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
         for name in NODES:
             wait_until(lambda name=name: trusts(nodes, name, (new.serial,)), f"{name} trusts the new one alone")
         load.pay_more(3 * PER_CHANNEL)
-        with pytest.raises(grpc.RpcError) as cut_off:
+        with pytest.raises(grpc.RpcError) as disconnected:
             list(watch)
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             operator_pb2_grpc.NodeServiceStub(live).GetStatus(operator_pb2.GetStatusRequest(), timeout=5)
-        assert cut_off.value.code() is refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+        assert disconnected.value.code() is rejected.value.code() is grpc.StatusCode.PERMISSION_DENIED
     assert not load.failures
-    assert not lines(nodes, "gateway", "bank_away")
+    assert not log_events(nodes, "gateway", "bank_unavailable")
     credentials = grpc.ssl_channel_credentials(
         new.ca.read_bytes(), stale.key.read_bytes(), stale.certificate.read_bytes()
     )
     with grpc.secure_channel(nodes.addresses["gateway"], credentials) as channel:
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             payment_pb2_grpc.PaymentServiceStub(channel).Login(pb.LoginRequest(user="alice"), timeout=5)
-        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert rejected.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 def test_unusable_files_change_nothing_and_are_reported_in_the_status(nodes):

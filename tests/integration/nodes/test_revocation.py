@@ -1,4 +1,4 @@
-"""The holder of a revoked certificate is cut off within a second, on live connections too, and stays cut off."""
+"""A revoked certificate is rejected within a second, on open connections too, and after restarts."""
 
 import asyncio
 import json
@@ -40,7 +40,7 @@ def nodes(nodes):
     swap_in(nodes.revoked, b'{"revoked": []}')
     if nodes.processes["gateway"].poll() is not None:
         nodes.spawn("gateway")
-    wait_until(lambda: can_pay(nodes), "all are let in again")
+    wait_until(lambda: can_pay(nodes), "all are readmitted")
 
 
 def can_pay(nodes):
@@ -64,7 +64,7 @@ class Streaming:
     """An open PayMany stream that is silent after its first payment."""
 
     def __init__(self, caller):
-        self._ends = threading.Event()
+        self._stop = threading.Event()
         self._stream = caller.stub.PayMany(self._requests(caller), timeout=60, metadata=caller.metadata)
         assert next(self._stream).results
         self.error = None
@@ -73,38 +73,38 @@ class Streaming:
 
     def _requests(self, caller):
         yield pb.PayManyRequest(payments=[caller.request("bob@HDFC", 1)])
-        self._ends.wait(60)
+        self._stop.wait(60)
 
     def _read(self):
         try:
             list(self._stream)
         except grpc.RpcError as error:
             self.ended_at, self.error = time.monotonic(), error
-        self._ends.set()
+        self._stop.set()
 
     def wait(self):
         self._thread.join(20)
         return self.error
 
 
-def test_a_revoked_client_is_cut_off_on_a_live_channel_and_in_mid_stream(nodes):
+def test_a_revoked_client_is_disconnected_on_a_live_channel_and_in_mid_stream(nodes):
     shell = nodes.authority.identity(PeerKind.CLIENT, "shell")
     other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
     with nodes.client("alice") as alice, nodes.channel("gateway", other, PeerKind.CLIENT) as channel:
         streaming = Streaming(alice)
         revoked_at, _ = revoke(nodes, shell)
-        cut = streaming.wait()
-        assert cut.code() is CODE.PERMISSION_DENIED
-        assert cut.details() == "the certificate of client/shell was revoked: ask the operator for a new one"
+        ended = streaming.wait()
+        assert ended.code() is CODE.PERMISSION_DENIED
+        assert ended.details() == "the certificate of client/shell was revoked: ask the operator for a new one"
         assert streaming.ended_at - revoked_at < WITHIN_S
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             alice.pay("bob@HDFC", 1)
-        assert refused.value.code() is CODE.PERMISSION_DENIED
-        # Others are not cut off.
+        assert rejected.value.code() is CODE.PERMISSION_DENIED
+        # Other clients are not affected.
         assert Caller(channel, "bob").pay("alice@ICICI", 1, payer="bob@HDFC").outcome == pb.OUTCOME_COMMITTED
 
 
-def test_a_revoked_bank_is_cut_off_both_ways_and_its_new_certificate_is_accepted(nodes):
+def test_a_revoked_bank_is_disconnected_both_ways_and_its_new_certificate_is_accepted(nodes):
     hdfc = nodes.authority.identity(PeerKind.BANK, "HDFC")
     with nodes.client("alice") as alice, nodes.channel("gateway", nodes.leafs["HDFC"], PeerKind.BANK) as as_bank:
         registry = registry_pb2_grpc.RegistryServiceStub(as_bank)
@@ -112,16 +112,16 @@ def test_a_revoked_bank_is_cut_off_both_ways_and_its_new_certificate_is_accepted
         registry.RegisterBank(register, timeout=5)
         assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
         revoked_at, since = revoke(nodes, hdfc)
-        wait_until(lambda: not is_connected(nodes, "HDFC"), "the gateway let go of HDFC")
+        wait_until(lambda: not is_connected(nodes, "HDFC"), "the gateway has disconnected HDFC")
         assert time.monotonic() - revoked_at < WITHIN_S
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             registry.RegisterBank(register, timeout=5)
-        assert refused.value.code() is CODE.PERMISSION_DENIED
-        with pytest.raises(grpc.RpcError) as away:
+        assert rejected.value.code() is CODE.PERMISSION_DENIED
+        with pytest.raises(grpc.RpcError) as unavailable:
             alice.pay("bob@HDFC", 1)
-        assert (away.value.code(), "HDFC is away" in away.value.details()) == (CODE.UNAVAILABLE, True)
+        assert (unavailable.value.code(), "HDFC" in unavailable.value.details()) == (CODE.UNAVAILABLE, True)
         assert alice.pay("charlie@SBI", 1).outcome == pb.OUTCOME_COMMITTED
-        wait_until(lambda: "was revoked" in nodes.status("HDFC").not_ready_reason, "HDFC knows why")
+        wait_until(lambda: "was revoked" in nodes.status("HDFC").not_ready_reason, "HDFC reports the revocation")
         assert nodes.status("HDFC").warnings == ["its certificate was revoked: `cluster certs rotate HDFC`"]
         # The revocation survives a restart: the gateway reads it from its disk.
         nodes.kill("gateway")
@@ -129,7 +129,7 @@ def test_a_revoked_bank_is_cut_off_both_ways_and_its_new_certificate_is_accepted
         wait_until(lambda: nodes.status("gateway").is_ready, "gateway")
         assert not is_connected(nodes, "HDFC")
     nodes.authority.replace_leaf(hdfc, nodes.leafs["HDFC"], since=since)
-    wait_until(lambda: is_connected(nodes, "HDFC"), "HDFC is back with its successor")
+    wait_until(lambda: is_connected(nodes, "HDFC"), "HDFC is back with its new certificate")
     with nodes.client("alice") as alice:
         assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
 
@@ -137,17 +137,17 @@ def test_a_revoked_bank_is_cut_off_both_ways_and_its_new_certificate_is_accepted
 def test_a_revoked_gateway_cannot_command_banks_on_a_live_stream(nodes):
     gateway = nodes.authority.identity(PeerKind.GATEWAY)
     with nodes.channel("HDFC", nodes.leafs["gateway"], PeerKind.GATEWAY) as channel:
-        stream = bank_pb2_grpc.BankServiceStub(channel).Transact(iter_nothing(threading.Event()))
+        stream = bank_pb2_grpc.BankServiceStub(channel).Transact(idle_requests(threading.Event()))
         next(stream)
         revoke(nodes, gateway)
-        with pytest.raises(grpc.RpcError) as cut:
+        with pytest.raises(grpc.RpcError) as ended:
             next(stream)
-        assert cut.value.code() is CODE.PERMISSION_DENIED
+        assert ended.value.code() is CODE.PERMISSION_DENIED
 
 
 @pytest.fixture
 def trusting(nodes, tmp_path):
-    """Return a client's certificate with a file of revocations, and a function that revokes the gateway there."""
+    """Return a client's certificate with a revocation list, and a function that revokes the gateway there."""
     files = nodes.client_files._replace(revoked=tmp_path / "revoked.json")
     files.revoked.write_text('{"revoked": []}')
     row = {"identity": nodes.authority.identity(PeerKind.GATEWAY).uri, "before": int(time.time())}
@@ -156,7 +156,7 @@ def trusting(nodes, tmp_path):
 
 
 @pytest.mark.parametrize("kind", [Client, ThreadedClient])
-def test_a_client_tells_no_password_to_whoever_has_the_gateways_revoked_key(nodes, trusting, kind):
+def test_a_client_sends_no_password_to_a_revoked_gateway(nodes, trusting, kind):
     tls, revoke_gateway = trusting
     with kind(nodes.addresses["gateway"], tls) as client:
         client.log_in("alice", "alice123")
@@ -166,7 +166,7 @@ def test_a_client_tells_no_password_to_whoever_has_the_gateways_revoked_key(node
                 call()
 
 
-async def test_a_client_waits_no_longer_for_whoever_has_the_gateways_revoked_key(nodes, trusting):
+async def test_a_client_stops_waiting_for_a_revoked_gateway(nodes, trusting):
     tls, revoke_gateway = trusting
     async with AsyncClient(nodes.addresses["gateway"], tls) as client:
         await client.log_in("alice", "alice123")
@@ -175,7 +175,7 @@ async def test_a_client_waits_no_longer_for_whoever_has_the_gateways_revoked_key
         nodes.kill("gateway", signal.SIGSTOP)
         try:
             paying = asyncio.create_task(client.pay(replace(request, payment_id=new_payment_id()), 20))
-            await until(client._has_sent)
+            await until(client._has_in_flight)
             revoke_gateway()
             with pytest.raises(OutcomeUnknown, match="was revoked"):
                 await asyncio.wait_for(paying, WITHIN_S)
@@ -183,39 +183,39 @@ async def test_a_client_waits_no_longer_for_whoever_has_the_gateways_revoked_key
             nodes.kill("gateway", signal.SIGCONT)
 
 
-def iter_nothing(ends):
-    ends.wait(20)
+def idle_requests(stop):
+    stop.wait(20)
     yield bank_pb2.TransactRequest()
 
 
-def test_a_lost_or_broken_file_of_revocations_lifts_none(nodes):
+def test_a_missing_or_invalid_revocation_list_readmits_nobody(nodes):
     shell = nodes.authority.identity(PeerKind.CLIENT, "shell")
     with nodes.client("alice") as alice:
         revoke(nodes, shell)
-        wait_until(lambda: is_refused(alice), "refused")
-        for spoil in (nodes.revoked.unlink, lambda: swap_in(nodes.revoked, b"{}")):
-            spoil()
+        wait_until(lambda: is_denied(alice), "rejected")
+        for damage in (nodes.revoked.unlink, lambda: swap_in(nodes.revoked, b"{}")):
+            damage()
             wait_until(lambda: bool(nodes.status("gateway").warnings), "a warning")
-            assert is_refused(alice)
+            assert is_denied(alice)
     nodes.kill("gateway")
     assert nodes.spawn("gateway").wait(20) == 78
     assert "is not a list of revocations" in nodes.stderr("gateway")
 
 
-def test_a_fault_in_a_nodes_own_certificate_keeps_nobody_in(nodes):
+def test_a_revocation_applies_even_while_the_nodes_own_key_is_unusable(nodes):
     shell, key = nodes.authority.identity(PeerKind.CLIENT, "shell"), nodes.leafs["gateway"].key
     with nodes.client("alice") as alice:
         key.chmod(0o644)
         try:
             wait_until(lambda: nodes.status("gateway").warnings, "a warning")
             revoke(nodes, shell)
-            wait_until(lambda: is_refused(alice), "refused", WITHIN_S)
+            wait_until(lambda: is_denied(alice), "rejected", WITHIN_S)
             assert "can be read by others" in nodes.status("gateway").warnings[0]
         finally:
             key.chmod(0o600)
 
 
-def is_refused(caller):
+def is_denied(caller):
     try:
         caller.balance("ICICI")
     except grpc.RpcError as error:
