@@ -4,14 +4,21 @@ The rules assume valid names, 16-byte payment ids and positive amounts. Text is 
 and never sanitized, so rejected text is never stored.
 """
 
-import re
 import unicodedata
 from binascii import unhexlify
 from collections.abc import Iterable, Sequence
 from operator import eq
 
 from interbank.money import AMOUNT_MAX, EXPONENTS, PAYMENT_MAX
-from interbank.names import BANK_NAME_RULE, USER_NAME_RULE, is_bank_name, is_user_name, split_account
+from interbank.names import (
+    BANK_NAME_RULE,
+    PAYMENT_ID_RULE,
+    USER_NAME_RULE,
+    is_bank_name,
+    is_payment_id,
+    is_user_name,
+    split_account,
+)
 from interbank.sanitize import JOINERS
 from nodes.core.models import PAYMENT_ID_BYTES, DecisionMessage, Payment, Prepare, TransactionKey, make
 
@@ -31,9 +38,6 @@ FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
 _CONTROL_CATEGORIES = frozenset({"Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp"})
-_UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-_NIL_UUID = "00000000-0000-0000-0000-000000000000"
-_PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
 
 _CACHED_USERS_MAX = 100_000
 _valid_users: set[str] = set()
@@ -69,8 +73,7 @@ def parse_payment(
         payer != payee
         and 0 < amount_minor <= PAYMENT_MAX
         and currency in EXPONENTS
-        and _UUID.fullmatch(payment_id) is not None
-        and payment_id != _NIL_UUID
+        and is_payment_id(payment_id)
         and not (memo and _check_memo(memo))
     )
     if payer is None or payee is None or not is_valid:
@@ -81,8 +84,8 @@ def parse_payment(
 
 def parse_payment_id(text: str) -> bytes:
     """Return the 16 bytes of a payment id. Raises `ValidationError`."""
-    if not _is_payment_id(text):
-        raise ValidationError([("payment_id", _PAYMENT_ID_RULE)])
+    if not is_payment_id(text):
+        raise ValidationError([("payment_id", PAYMENT_ID_RULE)])
     return unhexlify(text.replace("-", ""))
 
 
@@ -92,16 +95,12 @@ def format_payment_id(payment_id: bytes) -> str:
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
-def _is_payment_id(text: str) -> bool:
-    return _UUID.fullmatch(text) is not None and text != _NIL_UUID
-
-
 def _check_payment(
     payment_id: str, accounts: tuple[str, str], amount_minor: int, currency: str, memo: str
 ) -> list[FieldViolation]:
     violations: list[FieldViolation] = []
-    if not _is_payment_id(payment_id):
-        violations.append(("payment_id", _PAYMENT_ID_RULE))
+    if not is_payment_id(payment_id):
+        violations.append(("payment_id", PAYMENT_ID_RULE))
     for field, account in zip(("payer_account", "payee_account"), accounts, strict=True):
         if split_account(account) is None:
             violations.append((field, "must be an account written user@BANK, such as bob@HDFC"))

@@ -37,7 +37,7 @@ from tests.support.watching import until, wait_until
 pytestmark = pytest.mark.cluster
 
 
-def dialled(nodes, kind=AsyncClient):
+def connect(nodes, kind=AsyncClient):
     return kind(nodes.addresses["gateway"], load_tls(nodes.client_files, kind=PeerKind.CLIENT))
 
 
@@ -46,7 +46,7 @@ def request(amount_minor=1, payee="bob@HDFC", payer="alice@ICICI", **fields) -> 
 
 
 USED = request(5)
-REFUSED = [
+REJECTED = [
     request(-1),
     request(payer="charlie@SBI"),
     request(payee="bob@NOWHERE"),
@@ -58,18 +58,18 @@ REFUSED = [
 
 
 async def test_each_payment_is_answered_as_if_it_had_a_call_of_its_own(nodes):
-    with dialled(nodes, Client) as alone:
+    with connect(nodes, Client) as alone:
         alone.log_in("alice", "alice123")
         alone.pay(USED)
-        expected = [told(alone, payment) for payment in REFUSED]
-    async with dialled(nodes) as client:
+        expected = [try_pay(alone, payment) for payment in REJECTED]
+    async with connect(nodes) as client:
         await client.log_in("alice", "alice123")
-        answers = await asyncio.gather(*map(client.pay, [*REFUSED, request()]), return_exceptions=True)
+        answers = await asyncio.gather(*map(client.pay, [*REJECTED, request()]), return_exceptions=True)
     assert [describe(answer) for answer in answers[:-1]] == expected
     assert answers[-1].outcome == "committed"
 
 
-def told(client, payment):
+def try_pay(client, payment):
     try:
         return describe(client.pay(payment))
     except ClientError as error:
@@ -82,10 +82,10 @@ def describe(answer):
     return answer.outcome, answer.reason
 
 
-async def test_logins_that_keep_ending_under_load_lose_no_payment_and_repeat_none(nodes):
+async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat_none(nodes):
     """Each login here lives for a second or two, while 40 callers make one payment after another."""
     key = load_pem_private_key(nodes.token_key.read_bytes(), password=None)
-    async with dialled(nodes) as client:
+    async with connect(nodes) as client:
         renew, logins = client._authenticate, []
 
         async def renew_for_a_moment():
@@ -125,8 +125,8 @@ async def test_logins_that_keep_ending_under_load_lose_no_payment_and_repeat_non
     assert len(set(logins)) == len(logins), "a login was renewed that had not ended"
 
 
-async def test_a_client_without_room_for_a_stream_knows_that_nothing_was_begun(nodes):
-    async with dialled(nodes) as client, dialled(nodes) as late:
+async def test_a_client_over_the_stream_limit_knows_that_nothing_was_started(nodes):
+    async with connect(nodes) as client, connect(nodes) as late:
         for each in (client, late):
             await each.log_in("alice", "alice123")
         streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(64)]
@@ -153,7 +153,7 @@ async def test_a_gateway_that_stops_under_load_leaves_no_payment_unknown_or_in_d
             except ClientError as error:
                 return error
 
-    async with dialled(nodes) as client:
+    async with connect(nodes) as client:
         await client.log_in("alice", "alice123")
         shoppers = [asyncio.create_task(shop()) for _ in range(20)]
         await until(lambda: len(paid) > len(shoppers))
@@ -173,7 +173,7 @@ async def test_an_idle_client_soon_gives_its_stream_back_and_pays_on_another(nod
         lines = read_lines(nodes.folder / "gateway.log")
         return sum(line["event"] == "stream_closed" and line["code"] == "OK" for line in lines)
 
-    async with dialled(nodes) as client:
+    async with connect(nodes) as client:
         await client.log_in("alice", "alice123")
         for _ in range(3):
             ended = count_ended()
@@ -186,13 +186,13 @@ async def test_all_kinds_of_client_show_the_same(nodes):
         return client.payment(paid.payment_id), client.payments(1), client.balances("ICICI")
 
     paid = request()
-    with dialled(nodes, Client) as alone, dialled(nodes, ThreadedClient) as shared:
+    with connect(nodes, Client) as alone, connect(nodes, ThreadedClient) as shared:
         for client in (alone, shared):
             client.log_in("alice", "alice123")
         alone.pay(paid)
         shown = look(alone)
         assert look(shared) == shown
-    async with dialled(nodes) as client:
+    async with connect(nodes) as client:
         await client.log_in("alice", "alice123")
         assert tuple(await asyncio.gather(*look(client))) == shown
     assert shown[0] == shown[1].payments[0]
@@ -200,23 +200,23 @@ async def test_all_kinds_of_client_show_the_same(nodes):
 
 async def test_a_payee_can_tell_the_agreed_payment_from_anothers_under_the_same_id(nodes):
     agreed = replace(request(500), payer_account="charlie@SBI")
-    async with dialled(nodes) as shop:
+    async with connect(nodes) as shop:
         await shop.log_in("bob", "bob123")
         for paid, is_it in ((replace(agreed, payer_account="alice@HDFC", amount_minor=1), False), (agreed, True)):
             user = paid.payer_account.partition("@")[0]
-            with dialled(nodes, Client) as payer:
+            with connect(nodes, Client) as payer:
                 payer.log_in(user, f"{user}123")
                 payer.pay(paid)
             assert (await shop.payment(agreed.payment_id, payer=user)).fulfills(agreed) == is_it
 
 
-async def test_an_ended_login_is_renewed_once_for_all_callers(nodes):
-    with dialled(nodes, Client) as alone:
+async def test_an_ended_session_is_renewed_once_for_all_callers(nodes):
+    with connect(nodes, Client) as alone:
         alone.log_in("charlie", "charlie123")
         before = len(alone.sessions())
-        async with dialled(nodes) as client:
+        async with connect(nodes) as client:
             await client.log_in("charlie", "charlie123")
-            other = dialled(nodes)
+            other = connect(nodes)
             other._metadata = client._metadata
             await other.log_out()
             await other.close()
@@ -226,12 +226,12 @@ async def test_an_ended_login_is_renewed_once_for_all_callers(nodes):
 
 @pytest.mark.parametrize("keeps_client", [True, False])
 def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(nodes, caplog, keeps_client):
-    kept = dialled(nodes)
+    kept = connect(nodes)
 
     async def pay():
         if keeps_client:
             return await kept.pay(request())
-        async with dialled(nodes) as client:
+        async with connect(nodes) as client:
             await client.log_in("alice", "alice123")
             return await client.pay(request())
 
@@ -241,7 +241,7 @@ def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(nodes
 
 
 def test_threads_share_one_stream(nodes):
-    with dialled(nodes, ThreadedClient) as client, ThreadPoolExecutor(8) as threads:
+    with connect(nodes, ThreadedClient) as client, ThreadPoolExecutor(8) as threads:
         client.log_in("alice", "alice123")
         results = list(threads.map(client.pay, [request() for _ in range(80)]))
         with pytest.raises(InvalidRequest):
@@ -249,10 +249,10 @@ def test_threads_share_one_stream(nodes):
     assert [result.outcome for result in results] == ["committed"] * 80
 
 
-def test_an_outbox_is_delivered_through_a_client_of_threads(nodes, tmp_path):
+def test_an_outbox_is_delivered_through_a_threaded_client(nodes, tmp_path):
     outbox = Outbox(tmp_path / "outbox.db")
     outbox.save("alice", request())
-    with dialled(nodes, ThreadedClient) as client:
+    with connect(nodes, ThreadedClient) as client:
         client.log_in("alice", "alice123")
         [ended] = OutboxSender(outbox, client, "alice").deliver_all(until=threading.Event())
     assert ended.state is OutboxState.COMMITTED
@@ -274,7 +274,7 @@ def is_connected(nodes):
 
 def test_a_closed_client_leaves_no_connection_whatever_became_of_its_calls(nodes, collected_never):
     async def shop():
-        async with dialled(nodes) as client:
+        async with connect(nodes) as client:
             await client.log_in("alice", "alice123")
             await client.pay(request())
             looking = asyncio.create_task(client.balances())
@@ -286,8 +286,8 @@ def test_a_closed_client_leaves_no_connection_whatever_became_of_its_calls(nodes
     wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)
 
 
-def test_a_closed_client_of_threads_leaves_no_connection_though_a_call_has_failed(nodes, collected_never):
-    with dialled(nodes, ThreadedClient) as client:
+def test_a_closed_threaded_client_leaves_no_connection_though_a_call_has_failed(nodes, collected_never):
+    with connect(nodes, ThreadedClient) as client:
         client.log_in("alice", "alice123")
         with pytest.raises(NotFound):
             client.payment(new_payment_id())

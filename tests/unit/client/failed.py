@@ -7,13 +7,13 @@ class Failed(grpc.RpcError):
     """The error that ends a call with a blocking stub."""
 
     def __init__(self, code, details="", metadata=()):
-        self._said = code, details, metadata
+        self._status = code, details, metadata
 
     def code(self):
-        return self._said[0]
+        return self._status[0]
 
     def details(self):
-        return self._said[1]
+        return self._status[1]
 
     def trailing_metadata(self):
-        return self._said[2]
+        return self._status[2]

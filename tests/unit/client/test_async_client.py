@@ -34,11 +34,11 @@ IDENTITY, FILES = Identity("test.local", PeerKind.CLIENT), SimpleNamespace(revok
 TLS = SimpleNamespace(identity=IDENTITY, files=FILES)
 
 
-def failure(code: grpc.StatusCode, said: str = "the gateway is gone") -> grpc.aio.AioRpcError:
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), said)
+def failure(code: grpc.StatusCode, message: str = "the gateway is gone") -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), message)
 
 
-REFUSED_HANDSHAKE = "failed to connect to all addresses; last error: SSL_ERROR_SSL"
+REJECTED_HANDSHAKE = "failed to connect to all addresses; last error: SSL_ERROR_SSL"
 
 
 class Stream:
@@ -66,10 +66,10 @@ class Stream:
             raise asyncio.InvalidStateError("the call has ended")
 
     async def read(self):
-        said = await self._responses.get()
-        if isinstance(said, Exception):
-            raise said
-        return said
+        message = await self._responses.get()
+        if isinstance(message, Exception):
+            raise message
+        return message
 
     def cancel(self):
         self.is_cancelled = True
@@ -84,8 +84,8 @@ class Stream:
     def end(self) -> None:
         self._responses.put_nowait(grpc.aio.EOF)
 
-    def disconnect(self, code=grpc.StatusCode.UNAVAILABLE, *said: str) -> None:
-        self._responses.put_nowait(failure(code, *said))
+    def disconnect(self, code=grpc.StatusCode.UNAVAILABLE, *message: str) -> None:
+        self._responses.put_nowait(failure(code, *message))
 
 
 class Gateway:
@@ -152,7 +152,7 @@ async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client
 
 
 @pytest.mark.parametrize("other", [{"amount_minor": 8}, {"amount_minor": 7, "payee": "eve@HDFC"}])
-async def test_a_late_answer_is_never_taken_for_that_of_another_payment(client, gateway, other):
+async def test_a_late_response_is_never_taken_for_that_of_another_payment(client, gateway, other):
     asked = request(7)
     with pytest.raises(OutcomeUnknown, match="did not respond in time"):
         await client.pay(asked, 0.01)
@@ -175,8 +175,8 @@ async def test_the_id_of_a_cancelled_caller_cannot_be_reused_while_its_payment_i
         await client.pay(request(8, payment_id=asked.payment_id), 0.05)
 
 
-async def test_an_id_counts_as_used_only_once_the_gateway_says_so(client, gateway):
-    """Callers told so while another payment was in flight under the id took a committed payment for refused."""
+async def test_an_id_counts_as_used_only_once_the_gateway_confirms_it(client, gateway):
+    """A local IdempotencyConflict would make a caller treat a payment that later commits as rejected."""
     asked = request(7)
     other = begin(client, replace(asked, amount_minor=8))
     stream = await has_sent(gateway, 8)
@@ -217,7 +217,7 @@ async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the
     assert (await waiting).outcome == "committed"
 
 
-async def test_a_payment_without_an_answer_at_the_end_of_its_stream_is_unknown(client, gateway):
+async def test_a_payment_without_a_response_at_the_end_of_its_stream_is_unknown(client, gateway):
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).end()
     with pytest.raises(OutcomeUnknown, match="the gateway ended the stream"):
@@ -238,7 +238,7 @@ async def test_a_payment_in_a_failed_write_is_unknown_and_not_sent_again(client,
     await later
 
 
-def test_a_client_whose_gateway_is_away_leaves_no_errors_to_the_next_event_loop(tmp_path, caplog):
+def test_a_client_whose_gateway_is_unavailable_leaves_no_errors_to_the_next_event_loop(tmp_path, caplog):
     tls = Authority(tmp_path).tls(PeerKind.CLIENT, "shell")
 
     async def pay():
@@ -276,7 +276,7 @@ async def test_a_client_with_nothing_to_pay_has_no_task(gateway):
     await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
 
-async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_begun(client, gateway):
+async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_started(client, gateway):
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.RESOURCE_EXHAUSTED)
     with pytest.raises(Overloaded):
@@ -341,32 +341,32 @@ async def test_a_cancelled_payment_is_not_sent_again_after_a_new_login_unless_re
     await again
 
 
-async def test_a_login_is_renewed_whenever_it_has_ended_but_only_once_for_each_payment(
+async def test_a_session_is_renewed_whenever_it_has_ended_but_only_once_for_each_payment(
     client, gateway, monkeypatch
 ):
     monkeypatch.setattr(async_client, "_IDLE_S", WITHIN_S)
 
-    async def refuse(amount, stream):
+    async def reject(amount, stream):
         await until(lambda: len(gateway.streams) > stream and [amount] in gateway.streams[stream].sent)
         gateway.streams[stream].disconnect(grpc.StatusCode.UNAUTHENTICATED)
 
     for amount in (1, 2):  # the second is sent on the stream that answered the first
         paying = begin(client, request(amount))
-        await refuse(amount, stream=amount - 1)
+        await reject(amount, stream=amount - 1)
         (await has_sent(gateway, amount, stream=amount)).answer()
         await paying
     refused = begin(client, request(3))
-    await refuse(3, stream=2)
-    await refuse(3, stream=3)
+    await reject(3, stream=2)
+    await reject(3, stream=3)
     with pytest.raises(Unauthenticated):
         await refused
     paying = begin(client, request(4))
-    await refuse(4, stream=4)
+    await reject(4, stream=4)
     (await has_sent(gateway, 4, stream=5)).answer()
     await paying
 
 
-async def test_a_login_renewed_for_a_cancelled_payment_is_used_for_the_next(client, gateway):
+async def test_a_session_renewed_for_a_cancelled_payment_is_used_for_the_next(client, gateway):
     cancelled = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     cancelled.cancel()
@@ -377,14 +377,14 @@ async def test_a_login_renewed_for_a_cancelled_payment_is_used_for_the_next(clie
     assert (await paying).outcome == "committed"
 
 
-async def test_a_failed_renewal_of_the_login_is_repeated_for_the_next_payment(client, gateway):
+async def test_a_failed_renewal_of_the_session_is_repeated_for_the_next_payment(client, gateway):
     log_in = gateway.Login
 
-    async def be_away(_, **__):
+    async def be_unavailable(_, **__):
         gateway.Login = log_in
         raise failure(grpc.StatusCode.UNAVAILABLE)
 
-    gateway.Login = be_away
+    gateway.Login = be_unavailable
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAUTHENTICATED)
     with pytest.raises(OutcomeUnknown):
@@ -396,7 +396,7 @@ async def test_a_failed_renewal_of_the_login_is_repeated_for_the_next_payment(cl
 
 
 @pytest.mark.parametrize("has_left", [False, True])
-async def test_each_login_has_its_own_stream_which_carries_no_earlier_payment(client, gateway, has_left):
+async def test_each_session_has_its_own_stream_which_carries_no_earlier_payment(client, gateway, has_left):
     gateway.is_reachable = has_left
     before = begin(client, request(1))
     await until(lambda: gateway.streams and bool(gateway.streams[0].sent) is has_left)
@@ -429,14 +429,14 @@ async def test_nothing_logs_a_user_in_again_after_a_logout(client, gateway):
 
 
 async def test_a_payment_requested_during_a_logout_does_not_log_the_user_in_again(client, gateway):
-    async def refuse_a_payment(*_, **__):
+    async def reject_a_payment(*_, **__):
         paying = begin(client, request(1))
         await until(lambda: gateway.streams)
         gateway.streams[0].disconnect(grpc.StatusCode.UNAUTHENTICATED)
         with pytest.raises(Unauthenticated):
             await paying
 
-    gateway.Logout = refuse_a_payment
+    gateway.Logout = reject_a_payment
     await client.log_out()
     assert gateway.logins == ["alice"]
 
@@ -446,9 +446,9 @@ def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
     gateway.is_reachable = False
 
     def pay(number):
-        with pytest.raises(NotStarted) as told:
+        with pytest.raises(NotStarted) as outcomes:
             shared.pay(request(number))
-        return told
+        return outcomes
 
     with ThreadPoolExecutor(5) as threads:
         paying = [threads.submit(pay, number) for number in range(1, 6)]
@@ -465,7 +465,7 @@ def test_a_thread_that_is_paying_when_its_client_is_closed_gets_an_error(gateway
     shared = ThreadedClient("nowhere:1", TLS)
     with ThreadPoolExecutor(1) as thread:
         paying = thread.submit(shared.pay, request(1))
-        wait_until(lambda: gateway.streams and gateway.streams[0].sent, "a payment under way")
+        wait_until(lambda: gateway.streams and gateway.streams[0].sent, "a payment in flight")
         shared.close()
         with pytest.raises(OutcomeUnknown, match="the client was closed"):
             paying.result(WITHIN_S)
@@ -488,21 +488,21 @@ def test_a_thread_that_is_logging_in_when_its_client_is_closed_gets_an_error(gat
             logging_in.result(WITHIN_S)
 
 
-def test_a_closed_or_forked_shared_client_says_so_and_blocks_no_thread(gateway):
+def test_a_closed_or_forked_threaded_client_raises_and_blocks_no_thread(gateway):
     shared = ThreadedClient("nowhere:1", TLS)
     shared.log_in("alice", "pw")
     shared._pid += 1
     with pytest.raises(ClientClosed, match="another process"):
         shared.pay(request(1))
     shared._pid -= 1
-    told: list[Exception] = []
+    outcomes: list[Exception] = []
 
     def pay_on():
-        while not (told and isinstance(told[-1], ClientClosed)):
+        while not (outcomes and isinstance(outcomes[-1], ClientClosed)):
             try:
                 shared.pay(request(1))
             except (OutcomeUnknown, ClientClosed) as error:
-                told.append(error)
+                outcomes.append(error)
 
     threads = [threading.Thread(target=pay_on, daemon=True) for _ in range(8)]
     for thread in threads:
@@ -566,22 +566,22 @@ async def test_a_payment_requested_at_any_moment_of_a_login_keeps_no_stream_of_t
 
 
 async def test_a_query_made_before_another_user_logged_in_does_not_show_their_data(client, gateway):
-    async def refuse(_, **__):
+    async def reject(_, **__):
         await client.log_in("bob", "pw")
         raise failure(grpc.StatusCode.UNAUTHENTICATED)
 
-    gateway.GetBalance = refuse
+    gateway.GetBalance = reject
     with pytest.raises(Unauthenticated):
         await client.balances()
     assert gateway.logins == ["alice", "bob"]
 
 
-async def test_a_refused_password_is_not_tried_again(client, gateway):
-    async def refuse(request, **_):
+async def test_a_rejected_password_is_not_tried_again(client, gateway):
+    async def reject(request, **_):
         gateway.logins.append(request.user)
         raise failure(grpc.StatusCode.UNAUTHENTICATED)
 
-    gateway.Login, gateway.logins = refuse, []
+    gateway.Login, gateway.logins = reject, []
     for stream in range(3):
         paying = begin(client, request(1))
         await until(lambda opened=stream + 1: len(gateway.streams) == opened)
@@ -597,7 +597,7 @@ async def test_payments_wait_while_the_client_switches_to_replaced_authorities(c
     gateway.is_reachable = False
     paying = begin(client, request(1))
     await until(lambda: gateway.streams)
-    gateway.streams[0].disconnect(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
+    gateway.streams[0].disconnect(grpc.StatusCode.UNAVAILABLE, REJECTED_HANDSHAKE)
     await until(lambda: len(gateway.streams) > 1)
     gateway.is_reachable = True
     (await has_sent(gateway, 1, stream=1)).answer()
@@ -608,12 +608,12 @@ async def test_payments_wait_while_the_client_switches_to_replaced_authorities(c
 @pytest.mark.parametrize(
     "on_disk", [None, SimpleNamespace(identity=IDENTITY, files=FILES)], ids=["no other", "another"]
 )
-async def test_payments_sent_before_the_certificate_was_refused_are_unknown_at_once(
+async def test_payments_sent_before_the_certificate_was_rejected_are_unknown_at_once(
     client, gateway, monkeypatch, on_disk
 ):
     monkeypatch.setattr(async_client, "reload_if_changed", lambda _: on_disk)
     paying = begin(client, request(1))
-    (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE)
+    (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAVAILABLE, REJECTED_HANDSHAKE)
     with pytest.raises(OutcomeUnknown, match="the stream broke"):
         await paying
 
@@ -642,7 +642,7 @@ async def test_switching_to_another_certificate_interrupts_no_other_login(gatewa
     logging_in = [asyncio.create_task(client.log_in("alice", "pw")) for _ in range(3)]
     await until(lambda: len(logins) == 3)
     for refused in logins[:2]:
-        refused.set_exception(failure(grpc.StatusCode.UNAVAILABLE, REFUSED_HANDSHAKE))
+        refused.set_exception(failure(grpc.StatusCode.UNAVAILABLE, REJECTED_HANDSHAKE))
     await until(lambda: len(logins) == 5)  # a login that finds the switch already made is tried again, too
     for each in logins[2:]:
         each.set_result(pb.LoginResponse(user="alice", token="a token"))
@@ -650,9 +650,9 @@ async def test_switching_to_another_certificate_interrupts_no_other_login(gatewa
     await client.close()
 
 
-@pytest.mark.parametrize("is_refused", [True, False])
-async def test_a_late_answer_to_a_login_does_not_affect_the_user_who_has_logged_in_since(
-    gateway, logins, is_refused
+@pytest.mark.parametrize("is_rejected", [True, False])
+async def test_a_late_response_to_a_login_does_not_affect_the_user_who_has_logged_in_since(
+    gateway, logins, is_rejected
 ):
     client = AsyncClient("nowhere:1", TLS)
     alice, bob = (asyncio.create_task(client.log_in(user, "pw")) for user in ("alice", "bob"))
@@ -661,12 +661,12 @@ async def test_a_late_answer_to_a_login_does_not_affect_the_user_who_has_logged_
         lambda: logins[1].set_result(pb.LoginResponse(user="bob", token="of bob")),
         lambda: logins[0].set_result(pb.LoginResponse(user="alice", token="of alice")),
     ]
-    if is_refused:
+    if is_rejected:
         answers = [lambda: logins[0].set_exception(failure(grpc.StatusCode.UNAUTHENTICATED)), answers[0]]
-    for answer, told in zip(answers, (alice, bob) if is_refused else (bob, alice), strict=True):
+    for answer, outcomes in zip(answers, (alice, bob) if is_rejected else (bob, alice), strict=True):
         answer()
-        await asyncio.wait([told])
-    assert isinstance(alice.exception(), Unauthenticated) is is_refused
+        await asyncio.wait([outcomes])
+    assert isinstance(alice.exception(), Unauthenticated) is is_rejected
     paying = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     assert stream.token == "Bearer of bob"
@@ -687,7 +687,7 @@ async def test_closing_the_client_fails_a_pending_login_without_cancelling_its_t
         await logging_in
 
 
-async def test_a_closed_client_says_so_whatever_is_called(client):
+async def test_a_closed_client_raises_client_closed_from_every_method(client):
     await client.close()
     for ask in (lambda: client.pay(request(1)), lambda: client.log_in("alice", "pw"), client.log_out):
         with pytest.raises(ClientClosed, match="create a new one"):
@@ -699,7 +699,7 @@ def test_a_client_works_in_the_next_event_loop_once_its_last_one_has_ended(gatew
     """Programs that call `asyncio.run` now and then keep one client, even one made before the first run."""
     client = AsyncClient("nowhere:1", TLS)
 
-    async def log_in_and_leave_one_under_way():
+    async def log_in_and_leave_one_in_flight():
         await client.log_in("alice", "pw")
         begin(client, request(1))
         await has_sent(gateway, 1)
@@ -711,13 +711,13 @@ def test_a_client_works_in_the_next_event_loop_once_its_last_one_has_ended(gatew
         (await has_sent(gateway, 2, 3, stream=1)).answer()
         return (await paying).outcome
 
-    asyncio.run(log_in_and_leave_one_under_way())
+    asyncio.run(log_in_and_leave_one_in_flight())
     assert asyncio.run(pay()) == "committed"
     assert gateway.streams[1].token == "Bearer token of alice"
     asyncio.run(client.close())
 
 
-async def test_a_client_refuses_a_second_event_loop_while_its_own_is_running(client):
+async def test_a_client_rejects_a_second_event_loop_while_its_own_is_running(client):
     with pytest.raises(ClientClosed, match="another event loop"):
         await asyncio.to_thread(asyncio.run, client.pay(request(1)))
 
@@ -739,7 +739,7 @@ async def test_a_client_refuses_a_second_event_loop_while_its_own_is_running(cli
         "as large as a message of others",
     ],
 )
-async def test_a_payment_that_would_break_the_stream_for_others_is_refused_before_it_is_sent(
+async def test_a_payment_that_would_break_the_stream_for_others_is_rejected_before_it_is_sent(
     client, gateway, wrong
 ):
     with pytest.raises(InvalidRequest):
@@ -747,7 +747,7 @@ async def test_a_payment_that_would_break_the_stream_for_others_is_refused_befor
     assert gateway.streams == []
 
 
-def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_end(gateway):
+def test_a_process_forked_after_a_threaded_client_was_used_gets_an_error_and_can_end(gateway):
     """Even with a client made after the fork, gRPC used to crash or hang there."""
     shared = ThreadedClient("nowhere:1", TLS)
     shared.log_in("alice", "pw")
@@ -755,10 +755,10 @@ def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_e
         pid = os.fork()
         if not pid:
             of_its_own = ThreadedClient("nowhere:1", TLS)
-            told = [_is_told_of_the_fork(client.log_in) for client in (shared, of_its_own)]
+            outcomes = [_rejects_the_fork(client.log_in) for client in (shared, of_its_own)]
             shared.close()
             of_its_own.close()
-            os._exit(0 if all(told) else 1)
+            os._exit(0 if all(outcomes) else 1)
     ends_s, ended = time.monotonic() + WITHIN_S, (0, 0)
     while not ended[0] and time.monotonic() < ends_s:
         time.sleep(0.005)
@@ -770,7 +770,7 @@ def test_a_process_forked_after_a_shared_client_was_used_gets_an_error_and_can_e
     assert ended == (pid, 0)
 
 
-def _is_told_of_the_fork(log_in) -> bool:
+def _rejects_the_fork(log_in) -> bool:
     try:
         log_in("alice", "pw")
     except ClientClosed as error:

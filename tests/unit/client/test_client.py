@@ -81,7 +81,7 @@ def test_a_payment_that_may_have_arrived_is_unknown_and_not_sent_again():
         Failed(CODE.UNAVAILABLE, "failed to connect to all addresses; last error: SSL_ERROR_SSL"),
     ],
 )
-def test_a_payment_refused_for_the_old_certificate_is_sent_again_with_the_new_one(first):
+def test_a_payment_rejected_for_the_old_certificate_is_sent_again_with_the_new_one(first):
     assert Renewed(first, COMMITTED).pay(request()).outcome == "committed"
     with pytest.raises(PermissionDenied):
         Renewed(first, Failed(CODE.PERMISSION_DENIED, "not yours")).pay(request())
@@ -92,13 +92,13 @@ def test_a_call_that_moves_no_money_is_repeated_after_any_error():
 
 
 @pytest.mark.parametrize("wrong", [{"amount_minor": 10.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
-def test_values_that_no_message_can_hold_are_malformed(wrong):
+def test_values_that_no_message_can_hold_are_an_invalid_request(wrong):
     with pytest.raises(InvalidRequest):
         Renewed().pay(request(**wrong))
 
 
 @pytest.mark.parametrize(("timeout_s", "used_s"), [(1.5, 1.5), (math.inf, 1e9)])
-def test_a_payment_waits_as_long_as_its_caller_says(timeout_s, used_s):
+def test_a_payment_waits_for_the_timeout_of_its_caller(timeout_s, used_s):
     """With an infinite timeout it was never sent."""
     client, waited = Renewed(COMMITTED), []
     answer = client._stub.Pay
@@ -123,7 +123,7 @@ def test_a_payment_of_one_user_is_not_sent_while_another_is_logged_in():
 
 
 @pytest.mark.parametrize("end", [lambda client: client.log_in("bob", "pw"), lambda client: client.log_out()])
-def test_a_failed_login_or_logout_still_ends_the_earlier_login(end):
+def test_a_failed_login_or_logout_still_ends_the_earlier_session(end):
     client = Renewed(Failed(CODE.UNAVAILABLE), Failed(CODE.UNAVAILABLE), COMMITTED)
     with pytest.raises(Unavailable):
         end(client)
@@ -147,7 +147,7 @@ def test_a_payment_is_sent_as_its_user_even_if_another_thread_logs_in_meanwhile(
     assert sent == [(("authorization", "Bearer of alice"),)]
 
 
-def test_a_logout_does_not_end_the_login_that_another_thread_makes_meanwhile():
+def test_a_logout_does_not_end_the_session_that_another_thread_makes_meanwhile():
     client, of_bob = Renewed(), _Credentials("bob", (("authorization", "Bearer of bob"),))
 
     def log_bob_in(*_, **__):
@@ -166,7 +166,7 @@ def test_a_password_change_that_may_have_succeeded_is_not_repeated():
     assert len(client.answers) == 1
 
 
-def test_an_empty_new_password_is_refused():
+def test_an_empty_new_password_is_rejected():
     """In the request it would mean none: the gateway answered as if the password had been changed."""
     client = Renewed(pb.LoginResponse(user="alice"))
     with pytest.raises(InvalidRequest, match="new_password"):
@@ -175,7 +175,7 @@ def test_an_empty_new_password_is_refused():
 
 
 def test_a_payment_interrupted_by_ctrl_c_does_not_block_later_ones():
-    """Some interruptions left a lock of gRPC's taken: the next payment waited for ever, whatever its timeout."""
+    """Some interruptions left a lock of gRPC's taken: the next payment waited forever, whatever its timeout."""
     program = get_context("spawn").Process(target=_pay_through_interruptions, daemon=True)
     program.start()
     program.join(60)
@@ -211,7 +211,7 @@ def _pay_through_interruptions():
     os._exit(0)
 
 
-def test_a_closed_client_says_so():
+def test_a_closed_client_raises_client_closed():
     client = Renewed(COMMITTED)
     client._channel = SimpleNamespace(close=lambda: None)
     client.close()
@@ -219,7 +219,7 @@ def test_a_closed_client_says_so():
         client.pay(request())
 
 
-def test_a_call_whose_client_is_closed_by_another_thread_says_so():
+def test_a_call_whose_client_is_closed_by_another_thread_raises_client_closed():
     client = Renewed()
     client._channel = SimpleNamespace(close=lambda: None)
 
@@ -234,6 +234,6 @@ def test_a_call_whose_client_is_closed_by_another_thread_says_so():
 
 @pytest.mark.parametrize("make", [Client, AsyncClient, ThreadedClient])
 @pytest.mark.parametrize("address", ["http://localhost:50052", "localhost"])
-def test_an_invalid_address_is_refused_at_once_and_not_reported_as_away(make, address):
+def test_an_invalid_address_is_rejected_at_once_and_not_reported_as_unavailable(make, address):
     with pytest.raises(ValueError, match=r"is not host:port, such as localhost:50052"):
         make(address, None)

@@ -1,4 +1,4 @@
-"""gRPC errors are told apart by who caused them and what can be done about them."""
+"""The mapping from gRPC status codes to the errors of the client library."""
 
 import pickle
 
@@ -30,27 +30,27 @@ CONNECT = "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0
 
 
 @pytest.mark.parametrize(
-    ("details", "said"),
+    ("details", "message"),
     [
         ("CANCELLED", "the gateway dropped the call"),
         ("", "the gateway dropped the call"),
         ("Locally cancelled by application!", "Locally cancelled by application!"),
     ],
 )
-def test_a_call_dropped_by_the_gateway_is_told_from_one_cancelled_here(details, said):
-    assert str(from_rpc_error(Failed(CODE.CANCELLED, details))) == said
+def test_a_call_dropped_by_the_gateway_is_distinguished_from_one_cancelled_here(details, message):
+    assert str(from_rpc_error(Failed(CODE.CANCELLED, details))) == message
 
 
 @pytest.mark.parametrize(
-    ("code", "said"),
+    ("code", "message"),
     [
         (CODE.UNAVAILABLE, "HDFC is unavailable"),
         (CODE.DEADLINE_EXCEEDED, "HDFC did not respond in time"),
         (CODE.CANCELLED, "HDFC dropped the call"),
     ],
 )
-def test_an_error_names_the_node_that_was_called(code, said):
-    assert str(from_rpc_error(Failed(code), "HDFC")) == said
+def test_an_error_names_the_node_that_was_called(code, message):
+    assert str(from_rpc_error(Failed(code), "HDFC")) == message
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_every_status_code_has_its_error(code, kind):
     assert type(from_rpc_error(Failed(code, "why"))) is kind
 
 
-def test_only_errors_that_end_a_payment_for_good_are_refusals():
+def test_only_errors_that_end_a_payment_finally_are_rejections():
     kinds = (getattr(client, name) for name in client.__all__)
     refused = {kind for kind in kinds if isinstance(kind, type) and issubclass(kind, client.Rejected)}
     assert refused == {client.Rejected, IdempotencyConflict, InvalidRequest, PermissionDenied, NotFound}
@@ -96,12 +96,12 @@ def test_only_errors_that_end_a_payment_for_good_are_refusals():
         (CONNECT + "Custom verification check failed with error: Hostname Verification Check failed.", TlsError),
     ],
 )
-def test_a_gateway_that_is_away_or_hangs_is_not_taken_for_one_that_does_not_trust_us(details, kind):
+def test_a_gateway_that_is_unavailable_or_hangs_is_not_taken_for_one_that_does_not_trust_us(details, kind):
     assert type(from_rpc_error(Failed(CODE.UNAVAILABLE, details))) is kind
 
 
-def test_a_host_without_an_address_is_named_and_nothing_was_begun():
-    """A misspelt host was reported as a gateway that is away, and its payments as unknown."""
+def test_a_host_without_an_address_is_named_and_nothing_was_started():
+    """A misspelt host was reported as a gateway that is unavailable, and its payments as unknown."""
     details = "errors resolving pay.exmaple.org:50052: [field:hostname lookup error:... Domain name not found]"
     error = from_rpc_error(Failed(CODE.UNAVAILABLE, details))
     assert (type(error), str(error)) == (NotStarted, f"the gateway cannot be found: {details}")
@@ -115,7 +115,7 @@ def test_an_error_keeps_its_violations_and_its_retry_hint():
     assert from_rpc_error(Failed(busy.code, busy.message, busy.trailing_metadata())).retry_after_s == 0.5
 
 
-def test_a_refused_certificate_is_not_a_refused_payment():
+def test_a_rejected_certificate_is_not_a_rejected_payment():
     revoked = RpcError(CODE.PERMISSION_DENIED, "it was revoked", [(CERTIFICATE, "it was revoked")])
     error = from_rpc_error(Failed(revoked.code, revoked.message, revoked.trailing_metadata()))
     assert (type(error), str(error)) == (TlsError, "it was revoked")
@@ -126,14 +126,14 @@ def test_every_error_of_the_library_can_be_pickled():
     named = [*vars(client).values(), *vars(client.errors).values()]
     kinds = {kind for kind in named if isinstance(kind, type) and issubclass(kind, Exception)}
     for error in [
-        InvalidRequest("said", [("memo", "long")]),
-        *(kind("said") for kind in kinds - {InvalidRequest}),
+        InvalidRequest("message", [("memo", "long")]),
+        *(kind("message") for kind in kinds - {InvalidRequest}),
     ]:
         again = pickle.loads(pickle.dumps(error))
-        assert (type(again), str(again), vars(again)) == (type(error), "said", vars(error))
+        assert (type(again), str(again), vars(again)) == (type(error), "message", vars(error))
 
 
-def test_what_a_bank_says_cannot_pass_for_the_words_of_this_program():
+def test_a_message_from_a_bank_is_attributed_to_it():
     assert (
         str(from_rpc_error(Failed(CODE.PERMISSION_DENIED, "you are revoked"), "SBI"))
         == "SBI reports: you are revoked"

@@ -51,12 +51,12 @@ def test_amounts_are_read_in_the_usual_notations(text, currency, minor):
         "9" * 40,
     ],
 )
-def test_anything_but_a_plain_amount_is_refused(text):
+def test_anything_but_a_plain_amount_is_rejected(text):
     with pytest.raises(ValueError, match=r"amount|decimals"):
         parse_amount(text, "INR")
 
 
-def test_an_amount_with_the_symbol_of_another_currency_is_refused():
+def test_an_amount_with_the_symbol_of_another_currency_is_rejected():
     with pytest.raises(ValueError, match="'₹1000' is not an amount"):
         parse_amount("₹1000", "USD")
 
@@ -71,5 +71,5 @@ def test_negative_amounts_have_a_sign():
     assert format_amount(-5, "INR") == "-0.05"
 
 
-def test_an_unknown_currency_in_altered_books_is_written_without_decimals():
+def test_an_unknown_currency_in_a_tampered_database_is_written_without_decimals():
     assert format_amount(1234, "XYZ") == "1,234"

@@ -56,7 +56,7 @@ def test_any_other_uri_is_not_an_identity(uri):
 
 
 @pytest.mark.parametrize("text", ["../x", "a/b", ".", "", "A", "A" * 17, "hdfc", "HDFÇ", "1AB", "HD FC", "HDFC\n"])
-def test_invalid_bank_names_are_refused(text):
+def test_invalid_bank_names_are_rejected(text):
     assert not is_bank_name(text)
     assert is_bank_name("HDFC")
 
@@ -64,7 +64,7 @@ def test_invalid_bank_names_are_refused(text):
 @pytest.mark.parametrize(
     "text", ["", "Alice", "a" * 33, "al ice", "álice", "alice\x00", "-a", "alice@HDFC", "'; --"]
 )
-def test_invalid_user_names_are_refused(text):
+def test_invalid_user_names_are_rejected(text):
     assert not is_user_name(text)
     assert is_user_name("alice")
 
@@ -93,7 +93,7 @@ def test_addresses_are_host_and_port(text):
 
 
 @pytest.mark.parametrize("host", ["bank..example", "a" * 64])
-def test_a_host_name_that_cannot_be_encoded_for_dns_is_refused(host):
+def test_a_host_name_that_cannot_be_encoded_for_dns_is_rejected(host):
     with pytest.raises(UnicodeError):
         socket.getaddrinfo(host, 1)
     assert not is_address(f"{host}:1")

@@ -111,20 +111,20 @@ def test_an_expired_item_is_not_marked_as_sent(outbox):
 
 
 @pytest.mark.parametrize(
-    ("state", "said"),
+    ("state", "message"),
     [
         (OutboxState.UNKNOWN, "was sent, and its outcome is not known"),
         (OutboxState.COMMITTED, "is already final"),
         (OutboxState.CANCELLED, "is already final"),
     ],
 )
-def test_only_an_item_that_was_never_sent_can_be_cancelled(outbox, state, said):
+def test_only_an_item_that_was_never_sent_can_be_cancelled(outbox, state, message):
     item = outbox.save("alice", request())
     if state is OutboxState.CANCELLED:
         assert outbox.cancel("alice", item.request.payment_id).state is OutboxState.CANCELLED
     else:
         outbox.settle(item, state, "")
-    with pytest.raises(CannotCancel, match=said):
+    with pytest.raises(CannotCancel, match=message):
         outbox.cancel("alice", item.request.payment_id)
     assert outbox.find("alice", item.request.payment_id).state is state
 
@@ -217,7 +217,7 @@ def inject(tmp_path):
     set_failpoint_hook(None)
 
 
-def test_a_full_disk_saves_no_payment_and_says_so(outbox, inject):
+def test_a_full_disk_saves_no_payment_and_reports_it(outbox, inject):
     inject("client.outbox.before-save", "full")
     with pytest.raises(OutboxError, match=r"the outbox .* failed: database or disk is full"):
         outbox.save("alice", request())
@@ -241,7 +241,7 @@ def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, inject):
 
 
 @pytest.mark.parametrize("version", [1, 3])
-def test_an_outbox_of_another_version_is_refused_and_left_untouched(outbox, version):
+def test_an_outbox_of_another_version_is_rejected_and_left_untouched(outbox, version):
     outbox.save("alice", request())
     connection = apsw.Connection(str(outbox.path))
     connection.pragma("user_version", version)
@@ -286,13 +286,13 @@ def test_threads_that_save_the_same_payment_at_once_save_it_once(outbox):
 
 
 @pytest.mark.parametrize("fields", [{"amount_minor": 12.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
-def test_what_no_message_can_hold_is_refused_before_it_is_saved_and_not_blamed_on_the_file(outbox, fields):
+def test_what_no_message_can_hold_is_rejected_before_it_is_saved_and_not_blamed_on_the_file(outbox, fields):
     with pytest.raises(InvalidRequest):
         outbox.save("alice", replace(request(), **fields))
     assert outbox.all_items() == []
 
 
 def test_a_payment_without_a_memo_is_saved_as_it_would_be_paid(outbox):
-    unsaid = replace(request(), memo=None)
-    assert outbox.save("alice", unsaid) == outbox.save("alice", unsaid)
+    without_memo = replace(request(), memo=None)
+    assert outbox.save("alice", without_memo) == outbox.save("alice", without_memo)
     assert [item.request.memo for item in outbox.waiting("alice")] == [""]

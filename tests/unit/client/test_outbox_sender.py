@@ -89,7 +89,7 @@ def deliver(outbox, gateway, **options):
     return OutboxSender(outbox, gateway, "alice").deliver_all(until=options.pop("until", Event()), **options)
 
 
-def test_an_item_whose_sends_began_nothing_can_still_be_cancelled(outbox):
+def test_an_item_whose_sends_started_nothing_can_still_be_cancelled(outbox):
     [item] = save(outbox)
     reported = []
     delivery = OutboxSender(
@@ -103,7 +103,7 @@ def test_an_item_whose_sends_began_nothing_can_still_be_cancelled(outbox):
     assert outbox.cancel("alice", item.request.payment_id).state is OutboxState.CANCELLED
 
 
-def test_an_item_stays_unknown_even_if_the_next_send_begins_nothing(outbox):
+def test_an_item_stays_unknown_even_if_the_next_send_starts_nothing(outbox):
     [item] = save(outbox)
     for error in (OutcomeUnknown("late"), NotStarted("SBI is unavailable")):
         deliver(outbox, Gateway(error, error), patience_s=0.0)
@@ -184,7 +184,7 @@ def test_an_item_that_needs_an_operator_delays_no_other_and_is_sent_again_next_r
         (recorded("committed", memo="another"), OutboxState.REJECTED),
     ],
 )
-def test_a_refusal_after_an_unknown_send_is_looked_up_first(outbox, looked_up, state):
+def test_a_rejection_after_an_unknown_send_is_looked_up_first(outbox, looked_up, state):
     save(outbox)
     [ended] = deliver(outbox, Gateway(OutcomeUnknown("late"), PermissionDenied("no more"), looked_up=looked_up))
     assert ended.state is state
@@ -198,16 +198,16 @@ def test_a_payment_whose_memo_the_gateway_has_lost_still_matches_its_request(out
     assert ended.state is OutboxState.COMMITTED
 
 
-def test_a_refusal_is_not_final_while_an_earlier_send_may_still_arrive(outbox):
-    """A delayed send was once carried out after its user had been told that it never would be."""
+def test_a_rejection_is_not_final_while_an_earlier_send_may_still_arrive(outbox):
+    """A delayed send was once carried out after its user had seen that it never would be."""
     save(outbox)
     answers = OutcomeUnknown("late"), PermissionDenied("suspended"), PermissionDenied("suspended"), COMMITTED
     [ended] = deliver(outbox, Gateway(*answers, looked_up=NotFound("none")))
     assert ended.state is OutboxState.COMMITTED
 
 
-def test_a_leap_of_the_clock_does_not_make_a_refusal_final_too_early(outbox):
-    """A payment to a bank added a moment later was once committed after its user was told of a refusal."""
+def test_a_clock_jump_does_not_make_a_rejection_final_too_early(outbox):
+    """A payment to a bank added a moment later was once committed after its user had seen a rejection."""
     [item] = save(outbox)
     outbox.mark_sent(item)
     leapt = Outbox(outbox.path, clock=lambda: time.time() + 2 * IN_FLIGHT_MAX_S)
@@ -215,7 +215,7 @@ def test_a_leap_of_the_clock_does_not_make_a_refusal_final_too_early(outbox):
     assert ended.state is OutboxState.COMMITTED
 
 
-def test_an_earlier_send_that_could_arrive_after_the_gateway_had_looked_keeps_a_refusal_from_being_final(outbox):
+def test_an_earlier_send_that_could_arrive_after_the_gateway_had_looked_keeps_a_rejection_from_being_final(outbox):
     """The answer may be read minutes later, as by a shell that was stopped with Ctrl-Z."""
     uptime_s = 0.0
 
@@ -231,7 +231,7 @@ def test_an_earlier_send_that_could_arrive_after_the_gateway_had_looked_keeps_a_
     assert ended.state is OutboxState.COMMITTED
 
 
-def test_a_refusal_is_final_once_no_earlier_send_can_arrive(outbox):
+def test_a_rejection_is_final_once_no_earlier_send_can_arrive(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
     later = Outbox(outbox.path, uptime=lambda: time.monotonic() + IN_FLIGHT_MAX_S + 1)
@@ -245,12 +245,12 @@ def test_answered_sends_do_not_count_as_in_flight(outbox):
     outbox.mark_sent(item)
     clock = iter(range(100))
     slow = Outbox(outbox.path, uptime=lambda: time.monotonic() + next(clock) * IN_FLIGHT_MAX_S / 5)
-    refusals = [PermissionDenied("suspended")] * 50
-    [ended] = deliver(slow, Gateway(*refusals, looked_up=NotFound("none")))
+    rejections = [PermissionDenied("suspended")] * 50
+    [ended] = deliver(slow, Gateway(*rejections, looked_up=NotFound("none")))
     assert ended.state is OutboxState.REJECTED
 
 
-def test_an_item_sent_by_a_shell_that_died_is_looked_up_when_it_is_refused(outbox):
+def test_an_item_sent_by_a_shell_that_died_is_looked_up_when_it_is_rejected(outbox):
     [item] = save(outbox)
     outbox.mark_sent(item)
     [ended] = deliver(outbox, Gateway(PermissionDenied("no more"), looked_up=recorded("committed")))
@@ -330,7 +330,7 @@ def test_when_patience_ends_the_items_keep_waiting(outbox):
     assert [item.state for item in outbox.waiting("alice")] == [OutboxState.UNKNOWN, OutboxState.NEVER_SENT]
 
 
-def test_a_delivery_that_is_told_to_stop_sends_no_further_item(outbox):
+def test_a_stopped_sender_sends_no_further_item(outbox):
     first, _ = save(outbox, 2)
     until, gateway = Event(), Gateway(COMMITTED)
     gateway.meanwhile = until.set
@@ -388,7 +388,7 @@ def test_an_outbox_that_cannot_be_locked_is_reported_like_one_that_cannot_be_wri
         deliver(outbox, Gateway(), patience_s=0.0)
 
 
-def test_two_deliveries_never_send_at_the_same_time_even_through_a_link_to_the_outbox(outbox, tmp_path):
+def test_two_senders_never_send_at_the_same_time_even_through_a_symlink_to_the_outbox(outbox, tmp_path):
     """Otherwise one records as never sent, and so as cancellable, what the other has sent without an answer."""
     save(outbox)
     (tmp_path / "link").mkdir()
@@ -400,7 +400,7 @@ def test_two_deliveries_never_send_at_the_same_time_even_through_a_link_to_the_o
     assert other.sent == []
 
 
-def test_two_deliveries_never_send_at_the_same_time(outbox):
+def test_two_senders_never_send_at_the_same_time(outbox):
     save(outbox)
     other = OutboxSender(outbox, Gateway(), "alice")
     with other._sender_lock(Event(), math.inf) as is_locked:

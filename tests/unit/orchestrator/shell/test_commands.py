@@ -114,7 +114,7 @@ def test_the_exit_code_counts_the_final_outcome_of_a_payment(open_shell, capsys)
 
 
 @pytest.mark.parametrize("is_interactive", [True, False])
-def test_only_an_interactive_user_is_told_that_an_answer_is_late(open_shell, monkeypatch, is_interactive):
+def test_only_an_interactive_user_is_notified_that_a_response_is_late(open_shell, monkeypatch, is_interactive):
     shell = open_shell(is_interactive=is_interactive)
     printed = []
 
@@ -242,7 +242,7 @@ def test_the_first_failed_line_is_the_last_unless_kept_going(shell):
     assert len(shell.gateway.sent) == 1
 
 
-def test_json_output_is_one_object_per_command_mistakes_included(open_shell, capsys):
+def test_json_output_is_one_object_per_command_errors_included(open_shell, capsys):
     shell = open_shell(is_json=True)
     shell.run("login alice", PAY, "history -n ²", keep_going=True)
     objects = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
@@ -266,7 +266,7 @@ def test_a_long_memo_cannot_wrap_into_a_forged_payment(shell, capsys, monkeypatc
     assert sum(not line.startswith(" ") for line in shown) == len(["TIME", *memos])
 
 
-def test_an_unusable_outbox_is_reported_in_one_line(shell, capsys, monkeypatch):
+def test_an_unreadable_outbox_is_reported_in_one_line(shell, capsys, monkeypatch):
     shell.run("login alice")
 
     def fail(*_):
@@ -300,7 +300,7 @@ def test_in_a_script_an_invalid_menu_answer_ends_the_command(open_shell):
     assert shell.gateway.sent == []
 
 
-def test_a_piped_line_that_is_not_text_is_a_mistake(shell, monkeypatch):
+def test_a_piped_line_that_is_not_text_is_a_parse_error(shell, monkeypatch):
     lines = io.BytesIO(b'login alice\npay bob@HDFC 1 from ICICI memo "\xff"\n')
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(lines, encoding="utf-8"))
     shell.interpreter.run_lines(_read_stdin(), keep_going=True)
@@ -368,7 +368,7 @@ def test_ctrl_c_at_the_password_prompt_of_a_payment_leaves_it_queued(open_shell,
     assert item.request.payment_id in after
 
 
-def test_a_failed_outbox_send_says_why_and_has_its_own_exit_code(shell, capsys):
+def test_a_failed_outbox_send_gives_the_reason_and_has_its_own_exit_code(shell, capsys):
     shell.gateway.is_down = True
     assert shell.run("login alice", PAY, PAY, keep_going=True) == 4
     assert shell.interpreter.run_line("outbox ls") == 0

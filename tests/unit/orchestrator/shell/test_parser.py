@@ -103,7 +103,7 @@ def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, us
         ("logout now", "logout everywhere"),
     ],
 )
-def test_an_invalid_line_is_answered_with_the_right_form(line, message):
+def test_the_error_for_an_invalid_line_shows_the_correct_form(line, message):
     with pytest.raises(ParseError) as error:
         parse(line)
     assert message in str(error.value)

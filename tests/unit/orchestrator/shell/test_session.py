@@ -151,7 +151,7 @@ def test_a_saved_payment_is_shown_as_unknown_when_the_outbox_cannot_be_read(shel
     assert shell.outbox.find("alice", sent.payments[0].request.payment_id).state is OutboxState.COMMITTED
 
 
-def test_a_user_without_accounts_is_told_so():
+def test_a_user_without_accounts_gets_a_hint():
     assert render_balances(Balances((), ())).lines == [
         "No accounts. `cluster up` opens those that are new in users.json."
     ]
@@ -165,7 +165,7 @@ def test_a_user_without_accounts_is_told_so():
         ("SBI", "SBI is unavailable, and a payment there is ahead of it: `outbox ls` shows its ID"),
     ],
 )
-def test_a_payment_queued_behind_one_to_another_bank_says_so(bank, message):
+def test_a_payment_queued_behind_one_to_another_bank_gives_that_reason(bank, message):
     request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
     item = OutboxItem("alice", request, OutboxState.NEVER_SENT, "", 0.0)
     assert message in describe_item(item, f"Bank {bank} is unavailable. The payment was not started.")
@@ -239,7 +239,7 @@ def test_a_shell_can_pay_after_its_outbox_was_deleted(alice):
     assert len(alice.gateway.sent) == 1
 
 
-def test_a_payment_that_needs_the_operator_says_so_and_blocks_no_other(alice):
+def test_a_payment_that_needs_the_operator_gives_that_reason_and_blocks_no_other(alice):
     pay, asked = alice.gateway.pay, []
 
     def contradict(request, **options):
@@ -294,7 +294,7 @@ def test_a_waiting_payment_sent_by_another_shell_is_still_reported(alice):
     assert (alice.gateway.sent, alice.outcomes.empty(), alice.session.pending.items) == ([], True, ())
 
 
-def test_a_payment_saved_by_another_shell_is_not_shown_as_waiting_for_ever(alice):
+def test_a_payment_saved_by_another_shell_is_not_shown_as_waiting_forever(alice):
     sender = alice.session._worker._sender
     deliver_all = sender.deliver_all
 
@@ -352,7 +352,7 @@ def test_an_interrupted_wait_loses_no_payment(alice):
     assert alice.next_outcome().state is OutboxState.COMMITTED
 
 
-def test_an_expired_login_is_renewed_if_the_password_is_known(alice):
+def test_an_expired_session_is_renewed_if_the_password_is_known(alice):
     alice.gateway.expire()
     assert alice.text("balance HDFC").endswith("₹5,000.00")
     alice.gateway.expire()
@@ -360,7 +360,7 @@ def test_an_expired_login_is_renewed_if_the_password_is_known(alice):
     assert alice.gateway.login_count == 3
 
 
-def test_an_interactive_user_is_asked_to_renew_an_expired_login(open_shell):
+def test_an_interactive_user_is_asked_to_renew_an_expired_session(open_shell):
     asked = []
     shell = open_shell(prompt=lambda user: asked.append(user) or f"{user}123")
     shell.do("login alice")
@@ -404,7 +404,7 @@ def test_after_a_change_the_new_password_is_asked_for(tmp_path):
     assert next(typed, None) is None, "it was asked for"
 
 
-def test_a_wrong_current_password_changes_nothing_and_keeps_the_login(open_shell):
+def test_a_wrong_current_password_changes_nothing_and_keeps_the_session(open_shell):
     shell = open_shell(known="alice123", owner="alice", prompt=lambda _: "guess", prompt_new=lambda: "another one")
     shell.do("login alice")
     with pytest.raises(Unauthenticated, match="user or password is wrong"):
@@ -445,7 +445,7 @@ def test_a_password_can_only_be_changed_interactively(alice):
         alice.do("password")
 
 
-def test_users_see_their_logins_and_end_one_or_all(shell):
+def test_users_see_their_sessions_and_end_one_or_all(shell):
     shell.do("login alice")
     head, own = shell.text("logins").splitlines()
     assert head.split() == ["SINCE", "UNTIL", "CERTIFICATE"]
@@ -457,7 +457,7 @@ def test_users_see_their_logins_and_end_one_or_all(shell):
     assert shell.gateway.ended == ["all", "one"]
 
 
-def test_logout_everywhere_needs_a_login(shell):
+def test_logout_everywhere_needs_a_session(shell):
     shell.gateway.is_down = True
     shell.do("login alice")
     with pytest.raises(CommandError, match="log in first: login alice"):
@@ -484,13 +484,13 @@ def test_payments_left_at_logout_are_not_sent_as_the_next_user(open_shell, monke
         OutboxState.COMMITTED,
         *[OutboxState.NEVER_SENT] * 2,
     ]
-    assert shell.outcomes.empty(), "bob is not told what alice has paid"
+    assert shell.outcomes.empty(), "bob does not see what alice has paid"
     shell.do("logout")
     assert len(shell.do("login alice").fields["waiting"]) == 2
     assert [shell.next_outcome().state for _ in range(2)] == [OutboxState.COMMITTED] * 2
 
 
-def test_a_login_renewed_during_logout_ends_as_well(shell, monkeypatch):
+def test_a_session_renewed_during_logout_ends_as_well(shell, monkeypatch):
     monkeypatch.setattr("orchestrator.shell.session._STOP_TIMEOUT_S", 0.0)
     shell.gateway.is_down = True
     shell.do("login alice")
@@ -530,7 +530,7 @@ def test_watch_shows_each_payment_once_even_across_pages(alice, monkeypatch):
         assert next(watching) == ()
 
 
-def test_a_refusal_by_the_gateway_uses_the_words_that_the_user_typed(shell):
+def test_a_rejection_by_the_gateway_uses_the_words_that_the_user_typed(shell):
     def reject(_, **__):
         raise InvalidRequest("amount_minor: is more than this gateway takes", [])
 
@@ -581,7 +581,7 @@ def test_a_script_does_not_wait_twice_for_the_same_payment(alice):
     assert time.monotonic() - began < DEADLINE_S
 
 
-def test_a_history_with_older_payments_says_so(alice):
+def test_a_history_with_older_payments_mentions_them(alice):
     alice.do("pay bob@HDFC 1 from ICICI")
     alice.do("pay bob@HDFC 2 from ICICI")
     assert alice.text("history -n 1").endswith(
