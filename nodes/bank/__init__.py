@@ -1,8 +1,13 @@
-"""A bank node: a participant of two-phase commit with its own durable ledger.
+"""A bank: a participant in two-phase commit with its own durable ledger. Run ``python -m nodes.bank --help``.
 
-Start it with ``python -m nodes.bank --help``. A payment's way through these files: `bank_service`
-accepts the gateway's stream, `loop` queues its messages, `turn` passes everything queued to the
-rules in `nodes.core.participant` and makes the result durable in `store`, and the votes go back on
-the same stream. `gateway_link` makes the bank's own calls: it registers, and asks about what the
-bank holds in doubt.
+The path of a payment, which `nodes.gateway` describes up to here:
+
+1. `service.BankService.Transact` reads the gateway's prepares from the stream.
+2. `engine.BankEngine.receive` validates them, checks the payer's `authorization`, and queues them.
+3. In the engine's next batch (`batch.process_batch`), `nodes.core.participant.Participant.prepare` places a hold
+   in the `nodes.core.ledger` and votes. `nodes.storage.sqlite.bank.BankStore.commit` makes that durable.
+4. ``Transact`` sends the votes. The gateway's decision later takes the same path, and posts or releases the hold.
+
+Beside that path, `main` assembles the process, `provisioning` opens accounts, and `gateway_client` registers the
+bank and inquires about in-doubt transactions.
 """

@@ -50,7 +50,7 @@ class BankEngine:
     def receive(self, request: pb.TransactRequest, stream: StreamWriter) -> None:
         """Queue a message from the gateway. ``stream`` receives the response once that is durable.
 
-        Raises ValueError if the message is invalid, usually as `nodes.core.validation.ProtocolError`.
+        Raises `nodes.core.validation.ProtocolError` if the message is invalid.
         """
         if request.token_keys:
             self._verifier.use_keys(request.token_keys)
@@ -74,7 +74,7 @@ class BankEngine:
         self._queue.put(event)
 
     def receive_decisions(self, decisions: pb.Decisions) -> None:
-        """Queue the answer to an inquiry. Raises ValueError if it is invalid."""
+        """Queue the answer to an inquiry. Raises `nodes.core.validation.ProtocolError`."""
         self._queue.put(Received([], [], decisions_from_proto(decisions), stream=None))
 
     def _step(self, events: list[Event]) -> None:

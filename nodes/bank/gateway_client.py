@@ -1,129 +1,133 @@
-"""The bank's own calls to the gateway: it registers, and asks about what it holds in doubt.
+"""A bank's calls to the gateway: registration, and inquiries about in-doubt transactions.
 
-While the gateway has no stream open, the bank registers again and again, which also makes a
-restarted gateway dial at once. While transactions stay in doubt, the bank asks about them,
-the oldest first; it never ends one on its own. Retries back off exponentially with full
-jitter, so that many banks do not ask in step.
+While the gateway has no stream open, the bank keeps registering, which makes a restarted gateway connect at once.
+While transactions stay in doubt, the bank keeps requesting their decisions; it never decides one itself. Retries
+use exponential backoff with jitter, so that many banks do not call at the same time.
 """
 
 import asyncio
 import random
 import time
+from collections.abc import Callable
 from itertools import takewhile
 
 import grpc
+from tenacity import AsyncRetrying, retry_if_exception_type, wait_random_exponential
 
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.bank.engine import BankEngine
-from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
-from nodes.common.retrying import double_wait
 from nodes.core.ledger import Hold
-from nodes.core.validation import INQUIRY_MAX
+from nodes.core.validation import INQUIRY_MAX, ProtocolError
 from nodes.rpc.client_calls import log_calls
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import EventLog
 from nodes.wire.codec import key_to_proto
 
-_WAIT_MIN_S = 0.1
-_WAIT_MAX_S = 2.0
+_BACKOFF = wait_random_exponential(multiplier=0.2, min=0.05, max=2)
+_POLL_INTERVAL_S = (0.05, 1.0)
 _CALL_TIMEOUT_S = 2.0
-_DOUBT_AGE_S = 1.0
-"""A transaction held for longer is asked about; a vote is usually decided in milliseconds."""
+_INQUIRY_AGE_S = 1.0
+"""A hold is included in inquiries from this age on. A decision normally arrives within milliseconds."""
 
 
 class GatewayClient:
-    """Keeps this bank registered, and resolves what it holds in doubt as soon as possible."""
+    """The client of the gateway at ``gateway``. ``server`` has the bank's current certificate."""
 
-    def __init__(self, gateway: str, server: NodeServer, loop: BankEngine, log: EventLog) -> None:
-        self.failure = "not registered yet"
+    def __init__(self, gateway: str, server: NodeServer, engine: BankEngine, log: EventLog) -> None:
+        self.error = "not registered yet"
+        """Why the bank is not registered; empty if it is."""
         self._gateway = gateway
         self._server = server
-        self._loop = loop
+        self._engine = engine
         self._log = log
-        self._asked = 0
-        """How many of the oldest holds were asked about in this round."""
+        self._channel: grpc.aio.Channel | None = None
+        self._channel_tls: Tls | None = None
+        self._inquiry_offset = 0
 
-    async def run(self, service: BankService, address: str) -> None:
-        """Register the bank of ``service``, reached at ``address``, and keep asking, until cancelled."""
-        while True:
-            tls = self._server.tls
-            gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
-            async with log_calls(dial(self._gateway, tls, gateway), self._log, gateway) as channel:
-                self._registry = registry_pb2_grpc.RegistryServiceStub(channel)
-                await self._ask_on(tls, service, address)
+    async def run(self, name: str, address: str, is_connected: Callable[[], bool]) -> None:
+        """Keep the bank ``name`` registered at ``address``, and resolve in-doubt transactions, until cancelled.
 
-    async def _ask_on(self, tls: Tls, service: BankService, address: str) -> None:
-        """Register and ask until the node gets another certificate, which needs another channel."""
-        failures = 0
-        while self._server.tls is tls:
-            try:
-                if not service.streams:
-                    await self._register(service.bank, address)
-                await self._inquire()
-                failures = 0
-            except (grpc.aio.AioRpcError, ConnectionError) as error:
-                failures += 1
-                self._report(error)
-            await self._pause(failures)
+        ``is_connected`` returns whether the gateway has a stream open.
+        """
+        try:
+            while True:
+                async for attempt in AsyncRetrying(retry=retry_if_exception_type(ConnectionError), wait=_BACKOFF):
+                    with attempt:
+                        if not is_connected():
+                            await self._register(name, address)
+                        await self.inquire(min_age_s=_INQUIRY_AGE_S)
+                await asyncio.sleep(random.uniform(*_POLL_INTERVAL_S))  # noqa: S311 - jitter, not a secret
+        finally:
+            if self._channel is not None:
+                await self._channel.close()
 
-    async def _register(self, name: str, address: str) -> None:
-        failpoint("bank.register.before-send")
-        request = pb.RegisterBankRequest(name=name, address=address)
-        response = await self._registry.RegisterBank(request, timeout=_CALL_TIMEOUT_S)
-        failpoint("bank.register.after-response")
-        self.failure = ""
-        self._log.info("registered", epoch=response.epoch)
+    async def inquire(self, min_age_s: float = 0.0) -> tuple[int, int]:
+        """Request the decisions on in-doubt transactions; return how many were requested, and how many decided.
 
-    async def ask_now(self) -> tuple[int, int]:
-        """Ask about the oldest held transactions, however recent; return how many, and how many were answered."""
-        return await self._inquire(older_than_s=0)
-
-    async def _inquire(self, older_than_s: float = _DOUBT_AGE_S) -> tuple[int, int]:
-        """Ask about the oldest transactions in doubt; the gateway leaves out those in flight.
-
-        The next call goes on with newer ones, since those that only an operator can settle stay the oldest.
+        Each call continues after the previous one's transactions, because the oldest may be waiting for an
+        operator. Raises ConnectionError.
         """
         now_us = time.time_ns() // 1000
 
-        def lingers(hold: Hold) -> bool:
-            # A time in the future predates a clock that was set back, so the age of that hold is unknown.
-            return not 0 <= now_us - hold.at_us < older_than_s * 1_000_000
+        def is_old(hold: Hold) -> bool:
+            # A time in the future means that the clock was set back, so the age is unknown.
+            return not 0 <= now_us - hold.at_us < min_age_s * 1_000_000
 
-        held = list(takewhile(lingers, self._loop.ledger.holds.values()))
-        if not held:
+        holds = list(takewhile(is_old, self._engine.ledger.holds.values()))
+        if not holds:
             return 0, 0
-        start = self._asked if self._asked < len(held) else 0
-        lingering = [key_to_proto(hold[:3]) for hold in held[start : start + INQUIRY_MAX]]
-        self._asked = start + len(lingering)
+        start = self._inquiry_offset if self._inquiry_offset < len(holds) else 0
+        keys = [key_to_proto(hold[:3]) for hold in holds[start : start + INQUIRY_MAX]]
+        self._inquiry_offset = start + len(keys)
         failpoint("bank.inquiry.before-send")
-        request = pb.GetDecisionsRequest(transactions=lingering)
-        response = await self._registry.GetDecisions(request, timeout=_CALL_TIMEOUT_S)
+        stub = await self._stub()
+        try:
+            response = await stub.GetDecisions(pb.GetDecisionsRequest(transactions=keys), timeout=_CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise self._record_failure(error) from error
         failpoint("bank.inquiry.after-response")
         try:
-            self._loop.receive_decisions(response.decisions)
-        except ValueError as error:
-            self._log.warning("answer_refused", details=str(error))
-            return len(lingering), 0
+            self._engine.receive_decisions(response.decisions)
+        except ProtocolError as error:
+            self._log.warning("invalid_response", details=str(error))
+            return len(keys), 0
         decided = len(response.decisions.commits)
-        self._log.info("inquired", asked=len(lingering), decided=decided)
-        return len(lingering), decided
+        self._log.info("inquired", requested=len(keys), decided=decided)
+        return len(keys), decided
 
-    def _report(self, error: grpc.aio.AioRpcError | ConnectionError) -> None:
-        code, details = "", str(error)
-        if isinstance(error, grpc.aio.AioRpcError):
-            code, details = error.code().name, error.details() or ""
-        failure = f"the gateway does not answer ({code or details})"
-        if code == "PERMISSION_DENIED":
-            failure = f"the gateway refuses this bank: {details}"
-        if failure != self.failure:
-            self._log.warning("gateway_away", code=code, details=details)
-        self.failure = failure
+    async def _register(self, name: str, address: str) -> None:
+        failpoint("bank.register.before-send")
+        stub, request = await self._stub(), pb.RegisterBankRequest(name=name, address=address)
+        try:
+            response = await stub.RegisterBank(request, timeout=_CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise self._record_failure(error) from error
+        failpoint("bank.register.after-response")
+        self.error = ""
+        self._log.info("registered", epoch=response.epoch)
 
-    async def _pause(self, failures: int) -> None:
-        """Wait for the next round: briefly after a first failure, longer after many, and never in step."""
-        longest_s = double_wait(_WAIT_MIN_S, failures, _WAIT_MAX_S) if failures else 1.0
-        await asyncio.sleep(random.uniform(0.05, longest_s))  # noqa: S311 - jitter, not a secret
+    async def _stub(self) -> "registry_pb2_grpc.RegistryServiceAsyncStub":
+        """Return a stub that uses the current certificate. A channel keeps the one that it was created with."""
+        tls = self._server.tls
+        if self._channel is None or self._channel_tls is not tls:
+            gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
+            previous, self._channel_tls = self._channel, tls
+            self._channel = log_calls(dial(self._gateway, tls, gateway), self._log, gateway)
+            if previous is not None:
+                await previous.close(_CALL_TIMEOUT_S)
+        return registry_pb2_grpc.RegistryServiceStub(self._channel)
+
+    def _record_failure(self, error: grpc.aio.AioRpcError) -> ConnectionError:
+        """Set `error`, log it unless it repeats, and return it as an exception."""
+        if error.code() is grpc.StatusCode.PERMISSION_DENIED:
+            message = f"the gateway rejects this bank: {error.details()}"
+        else:
+            message = f"the gateway is unavailable ({error.code().name})"
+        if message != self.error:
+            self._log.warning("gateway_unavailable", code=error.code().name, details=error.details())
+        self.error = message
+        return ConnectionError(message)

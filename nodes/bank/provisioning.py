@@ -1,12 +1,18 @@
-"""Reads the file of accounts that a bank opens, with their opening balances."""
+"""Opens the accounts in a bank's accounts file, and verifies their opening balances against the ledger.
 
-import json
+The file is ``{"currency": "INR", "accounts": {"alice": 500000}}``, with opening balances in minor units. It may
+list a million accounts, and payments must not wait for it. It is therefore processed in chunks of about ten
+milliseconds each, and a chunk is processed again only if it has changed.
+"""
+
 import re
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, NamedTuple
+
+import pydantic
 
 from interbank.money import EXPONENTS, format_amount
 from interbank.names import USER_NAME_RULE, is_user_name
@@ -14,9 +20,13 @@ from nodes.common.errors import ConfigError
 from nodes.core.ledger import BALANCE_MAX
 from nodes.storage.sqlite.bank import BankStore
 
+_CHUNK_CHARS = 64 * 1024
+_PROLOGUE = re.compile(r'\s*\{\s*"currency":\s*"[A-Z]{3}",\s*"accounts":\s*\{')
+_EPILOGUE = re.compile(r"\}\s*\}\s*")
 
-class AccountsDiffer(ConfigError):
-    """The accounts file is valid, but contradicts the bank's books."""
+
+class AccountsMismatch(ConfigError):
+    """The accounts file is valid, but contradicts the ledger."""
 
 
 class OpeningAccounts(NamedTuple):
@@ -26,42 +36,53 @@ class OpeningAccounts(NamedTuple):
     opening_minor: Mapping[str, int]
 
 
-_PART_LENGTH = 64 * 1024
-_BEGINNING = re.compile(r'\s*\{\s*"currency":\s*"([A-Z]{3})",\s*"accounts":\s*\{')
-_END = re.compile(r"\}\s*\}\s*")
-_TOO_MUCH = "accounts: the opening balances add up to more than a ledger can hold"
+def _validate_currency(currency: str) -> str:
+    if currency not in EXPONENTS:
+        raise ValueError(f"{currency!r} is not an ISO 4217 code")
+    return currency
+
+
+def _validate_user(user: str) -> str:
+    if not is_user_name(user):
+        raise ValueError(f"{user!r} is not a valid user name: {USER_NAME_RULE}")
+    return user
+
+
+class _AccountsFile(pydantic.BaseModel, strict=True, extra="forbid"):
+    currency: Annotated[str, pydantic.AfterValidator(_validate_currency)]
+    accounts: dict[Annotated[str, pydantic.AfterValidator(_validate_user)], pydantic.NonNegativeInt]
 
 
 def load_accounts(path: Path) -> OpeningAccounts:
-    """Read ``{"currency": "INR", "accounts": {"alice": 500000}}``; raises `ConfigError`."""
+    """Read and validate a whole accounts file; raises `ConfigError`."""
     return _parse(path, _read(path))
 
 
-def split_accounts(path: Path) -> list[str]:
-    """Return the file in parts of some 2,000 accounts, each a valid file of its own; raises `ConfigError`.
+def read_chunks(path: Path) -> list[str]:
+    """Read the file as chunks of about 2,000 accounts, each a valid accounts file.
 
-    A file that is not formatted as `cluster` writes it may be returned whole.
+    A file that is not laid out as `cluster up` writes it is returned as one chunk.
     """
     text = _read(path)
-    beginning, end = _BEGINNING.match(text), text.rfind("}", 0, text.rfind("}"))
-    if beginning is None or not _END.fullmatch(text, max(0, end)):
+    prologue, end = _PROLOGUE.match(text), text.rfind("}", 0, text.rfind("}"))
+    if prologue is None or not _EPILOGUE.fullmatch(text, max(0, end)):
         return [text]
-    parts, start = [], beginning.end()
-    # Names and numbers of accounts contain no comma, so a cut inside anything else is found to be invalid.
+    chunks, start = [], prologue.end()
+    # Valid names and amounts contain no comma, so a split inside any other value fails validation.
     while start <= end:
-        comma = text.find(",", start + _PART_LENGTH, end)
+        comma = text.find(",", start + _CHUNK_CHARS, end)
         stop = comma if comma > 0 else end
-        parts.append(f"{beginning[0]}{text[start:stop]}}}}}")
+        chunks.append(f"{prologue[0]}{text[start:stop]}}}}}")
         start = stop + 1
-    return parts
+    return chunks
 
 
-def parse_part(path: Path, part: str) -> OpeningAccounts:
-    """Read a part of the file at ``path``; raises `ConfigError`."""
+def parse_chunk(path: Path, chunk: str) -> OpeningAccounts:
+    """Validate one chunk of the file at ``path``; raises `ConfigError`."""
     try:
-        return _parse(path, part)
+        return _parse(path, chunk)
     except ConfigError:
-        load_accounts(path)  # raises an error that names the line in the whole file
+        load_accounts(path)  # raises the error with its position in the whole file
         raise
 
 
@@ -69,7 +90,7 @@ def _read(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except FileNotFoundError as error:
-        raise ConfigError(f"there is no accounts file {path}: `cluster up` writes it") from error
+        raise ConfigError(f"the accounts file {path} does not exist: `cluster up` writes it") from error
     except OSError as error:
         raise ConfigError(f"cannot read the accounts file {path}: {error.strerror}") from error
     except ValueError as error:
@@ -78,149 +99,107 @@ def _read(path: Path) -> str:
 
 def _parse(path: Path, text: str) -> OpeningAccounts:
     try:
-        content = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path} is not JSON: {error}") from error
-    fault = _find_fault(content)
-    if fault:
-        raise ConfigError(f"{path}: {fault}")
-    return OpeningAccounts(content["currency"], content["accounts"])
+        file = _AccountsFile.model_validate_json(text)
+    except pydantic.ValidationError as error:
+        first = error.errors()[0]
+        location = ".".join(map(str, first["loc"][:2]))
+        message = first["msg"].removeprefix("Value error, ")
+        raise ConfigError(f"{path}: {location}: {message}" if location else f"{path}: {message}") from error
+    _validate_total(path, sum(file.accounts.values()))
+    return OpeningAccounts(file.currency, file.accounts)
 
 
-def require_payable(path: Path, paid_in_minor: int) -> None:
-    """Raise `ConfigError` if the opening balances of all parts add up to too much."""
-    if paid_in_minor > BALANCE_MAX:
-        raise ConfigError(f"{path}: {_TOO_MUCH}")
+def _validate_total(path: Path, total_minor: int) -> None:
+    if total_minor > BALANCE_MAX:
+        raise ConfigError(f"{path}: accounts: the opening balances add up to more than a ledger can hold")
 
 
-def require_kept(currency: str, kept: Collection[str]) -> None:
-    """Raise `AccountsDiffer` if a bank has accounts, in the currencies ``kept``, but none in ``currency``."""
-    if kept and currency not in kept:
-        raise AccountsDiffer(
-            f"the accounts here are in {', '.join(sorted(kept))}, but cluster.yaml says {currency}: none is"
-            f" opened, and payments in {currency} are declined; change it back and run `cluster up`"
-        )
+class Provisioner:
+    """Keeps the ledger in ``store`` in step with the accounts file at ``path``.
 
-
-def require_unchanged(accounts: OpeningAccounts, opened_minor: Mapping[str, int]) -> None:
-    """Raise `AccountsDiffer` if an account was opened with another balance than the file states.
-
-    ``opened_minor`` has the accounts that were opened with money. Changing the file pays nothing in. But a bank
-    whose books are lost starts again from the file, and the difference would appear out of nothing.
+    Call `open_accounts` and then `verify` with the result of `read_chunks`. Both are generators that yield after
+    each chunk, so that the caller can serve payments in between. Both raise `ConfigError`.
     """
-    currency, opening_minor = accounts
-    for user, minor in opening_minor.items():
-        opened = opened_minor.get(user, 0)
-        if minor != opened:
-            was, says = format_amount(opened, currency), format_amount(minor, currency)
-            raise AccountsDiffer(
-                f"the account of {user} was opened with {was} {currency}, but users.json says {says}: this pays"
-                " nothing in or out; change it back and run `cluster up`"
-            )
-
-
-def require_named(named: Collection[str], currency: str, opened_minor: Mapping[str, int]) -> None:
-    """Raise `AccountsDiffer` if an account that was opened with money is no longer in the file.
-
-    Its money is still there, but a bank whose books are lost would start again without it.
-    """
-    for user, minor in opened_minor.items():
-        if user not in named:
-            opened = f"{format_amount(minor, currency)} {currency}"
-            raise AccountsDiffer(
-                f"the account of {user} was opened with {opened}, but is not in users.json: if it ever was, put it"
-                ' back (`"disabled": true` locks a user out) and run `cluster up`; otherwise somebody has'
-                " altered these books"
-            )
-
-
-def _find_fault(content: Any) -> str:
-    """Say what is wrong with the file's content; empty if nothing is."""
-    if not isinstance(content, dict) or set(content) != {"currency", "accounts"}:
-        return 'must be an object with exactly the keys "currency" and "accounts"'
-    if content["currency"] not in [*EXPONENTS]:  # a list, since the value may be unhashable
-        return f"currency: {content['currency']!r} is not a known ISO 4217 code"
-    if not isinstance(content["accounts"], dict):
-        return "accounts: must be an object of opening balances by user"
-    faults = [_find_account_fault(user, opening_minor) for user, opening_minor in content["accounts"].items()]
-    if any(faults):
-        return next(filter(None, faults))
-    if sum(content["accounts"].values()) > BALANCE_MAX:
-        return _TOO_MUCH
-    return ""
-
-
-def _find_account_fault(user: str, opening_minor: Any) -> str:
-    if not is_user_name(user):
-        return f"accounts: {user!r} cannot name a user: {USER_NAME_RULE}"
-    if type(opening_minor) is not int or not 0 <= opening_minor <= BALANCE_MAX:
-        return f"accounts.{user}: must be a whole number of minor units, 0 or more"
-    return ""
-
-
-class Opener:
-    """Compares the parts of the accounts file at ``path`` (`split_accounts`) with the books."""
 
     def __init__(self, path: Path, store: BankStore) -> None:
         self._path = path
         self._store = store
         self._opened: dict[bytes, int] = {}
-        """Hashes of the parts whose accounts are all open, with the sum that each part pays in."""
-        self._unchanged: set[bytes] = set()
-        """Hashes of the parts whose accounts were all opened as stated."""
+        """The sum of the opening balances of each chunk whose accounts all exist, by the chunk's digest."""
+        self._verified: set[bytes] = set()
 
-    def open_new(self, parts: Sequence[str]) -> Iterator[int]:
-        """Open missing accounts, once all parts have proved valid; yield the number opened, part by part.
-
-        Raises `Unusable`, and `AccountsDiffer` if none can be opened beside the existing ones.
-        """
-        opened: dict[bytes, int] = {}
-        lacking: list[str] = []
-        for part in parts:
-            key = _hash(part)
-            paid_in_minor = self._opened.get(key)
-            if paid_in_minor is None:
-                currency, opening_minor = parse_part(self._path, part)
-                require_kept(currency, self._store.clearing())
+    def open_accounts(self, chunks: Sequence[str]) -> Iterator[int]:
+        """Open the missing accounts once every chunk has been validated; yield how many each step opened."""
+        totals: dict[bytes, int] = {}
+        incomplete: list[str] = []
+        for chunk in chunks:
+            digest = _digest(chunk)
+            if digest in self._opened:
+                totals[digest] = self._opened[digest]
+            else:
+                currency, opening_minor = parse_chunk(self._path, chunk)
+                self._require_currency(currency)
                 if self._store.missing_accounts(opening_minor):
-                    lacking.append(part)
-                paid_in_minor = sum(opening_minor.values())
-            opened[key] = paid_in_minor
+                    incomplete.append(chunk)
+                totals[digest] = sum(opening_minor.values())
             yield 0
-        require_payable(self._path, sum(opened.values()))
-        for part in lacking:
-            currency, opening_minor = parse_part(self._path, part)
+        _validate_total(self._path, sum(totals.values()))
+        for chunk in incomplete:
+            currency, opening_minor = parse_chunk(self._path, chunk)
             yield self._store.open_accounts(opening_minor, currency, time.time_ns() // 1000)
-        self._opened = opened
+        self._opened = totals
 
-    def compare(self, parts: Sequence[str]) -> Iterator[None]:
-        """Raise `AccountsDiffer` if an account was opened with another balance than stated, or is in no part.
+    def verify(self, chunks: Sequence[str]) -> Iterator[None]:
+        """Raise `AccountsMismatch` if an opening balance was changed in the file, or removed from it.
 
-        ``parts`` must be those that `open_new` processed last.
+        Editing the file moves no money. But a lost ledger is rebuilt from the file, and would then differ.
         """
-        unchanged: set[bytes] = set()
-        for part in parts:
-            key = _hash(part)
-            if key not in self._unchanged:
-                accounts = parse_part(self._path, part)
-                require_unchanged(accounts, self._store.openings_of(accounts.opening_minor))
-            unchanged.add(key)
+        verified: set[bytes] = set()
+        for chunk in chunks:
+            digest = _digest(chunk)
+            if digest not in self._verified:
+                self._require_unchanged(parse_chunk(self._path, chunk))
+            verified.add(digest)
             yield
-        self._unchanged = unchanged
-        if sum(self._opened.values()) != sum(own.paid_in for own in self._store.clearing().values()):
-            yield from self._find_unnamed(parts)
+        self._verified = verified
+        if sum(self._opened.values()) != sum(clearing.paid_in for clearing in self._store.clearing().values()):
+            yield from self._require_none_removed(chunks)
 
-    def _find_unnamed(self, parts: Sequence[str]) -> Iterator[None]:
-        """Raise `AccountsDiffer` if an account that was opened with money is in no part."""
-        named: set[str] = set()
-        for part in parts:
-            currency, opening_minor = parse_part(self._path, part)
-            named.update(opening_minor)
+    def _require_currency(self, currency: str) -> None:
+        existing = self._store.clearing()
+        if existing and currency not in existing:
+            raise AccountsMismatch(
+                f"the accounts are in {', '.join(sorted(existing))}, but cluster.yaml has {currency}: no account"
+                f" is opened, and payments in {currency} are declined; change it back and run `cluster up`"
+            )
+
+    def _require_unchanged(self, accounts: OpeningAccounts) -> None:
+        currency, opening_minor = accounts
+        recorded = self._store.openings_of(opening_minor)
+        for user, listed_minor in opening_minor.items():
+            if listed_minor != (recorded_minor := recorded.get(user, 0)):
+                raise AccountsMismatch(
+                    f"the account of {user} was opened with {format_amount(recorded_minor, currency)} {currency},"
+                    f" but users.json has {format_amount(listed_minor, currency)}: editing the file moves no"
+                    " money; change it back and run `cluster up`"
+                )
+
+    def _require_none_removed(self, chunks: Sequence[str]) -> Iterator[None]:
+        listed: set[str] = set()
+        for chunk in chunks:
+            currency, opening_minor = parse_chunk(self._path, chunk)
+            listed.update(opening_minor)
             yield
-        for opened_minor in self._store.all_openings():
-            require_named(named, currency, opened_minor)
+        for recorded in self._store.all_openings():
+            for user, minor in recorded.items():
+                if user not in listed:
+                    raise AccountsMismatch(
+                        f"the account of {user} was opened with {format_amount(minor, currency)} {currency}, but"
+                        ' is not in users.json: if it was removed, put it back (`"disabled": true` locks a user'
+                        " out) and run `cluster up`; otherwise the ledger was tampered with"
+                    )
             yield
 
 
-def _hash(part: str) -> bytes:
-    return blake2b(part.encode(), digest_size=16).digest()
+def _digest(chunk: str) -> bytes:
+    return blake2b(chunk.encode(), digest_size=16).digest()

@@ -1,9 +1,17 @@
-"""The gateway node: coordinates two-phase commit between the banks.
+"""The gateway: the coordinator of two-phase commit between the banks. Run ``python -m nodes.gateway --help``.
 
-Start it with ``python -m nodes.gateway --help``. A payment's way through these files:
-`payment_service` checks the caller and the request, `loop` queues requests and votes, `turn`
-passes everything queued to the rules in `nodes.core.coordinator` and makes their decisions
-durable in `store`, and `bank_link` carries batches to each bank and votes back, on a `bank_stream`. Banks call
-`registry_service`, and operators `operator_service`; `users`, `tokens` and `logins` authenticate
-users; `transactions_file` writes the human-readable line for each payment.
+The path of a payment, after the interceptors of `nodes.rpc` have authenticated the caller:
+
+1. `api.payments.PaymentService.Pay` validates the request and calls `engine.PaymentEngine.pay`, which queues it.
+2. The engine's next batch (`batch.process_batch`) looks up the idempotency key, and
+   `nodes.core.coordinator.Coordinator.begin` produces a prepare for each bank.
+3. `banks.connection.BankConnection.send` puts the prepares on the bank's stream. `nodes.bank` describes how the
+   bank votes.
+4. `engine.PaymentEngine.bank_responded` queues the votes. In the next batch the coordinator decides, and
+   `nodes.storage.sqlite.gateway.GatewayStore.commit` makes the decision durable. The payment is committed here.
+5. The engine replies to ``Pay``, and then sends the decision to the banks.
+
+Beside that path, `main` assembles the process, `auth` manages users and sessions, `snapshots` and `barrier` take
+consistent snapshots, `balance_monitor` checks with them that the ledgers balance, `status` reports to operators,
+and `transaction_log` and `audit_log` write the files that people read.
 """

@@ -1,9 +1,8 @@
-"""Adds up the books of all banks periodically, at moments when they must balance.
+"""Checks periodically, on a consistent snapshot, that no money was created or lost.
 
-A cut reads one row per pair of banks, whatever the number of accounts and payments, and blocks nobody. Any two
-banks must agree on what they owe each other. Since each bank's own books sum to zero (checked at its start, and by
-the audit), that proves that no money was created or lost. After a first difference the check is repeated: only a
-lasting one is an alarm.
+Any two banks must agree on what they owe each other. Each bank's own ledger sums to zero, which the bank verifies
+at its start and the audit verifies too, so agreement proves that the total is unchanged. A check reads one row per
+pair of banks, whatever the number of accounts and payments.
 """
 
 import asyncio
@@ -15,58 +14,55 @@ from nodes.core.settlement import check_positions, sum_paid_in
 from nodes.gateway.snapshots import SnapshotManager, SnapshotUnavailable
 from nodes.telemetry.logs import EventLog
 
-_EVERY_S = 10.0
-_AGAIN_S = 0.5
-"""The delay before the first check, and after one without a result, so that a returning bank is noticed soon."""
-_LOOKS = 3
-_BETWEEN_LOOKS_S = 0.3
-_SAID_MAX = 10
-"""How many differences between banks are reported individually."""
+_INTERVAL_S = 10.0
+_RETRY_INTERVAL_S = 0.5
+"""The delay before the first check, and after one that got no snapshot."""
+_ATTEMPTS = 3
+"""An imbalance is reported only if this many consecutive snapshots show one."""
+_ATTEMPT_INTERVAL_S = 0.3
+_IMBALANCES_SHOWN_MAX = 10
 
 
-class Verdict(NamedTuple):
-    """The result of a cut; ``at_s`` is monotonic."""
+class BalanceCheck(NamedTuple):
+    """The result of one check. ``at_s`` is monotonic."""
 
-    said: str
+    summary: str
     has_failed: bool
     at_s: float
 
 
 class BalanceMonitor:
-    """Keeps the newest verdict, None before the first; ``unknown`` says why there is none now, if that failed."""
+    """Runs the checks, and keeps the latest result for the gateway's status."""
 
-    def __init__(self, cuts: SnapshotManager, log: EventLog) -> None:
-        self.verdict: Verdict | None = None
-        self.unknown = ""
-        self._cuts = cuts
+    def __init__(self, snapshots: SnapshotManager, log: EventLog) -> None:
+        self.latest: BalanceCheck | None = None
+        self.error = ""
+        """Why the last attempt got no snapshot; empty if it got one."""
+        self._snapshots = snapshots
         self._log = log
 
     async def run(self) -> None:
-        """Check periodically, until cancelled."""
+        """Check periodically until cancelled."""
         while True:
-            await asyncio.sleep(_EVERY_S if self.verdict and not self.unknown else _AGAIN_S)
+            await asyncio.sleep(_INTERVAL_S if self.latest and not self.error else _RETRY_INTERVAL_S)
             try:
-                await self.check()
+                self.latest, self.error = await self.check(), ""
             except SnapshotUnavailable as error:
-                self.unknown = str(error)
-            else:
-                self.unknown = ""
+                self.error = str(error)
 
-    async def check(self) -> Verdict:
-        """Take a cut and judge it; raises `nodes.gateway.snapshots.SnapshotUnavailable`."""
+    async def check(self) -> BalanceCheck:
+        """Check the ledgers now. Raises `SnapshotUnavailable`."""
         imbalances: list[str] = []
-        for look in range(_LOOKS):
-            if look:
-                await asyncio.sleep(_BETWEEN_LOOKS_S)
-            positions = (await self._cuts.take()).positions
+        for attempt in range(_ATTEMPTS):
+            if attempt:
+                await asyncio.sleep(_ATTEMPT_INTERVAL_S)
+            positions = (await self._snapshots.take()).positions
             imbalances = check_positions(positions)
             if not imbalances:
                 paid_in = sum_paid_in(positions).items()
-                amounts = ", ".join(f"{format_amount(minor, currency)} {currency}" for currency, minor in paid_in)
-                self.verdict = Verdict(f"OK {amounts}", False, time.monotonic())
-                return self.verdict
-        if len(imbalances) > _SAID_MAX:
-            imbalances[_SAID_MAX:] = [f"{len(imbalances) - _SAID_MAX} more such differences"]
-        self.verdict = Verdict(f"FAILED: {'; '.join(imbalances)}", True, time.monotonic())
-        self._log.critical("money_check_failed", imbalances=imbalances)
-        return self.verdict
+                totals = ", ".join(f"{format_amount(minor, currency)} {currency}" for currency, minor in paid_in)
+                return BalanceCheck(f"OK {totals}", False, time.monotonic())
+        if len(imbalances) > _IMBALANCES_SHOWN_MAX:
+            imbalances[_IMBALANCES_SHOWN_MAX:] = [f"{len(imbalances) - _IMBALANCES_SHOWN_MAX} more differences"]
+        self._log.critical("balance_check_failed", imbalances=imbalances)
+        return BalanceCheck(f"FAILED: {'; '.join(imbalances)}", True, time.monotonic())

@@ -1,79 +1,45 @@
-"""Converts between protobuf messages and the tuples of the rules; reads each field only once."""
+"""Converts between protobuf messages and the records of `nodes.core`, for messages that only the gateway uses."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import repeat
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.authorization import PayerAuthorization
+from nodes.core.coordinator import PendingPayment
 from nodes.core.models import (
     LOST_MEMO,
     Decision,
-    Outcome,
     Payment,
     Prepare,
     Reason,
+    TransactionKey,
     Vote,
     VoteKind,
     make_all,
 )
-from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
-from nodes.rpc.errors import invalid_fields
-from nodes.wire.codec import columns_from_proto
+from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
+from nodes.rpc.errors import InvalidArgument, RpcError, invalid_fields
+from nodes.wire.codec import columns_from_proto, keys_from_proto
 
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
-_NONE = PayerAuthorization("", 0, 0)
 _REASONS = {reason.value: reason for reason in Reason}
-
-
-def read_payment(request: payment_pb2.PayRequest) -> Payment:
-    """Return the payment in a request; raises `nodes.core.validation.ValidationError`."""
-    return parse_payment(
-        request.payment_id,
-        (request.payer_account, request.payee_account),
-        request.amount_minor,
-        request.currency,
-        request.memo,
-    )
-
-
-def read_payment_id(text: str) -> bytes:
-    """Return the 16 bytes of a payment id; raises `RpcError`."""
-    try:
-        return parse_payment_id(text)
-    except ValidationError as error:
-        raise invalid_fields(*error.violations) from error
-
-
-def votes_from_proto(votes: bank_pb2.Votes) -> list[Vote]:
-    """Return the votes in a message; an unknown kind or reason counts as a plain no.
-
-    Raises `nodes.core.validation.ProtocolError`.
-    """
-    *keys, kinds, reasons = columns_from_proto(votes)
-    known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
-    known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
-    return make_all(Vote, *keys, known_kinds, known_reasons)
+_NO_AUTHORIZATION = PayerAuthorization("", 0, 0)
 
 
 def prepares_to_proto(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
-    """Write prepares as columns; their epoch is that of the message.
-
-    A missing authority is written as an empty one, and banks vote no on it.
-    """
+    """Encode prepares, without their epoch. A missing authorization becomes an empty one, which banks reject."""
     if not prepares:
         return bank_pb2.Prepares()
-    payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorities = zip(
+    payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorizations = zip(
         *prepares, strict=True
     )
-    logins, fingerprints, accepted_at_us = zip(*[each or _NONE for each in authorities], strict=True)
-    numbers = {login: number for number, login in enumerate(dict.fromkeys(logins))}
+    tokens, fingerprints, accepted_at_us = zip(
+        *[each or _NO_AUTHORIZATION for each in authorizations], strict=True
+    )
+    token_indexes = {token: index for index, token in enumerate(dict.fromkeys(tokens))}
     return bank_pb2.Prepares(
-        tokens=numbers,
-        token_indexes=map(numbers.__getitem__, logins),
-        fingerprints=fingerprints,
-        accepted_at_us=accepted_at_us,
         payment_ids=payment_ids,
         payers=payers,
         payer_banks=payer_banks,
@@ -81,44 +47,74 @@ def prepares_to_proto(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
         payee_banks=payee_banks,
         amounts_minor=amounts_minor,
         currencies=currencies,
+        tokens=token_indexes.keys(),
+        token_indexes=map(token_indexes.__getitem__, tokens),
+        fingerprints=fingerprints,
+        accepted_at_us=accepted_at_us,
     )
 
 
-def write_time(at_us: int) -> Timestamp:
-    """Convert a wall-clock time in microseconds since 1970."""
+def votes_from_proto(votes: bank_pb2.Votes) -> list[Vote]:
+    """Decode votes. An unknown kind counts as no. Raises `ProtocolError`."""
+    *keys, kinds, reasons = columns_from_proto(votes)
+    known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
+    known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
+    return make_all(Vote, *keys, known_kinds, known_reasons)
+
+
+def payment_id_from_request(text: str) -> bytes:
+    """Return the 16 bytes of a request's payment id. Raises `InvalidArgument`."""
+    try:
+        return parse_payment_id(text)
+    except ValidationError as error:
+        raise invalid_fields(*error.violations) from error
+
+
+def keys_from_request(keys: Iterable[bank_pb2.TransactionKey]) -> list[TransactionKey]:
+    """Decode a request's transaction keys. Raises `InvalidArgument`."""
+    try:
+        return keys_from_proto(keys)
+    except ProtocolError as error:
+        raise InvalidArgument(f"transactions.{error}") from error
+
+
+def timestamp_to_proto(at_us: int) -> Timestamp:
+    """Encode a Unix time in microseconds."""
     return Timestamp(seconds=at_us // 1_000_000, nanos=at_us % 1_000_000 * 1000)
 
 
-def write_decision(decision: Decision, user: str) -> payment_pb2.Payment:
-    """Convert a finished payment, as ``user`` sees it."""
-    shown = _write_payment(decision.payment, user, decision.created_at_us)
-    shown.outcome = decision.outcome.value  # type: ignore[assignment]
-    shown.reason = decision.reason.value  # type: ignore[assignment]
-    shown.decided_at.CopyFrom(write_time(decision.decided_at_us))
-    return shown
-
-
-def write_open_payment(payment: Payment, user: str, created_at_us: int) -> payment_pb2.Payment:
-    """Convert a payment in flight, as ``user`` sees it."""
-    shown = _write_payment(payment, user, created_at_us)
-    shown.outcome = Outcome.PENDING.value  # type: ignore[assignment]
-    return shown
-
-
-def _write_payment(payment: Payment, user: str, created_at_us: int) -> payment_pb2.Payment:
-    return payment_pb2.Payment(
+def payment_to_proto(record: Decision | PendingPayment, user: str) -> payment_pb2.Payment:
+    """Encode a decided or in-flight payment, with its direction as ``user`` sees it."""
+    payment = record.payment
+    message = payment_pb2.Payment(
         payment_id=format_payment_id(payment.payment_id),
         payer_account=f"{payment.payer}@{payment.payer_bank}",
         payee_account=f"{payment.payee}@{payment.payee_bank}",
         amount_minor=payment.amount_minor,
         currency=payment.currency,
         memo="" if payment.memo == LOST_MEMO else payment.memo,
+        outcome=payment_pb2.OUTCOME_PENDING,
         direction=_direction(payment, user),
-        created_at=write_time(created_at_us),
+        created_at=timestamp_to_proto(record.created_at_us),
     )
+    if isinstance(record, Decision):
+        message.outcome = payment_pb2.Outcome.ValueType(record.outcome)
+        message.reason = payment_pb2.DeclineReason.ValueType(record.reason)
+        message.decided_at.CopyFrom(timestamp_to_proto(record.decided_at_us))
+    return message
 
 
 def _direction(payment: Payment, user: str) -> payment_pb2.Direction.ValueType:
     if payment.payer == payment.payee:
         return payment_pb2.DIRECTION_BETWEEN_OWN_ACCOUNTS
     return payment_pb2.DIRECTION_OUTGOING if user == payment.payer else payment_pb2.DIRECTION_INCOMING
+
+
+def error_to_proto(error: RpcError) -> payment_pb2.PayError:
+    """Encode an error as the result of one payment on a PayMany stream."""
+    return payment_pb2.PayError(
+        code=error.code.value[0],
+        message=error.message,
+        violations=[payment_pb2.FieldViolation(field=field, description=text) for field, text in error.violations],
+        retry_after_ms=int((error.retry_after_s or 0) * 1000),
+    )

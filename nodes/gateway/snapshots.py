@@ -1,18 +1,18 @@
-"""Consistent cuts: moments at which every bank has carried out exactly the decisions made so far.
+"""Consistent snapshots: states in which every bank has applied exactly the same decisions.
 
-All payments pass through the gateway's turns, and messages to a bank arrive in order. A marker
-sent to every bank between two turns therefore splits each bank's work at the same decision. The
-books that each bank reads when the marker arrives belong to one moment. No payment waits for this.
+All payments pass through the engine's batches, and messages to a bank arrive in order. A barrier that is sent to
+every bank between two batches therefore splits each bank's work at the same decision. No payment waits for it.
 
-Only answers to inquiries could overtake the markers, so they wait until the cut is taken.
+`nodes.gateway.barrier` is the state machine. This module adds timeouts, retries and sharing between callers.
 
 Source: Chandy and Lamport, Distributed Snapshots (1985).
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
+
+from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
@@ -23,19 +23,18 @@ from nodes.gateway.barrier import SnapshotBarrier
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.wire.codec import clearing_from_proto
 
-_ANSWERS_WITHIN_S = 10.0
-"""How long a connected bank may take; one that stays silent soon counts as away."""
-_BACK_WITHIN_S = 2.0
-"""How long to wait for a bank that is away: a restart takes half a second."""
-_RETRY_S = 0.1
+_RESPONSE_TIMEOUT_S = 10.0
+_RETRY_FOR_S = 2.0
+"""How long to wait for an unavailable bank. A restart takes about half a second."""
+_RETRY_INTERVAL_S = 0.1
 
 
 class SnapshotUnavailable(Exception):
-    """No cut can be taken now; the message says why."""
+    """No snapshot can be taken now. The message gives the reason."""
 
 
 class Snapshot(NamedTuple):
-    """The books of one moment: the gateway's chain up to ``head``, and each bank's state."""
+    """The gateway's chain head and each bank's state at one barrier."""
 
     number: int
     head: ChainHead
@@ -43,79 +42,67 @@ class Snapshot(NamedTuple):
 
     @property
     def positions(self) -> Positions:
-        """The balances of each bank's own accounts."""
+        """The clearing positions of each bank."""
         return {bank.bank: clearing_from_proto(bank) for bank in self.banks}
 
 
 class SnapshotManager(SnapshotBarrier):
-    """Takes cuts, one at a time. The gateway's loop calls `mark` after each turn, and passes on what banks say."""
+    """Takes snapshots, one at a time. ``wake_engine`` makes the engine run a batch, and so send the barrier."""
 
     def __init__(
         self,
         coordinator: Coordinator,
         chain: ChainTable,
-        links: Mapping[str, BankConnection],
-        wake: Callable[[], None],
+        connections: Mapping[str, BankConnection],
+        wake_engine: Callable[[], None],
     ) -> None:
-        super().__init__(coordinator, chain, links)
-        self._wake = wake
-        self._one_at_a_time = asyncio.Lock()
+        super().__init__(coordinator, chain, connections)
+        self._wake_engine = wake_engine
+        self._lock = asyncio.Lock()
         self._next: asyncio.Task[Snapshot] | None = None
-        self._next_keeps_books = self._next_freezes_files = False
+        self._next_retains_state = self._next_pauses_checkpoints = False
 
     async def take(self, *, retain_state: bool = False, pause_checkpoints: bool = False) -> Snapshot:
-        """Take a cut; raises `SnapshotUnavailable`.
+        """Take a snapshot, with the options of `CreateSnapshotRequest`. Raises `SnapshotUnavailable`.
 
-        All callers that ask while a cut is being taken share the next one.
+        All callers that arrive during a snapshot share the next one, since the current one may predate what they
+        have already seen.
         """
         if self._next is None:
             self._next = asyncio.create_task(self._take_next())
-            self._next.add_done_callback(_look_at)
-        self._next_keeps_books |= retain_state
-        self._next_freezes_files |= pause_checkpoints
+            # Retrieve the exception even if every caller is cancelled, or asyncio would log it.
+            self._next.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self._next_retains_state |= retain_state
+        self._next_pauses_checkpoints |= pause_checkpoints
         return await asyncio.shield(self._next)
 
     async def _take_next(self) -> Snapshot:
-        async with self._one_at_a_time:
-            # Later callers get another cut: this one may predate what they have seen.
-            self._next = None
-            retain_state, self._next_keeps_books = self._next_keeps_books, False
-            pause_checkpoints, self._next_freezes_files = self._next_freezes_files, False
-            gives_up_s = time.monotonic() + _BACK_WITHIN_S
-            while True:
-                try:
-                    banks = await self._ask(retain_state, pause_checkpoints)
-                except SnapshotUnavailable:
-                    if time.monotonic() > gives_up_s:
-                        raise
-                    await asyncio.sleep(_RETRY_S)
-                else:
-                    return Snapshot(self.number, self.head, banks)
+        async with self._lock:
+            options = self._next_retains_state, self._next_pauses_checkpoints
+            self._next, self._next_retains_state, self._next_pauses_checkpoints = None, False, False
+            retrying = AsyncRetrying(
+                retry=retry_if_exception_type(SnapshotUnavailable),
+                stop=stop_after_delay(_RETRY_FOR_S),
+                wait=wait_fixed(_RETRY_INTERVAL_S),
+                reraise=True,
+            )
+            return await retrying(self._attempt, *options)
 
-    async def _ask(self, retain_state: bool, pause_checkpoints: bool) -> list[pb.BankSnapshot]:
-        asked: asyncio.Future[list[pb.BankSnapshot]] = asyncio.get_running_loop().create_future()
-
-        def settle(banks: list[pb.BankSnapshot], why: str) -> None:
-            if asked.done():
-                return
-            if why:
-                asked.set_exception(SnapshotUnavailable(why))
-            else:
-                asked.set_result(banks)
-
-        self.start(settle, retain_state=retain_state, pause_checkpoints=pause_checkpoints)
-        self._wake()
+    async def _attempt(self, retain_state: bool, pause_checkpoints: bool) -> Snapshot:
+        results: asyncio.Queue[tuple[list[pb.BankSnapshot], str]] = asyncio.Queue()
+        self.start(
+            lambda banks, error: results.put_nowait((banks, error)),
+            retain_state=retain_state,
+            pause_checkpoints=pause_checkpoints,
+        )
+        self._wake_engine()
         try:
-            async with asyncio.timeout(_ANSWERS_WITHIN_S):
-                return await asked
+            async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
+                banks, error = await results.get()
         except TimeoutError:
-            silent = ", ".join(self.pending_banks)
-            raise SnapshotUnavailable(f"{silent} did not answer within {_ANSWERS_WITHIN_S:g} s") from None
+            banks, error = [], f"{', '.join(self.pending_banks)} did not respond within {_RESPONSE_TIMEOUT_S:g} s"
         finally:
             self.abort()
-
-
-def _look_at(ended: "asyncio.Task[Snapshot]") -> None:
-    """Mark an exception as retrieved even if every caller has gone."""
-    if not ended.cancelled():
-        ended.exception()
+        if error:
+            raise SnapshotUnavailable(error)
+        return Snapshot(self.number, self.head, banks)

@@ -307,7 +307,7 @@ def _of_event(line: LogLine) -> Moment:
     fields, who = line.fields, line.node
     bank = fields.get("bank")
     match fields.get("event"):
-        case "bank_away":
+        case "bank_unavailable":
             what = f"{bank} is away: {fields.get('details')}"
         case "bank_connected":
             what = f"{bank} has connected, {fields.get('in_doubt')} in doubt there"

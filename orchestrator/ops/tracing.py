@@ -24,7 +24,7 @@ _LINES_MAX = 1000
 _EVENTS_MAX = 10_000
 _ASKINGS_EACH_END = 10
 _IN_DOUBT = bank_pb2.TRANSACTION_STATE_PREPARED
-_OF_BANKS = re.compile(r'"event": ?"(bank_away|bank_connected|started)"')
+_OF_BANKS = re.compile(r'"event": ?"(bank_unavailable|bank_connected|started)"')
 
 
 def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:

@@ -48,7 +48,7 @@ def test_an_operator_settles_a_transaction_that_no_record_can_settle(cluster):
     audited = map(json.loads, (cluster.folder / "logs" / "audit.log").read_text().splitlines())
     [line] = [line for line in audited if line["did"] == "resolve"]
     assert line["certificate"].endswith("/operator")
-    assert (line["payment_id"], line["commit"], line["who"]) == (LOST, False, "eve")
+    assert (line["payment_id"], line["commit"], line["actor"]) == (LOST, False, "eve")
     wait_until(lambda: not held(cluster), "HDFC has heard")
     found = cluster.run("audit").stdout
     assert f"resolved by eve as aborted: payment {LOST} of alice, epoch 9: restored from backup" in found

@@ -60,10 +60,10 @@ def test_a_gateway_with_an_old_copy_is_recovered_from_the_banks_books(cluster):
     # Waiting cannot help, so `up` ends long before its time.
     refused = cluster.run("up", "--wait", "10m", expect=None)
     assert refused.returncode & 2
-    assert re.search(r"! gateway: its file is an old copy, .*: [A-Z]+ has a checkpoint of entry", refused.stdout)
+    assert re.search(r"! gateway: its database is stale .*: [A-Z]+ has a checkpoint of entry", refused.stdout)
     assert "`cluster down` and `cluster recover gateway --reason WHY`" in refused.stdout
     assert refused.stderr.endswith("Not all nodes can serve; see the lines marked !\n")
-    assert "! gateway: its file is an old copy" in cluster.run("status", expect=None).stdout
+    assert "! gateway: its database is stale" in cluster.run("status", expect=None).stdout
     cluster.run("down")
 
     ask = ["shell", "-u", "alice", "-e", f"payment {LOST}"]
@@ -111,7 +111,7 @@ def test_a_bank_with_a_lost_disk_is_recovered_from_the_gateways_decisions(cluste
     refused = cluster.run("up", expect=None)
     assert refused.returncode & 2
     assert re.search(
-        r"! gateway: HDFC's file is an old copy, .*`cluster down` and `cluster recover HDFC --reason WHY`",
+        r"! gateway: HDFC's database is stale .*`cluster down` and `cluster recover HDFC --reason WHY`",
         refused.stdout,
     )
     cluster.run("down")

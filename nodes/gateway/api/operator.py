@@ -1,129 +1,183 @@
-"""What operators call: one payment across all nodes, the totals of all books, transactions in doubt."""
+"""The service for operators: payment traces, snapshots, totals and in-doubt transactions."""
 
+import time
 from collections.abc import Mapping
 
-import grpc
-
-from interbank.v1 import audit_pb2, bank_pb2, operator_pb2_grpc, payment_pb2
+from interbank.names import is_user_name
+from interbank.v1 import audit_pb2, bank_pb2, operator_pb2_grpc
 from interbank.v1 import operator_pb2 as pb
 from nodes.audit.service import SnapshotState
-from nodes.gateway.asking import ask_all
-from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment
+from nodes.core.coordinator import PendingPayment
+from nodes.core.heuristic import (
+    WHY_MAX,
+    Resolution,
+    ResolutionError,
+    TransactionState,
+    heuristic_decision,
+    is_valid_justification,
+)
+from nodes.core.ledger import counterparty_bank
+from nodes.core.models import Decision, TransactionKey
+from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.in_doubt import judge_in_doubt, resolve_in_doubt
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable, invalid_fields
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe
-from nodes.wire.codec import head_to_proto, rows_to_proto
+from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, rows_to_proto
+
+_RETRY_AFTER_S = 1.0
 
 
 class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
-    """The gateway's interface for the operator's certificate."""
+    """Implements OperatorService, and supplies the gateway's records to `nodes.audit.service.AuditService`."""
 
-    def __init__(self, loop: PaymentEngine, store: GatewayStore, audit: AuditLog) -> None:
-        self._audit = audit
-        self._loop = loop
+    def __init__(self, engine: PaymentEngine, store: GatewayStore, audit: AuditLog) -> None:
+        self._engine = engine
         self._store = store
+        self._audit = audit
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
-        """Return what the gateway and the banks know about a payment id, for each user who used it."""
-        payment_id = read_payment_id(request.payment_id)
-        if not self._find(payment_id):
-            raise RpcError(grpc.StatusCode.NOT_FOUND, f"no user has a payment {request.payment_id}")
-        seen, away = await ask_all(self._loop.sorted_connections(), lambda link: link.transactions(payment_id))
-        # Read again: it may have ended while the banks were asked.
-        known = self._find(payment_id)
-        settled = {each.transaction: f"{each.who}: {each.why}" for _, each in self._store.resolutions()}
-        return pb.TracePaymentResponse(
-            traces=[
-                pb.PaymentTrace(
-                    payment=payment,
-                    epoch=epoch,
-                    banks=_trace(seen, away, payer),
-                    resolution=settled.get((payment_id, payer, epoch), ""),
-                )
-                for payer, payment, epoch in known
-            ]
+        """Return the gateway's and the banks' records of a payment id, for each user who used it."""
+        payment_id = payment_id_from_request(request.payment_id)
+        if not self._attempts(payment_id):
+            raise NotFound(f"no user has a payment {request.payment_id}")
+        responses, errors = await fan_out(
+            self._engine.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
+        resolutions = {each.transaction: f"{each.who}: {each.why}" for _, each in self._store.resolutions()}
+        response = pb.TracePaymentResponse()
+        # Read again: a payment may have been decided while the banks were queried.
+        for record, epoch in self._attempts(payment_id):
+            payer = record.payment.payer
+            response.traces.add(
+                payment=payment_to_proto(record, payer),
+                epoch=epoch,
+                banks=_bank_traces(responses, errors, payer),
+                resolution=resolutions.get((payment_id, payer, epoch), ""),
+            )
+        return response
+
+    def _attempts(self, payment_id: bytes) -> list[tuple[Decision | PendingPayment, int]]:
+        """Return the decided and in-flight payments with an id, each with its epoch."""
+        coordinator = self._engine.coordinator
+        decided = [(decision, decision.epoch) for decision in self._store.decisions_of(payment_id)]
+        pending = [each for each in coordinator.in_flight.values() if each.payment.payment_id == payment_id]
+        return [*decided, *((each, coordinator.epoch) for each in pending)]
 
     async def CreateSnapshot(
         self, request: pb.CreateSnapshotRequest, context: Context
     ) -> pb.CreateSnapshotResponse:
-        """Find a moment at which the books of all banks must balance."""
+        """Take a consistent snapshot of all ledgers."""
         try:
-            cut = await self._loop.snapshots.take(
+            snapshot = await self._engine.snapshots.take(
                 retain_state=request.retain_state, pause_checkpoints=request.pause_checkpoints
             )
         except SnapshotUnavailable as error:
-            raise RpcError(
-                grpc.StatusCode.UNAVAILABLE,
-                f"the books of all banks cannot be read now: {error}",
-                retry_after_s=1.0,
-            ) from error
-        epoch = self._loop.coordinator.epoch
+            raise Unavailable(f"cannot take a snapshot: {error}", retry_after_s=_RETRY_AFTER_S) from error
         return pb.CreateSnapshotResponse(
-            snapshot_number=cut.number, epoch=epoch, head=head_to_proto(cut.head), banks=cut.banks
+            snapshot_number=snapshot.number,
+            epoch=self._engine.coordinator.epoch,
+            head=head_to_proto(snapshot.head),
+            banks=snapshot.banks,
         )
+
+    async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:
+        """Return every bank's totals."""
+        responses, errors = await fan_out(self._engine.sorted_connections(), lambda each: each.get_totals())
+        return pb.CollectTotalsResponse(banks=responses.values(), unavailable_banks=errors.keys())
+
+    # -- in-doubt transactions --------------------------------------------------
 
     async def GetInDoubtStatus(
         self, request: pb.GetInDoubtStatusRequest, context: Context
     ) -> pb.GetInDoubtStatusResponse:
-        """Return what the gateway answers for each transaction, and on what grounds."""
-        return pb.GetInDoubtStatusResponse(
-            statuses=judge_in_doubt(self._loop.coordinator, self._store, request.transactions)
-        )
+        """Explain how the gateway would respond to an inquiry about each transaction."""
+        keys = keys_from_request(request.transactions)
+        decisions = self._store.load_decisions([key[:2] for key in keys])
+        statuses = [self._engine.coordinator.in_doubt_status(key, decisions.get(key[:2])) for key in keys]
+        return pb.GetInDoubtStatusResponse(statuses=[status.explanation for status in statuses])
 
     async def ResolveInDoubt(
         self, request: pb.ResolveInDoubtRequest, context: Context
     ) -> pb.ResolveInDoubtResponse:
-        """Settle a transaction that no record settles."""
-        await resolve_in_doubt(self._loop, request)
-        known = describe(request.transaction)
-        said = {"bank": request.bank, "commit": request.commit, "who": request.actor, "why": request.reason}
-        self._audit.note(current_caller(), "resolve", **known | said)
+        """Record a heuristic decision, unless the records of the gateway or of a participant rule it out."""
+        [key] = keys_from_request([request.transaction])
+        if not is_user_name(request.actor):
+            raise invalid_fields(("actor", "must be a user name"))
+        if not is_valid_justification(request.reason):
+            raise invalid_fields(("reason", f"must be one line of 1 to {WHY_MAX} characters"))
+        records = await self._participant_records(request.bank, key)
+        states = {bank: TransactionState(record.state) if record else None for bank, record in records.items()}
+        holds = {
+            bank: hold_from_proto(record)
+            for bank, record in records.items()
+            if record and states[bank] is not TransactionState.ABORTED
+        }
+        # A decision has one amount. A compromised bank must not get its own recorded as what another bank owes it.
+        if request.commit and len({(hold.amount_minor, hold.currency) for hold in holds.values()}) > 1:
+            raise FailedPrecondition(f"{' and '.join(holds)} report different amounts, so it can only be aborted")
+        resolution = Resolution(*key, request.commit, request.actor, request.reason, time.time_ns() // 1000)
+        try:
+            await self._engine.resolve(resolution, heuristic_decision(resolution, holds), states)
+        except ResolutionError as error:
+            raise FailedPrecondition(str(error)) from error
+        details = {
+            "bank": request.bank,
+            "commit": request.commit,
+            "actor": request.actor,
+            "reason": request.reason,
+        }
+        self._audit.note(current_caller(), "resolve", **describe(request.transaction) | details)
         return pb.ResolveInDoubtResponse()
 
+    async def _participant_records(
+        self, bank: str, key: TransactionKey
+    ) -> dict[str, bank_pb2.BankTransaction | None]:
+        """Return each participant's record of a transaction that ``bank`` has prepared."""
+        if bank not in self._engine.connections:
+            raise NotFound(f"there is no bank {bank[:40]!r}")
+        prepared = await self._bank_record(bank, key)
+        if prepared is None or prepared.state != bank_pb2.TRANSACTION_STATE_PREPARED:
+            raise NotFound(f"this transaction is not in doubt at {bank}")
+        others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
+        return {bank: prepared} | {other: await self._bank_record(other, key) for other in others}
+
+    async def _bank_record(self, bank: str, key: TransactionKey) -> bank_pb2.BankTransaction | None:
+        try:
+            if bank not in self._engine.connections:
+                raise ConnectionError(f"{bank} has never registered")
+            response = await self._engine.connections[bank].get_transactions(key[0])
+        except ConnectionError as error:
+            message = f"the records of every bank in this payment are required, but {error}"
+            raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
+        return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
+
+    # -- for the audit service --------------------------------------------------
+
     def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
-        """Return a page of decisions for an auditor."""
+        """Return the first page of decisions with sequence numbers in (after, until]."""
         rows = self._store.read_rows(after, until)
         return audit_pb2.ReadRecordsResponse(decisions=rows_to_proto(audit_pb2.DecisionRecords, rows))
 
-    def standing(self, cut: int) -> SnapshotState:
-        """Return the mutable part of the gateway's records for an auditor; it is the same for every cut."""
+    def snapshot_state(self, snapshot_number: int) -> SnapshotState:
+        """Return the gateway's records other than decisions. They do not depend on the snapshot."""
         store = self._store
         store.drop_page_cache()
         return SnapshotState(
             contradictions=store.contradictions(), resolutions=store.resolutions(), recoveries=store.recoveries()
         )
 
-    async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:
-        """Collect every bank's totals."""
-        answers, away = await ask_all(self._loop.sorted_connections(), lambda link: link.totals())
-        return pb.CollectTotalsResponse(banks=answers.values(), unavailable_banks=away)
 
-    def _find(self, payment_id: bytes) -> list[tuple[str, payment_pb2.Payment, int]]:
-        """Return (payer, payment, epoch) for each user who used this id."""
-        known = [
-            (decision.payment.payer, write_decision(decision, decision.payment.payer), decision.epoch)
-            for decision in self._store.decisions_of(payment_id)
-        ]
-        for (open_id, payer), opened in self._loop.coordinator.in_flight.items():
-            if open_id == payment_id:
-                shown = write_open_payment(opened.payment, payer, opened.created_at_us)
-                known.append((payer, shown, self._loop.coordinator.epoch))
-        return known
-
-
-def _trace(
-    seen: Mapping[str, bank_pb2.GetTransactionsResponse], away: Mapping[str, str], payer: str
+def _bank_traces(
+    responses: Mapping[str, bank_pb2.GetTransactionsResponse], errors: Mapping[str, str], payer: str
 ) -> list[pb.BankTrace]:
-    """Return the banks' records of one payer's use of the id, and the banks without an answer, by name."""
-    traces = [pb.BankTrace(bank=bank, error=why) for bank, why in away.items()]
-    for bank, answer in seen.items():
-        own = [known for known in answer.transactions if known.key.payer == payer]
-        if own:
-            traces.append(pb.BankTrace(bank=bank, transactions=own))
+    """Return the banks that have records of this payer, and the unavailable banks, ordered by name."""
+    traces = [pb.BankTrace(bank=bank, error=error) for bank, error in errors.items()]
+    for bank, response in responses.items():
+        if transactions := [record for record in response.transactions if record.key.payer == payer]:
+            traces.append(pb.BankTrace(bank=bank, transactions=transactions))
     return sorted(traces, key=lambda trace: trace.bank)

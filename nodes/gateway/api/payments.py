@@ -1,229 +1,423 @@
-"""What clients call: logins, payments, history, balances.
+"""The service for clients: sessions, payments, payment history and balances.
 
-Authentication and roles are settled before a method here runs (the access rules in
-payment.proto). What remains is ownership: customers act only on their own accounts and
-payments, and anything of another user's looks as if it did not exist.
+The interceptors have authenticated the caller and checked the role. The handlers check ownership: customers use
+only their own accounts, and other users' payments look as if they did not exist.
 """
 
+import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
+from weakref import WeakValueDictionary
 
-import grpc
-
-from interbank.names import is_bank_name, is_user_name
+from interbank.names import is_user_name
 from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
+from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
-from nodes.core.coordinator import BankUnknown, Decided, RecordConflict
-from nodes.core.models import Decision
-from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
-from nodes.gateway.api.errors import RETRY_AFTER_S, explain, note_authority, read_own_payment
-from nodes.gateway.api.payment_stream import PaymentStreams
-from nodes.gateway.asking import ask_all
+from nodes.core.authorization import PayerAuthorization, fingerprint
+from nodes.core.coordinator import (
+    Answer,
+    BankUnavailable,
+    BankUnknown,
+    Decided,
+    IdempotencyConflict,
+    Overloaded,
+    PendingPayment,
+    RecordConflict,
+)
+from nodes.core.models import Decision, Payment, make
+from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
 from nodes.gateway.audit_log import PaymentAudit
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.banks.connection import BankConnection
-from nodes.gateway.codec import read_payment_id, write_decision, write_open_payment, write_time
+from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.batch import Begin
+from nodes.gateway.codec import error_to_proto, payment_id_from_request, payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import Context, Principal, current_caller, peer_host
-from nodes.rpc.errors import RpcError, invalid_fields
+from nodes.rpc.context import PAYMENT_ID_ECHOED_MAX, Caller, Context, current_caller, current_principal, peer_host
+from nodes.rpc.errors import (
+    DataLoss,
+    FailedPrecondition,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    RpcError,
+    Unavailable,
+    invalid_fields,
+)
 from nodes.storage.sqlite.gateway import GatewayStore
 
-_PAGE_SIZE = 20
+PAYMENTS_PER_MESSAGE_MAX = 4096
+STREAM_WINDOW = 4096
+"""The limit on payments in flight for each user, and on those in flight or with unread results for each stream."""
+_RESULTS_PER_MESSAGE_MAX = 512
+"""A result may carry a kilobyte of errors."""
+_SHUTDOWN_NOTICE_S = 0.2
+_RETRY_AFTER_S = 0.5
+_PAGE_SIZE_DEFAULT = 20
 _PAGE_SIZE_MAX = 500
-_NEWEST = 2**63 - 1
+_SEQUENCE_MAX = 2**63 - 1
 
 
 class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
-    """The gateway's interface for clients."""
+    """Implements payment.proto, whose comments are the reference for clients."""
 
     def __init__(
-        self, logins: SessionManager, loop: PaymentEngine, store: GatewayStore, audit: PaymentAudit
+        self, sessions: SessionManager, engine: PaymentEngine, store: GatewayStore, audit: PaymentAudit
     ) -> None:
-        self._logins = logins
-        self._loop = loop
+        self._sessions = sessions
+        self._engine = engine
         self._store = store
         self._audit = audit
-        self.streams = PaymentStreams(
-            loop, audit, lambda caller: logins.authenticate(caller.token, caller.thumbprint)
+        self._user_windows = WeakValueDictionary[str, _Window]()
+        self._stream_readers: set[asyncio.Task[None]] = set()
+        self._stopping = asyncio.Event()
+
+    # -- payments ---------------------------------------------------------------
+
+    async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
+        """Execute one payment, and respond once its outcome is durable."""
+        caller = current_caller()
+        payment = _parse_own_payment(request, current_principal().user)
+        self._audit.pay(caller, [payment])
+        failpoint("gateway.pay.admitted")
+        answer = await self._engine.pay(payment, _payer_authorization(caller, payment, time.time_ns() // 1000))
+        failpoint("gateway.pay.before-response")
+        if not isinstance(answer, Decided):
+            raise _rejection_error(answer)
+        decision = answer.decision
+        return pb.PayResponse(
+            payment_id=request.payment_id,
+            outcome=pb.Outcome.ValueType(decision.outcome),
+            reason=pb.DeclineReason.ValueType(decision.reason),
+            replayed=answer.replayed,
+            decided_at=timestamp_to_proto(decision.decided_at_us),
         )
 
-    # -- logins -----------------------------------------------------------------
+    async def PayMany(
+        self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
+    ) -> AsyncIterator[pb.PayManyResponse]:
+        """Start payments as they arrive, and send their results in batches as they are decided."""
+        user_window = self._user_windows.setdefault(current_principal().user, _Window())
+        stream = _PaymentStream(self._sessions, self._engine, self._audit, user_window, self._stopping)
+        reader = asyncio.create_task(stream.read(request_iterator))
+        self._stream_readers.add(reader)
+        try:
+            async for response in stream.responses():
+                yield response
+            if reader.cancelled():
+                raise _stopping_error()
+            await reader
+        finally:
+            reader.cancel()
+            self._stream_readers.discard(reader)
+
+    async def drain_streams(self) -> None:
+        """Accept no more payments on streams, and end each stream once its payments in flight have results.
+
+        For a moment new payments are rejected individually, so that clients stop writing. If a stream ends during
+        a write, gRPC for Python may hide the status, and the client would consider those outcomes unknown.
+        """
+        self._stopping.set()
+        if self._stream_readers:
+            await asyncio.sleep(_SHUTDOWN_NOTICE_S)
+        for reader in self._stream_readers:
+            reader.cancel()
+
+    # -- queries ----------------------------------------------------------------
+
+    async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
+        """Return one payment that the user sent or received.
+
+        A client may conclude from NOT_FOUND that it can pay again. That code therefore takes all earlier requests
+        into account, and is not returned while the gateway's records are in question.
+        """
+        user = self._authorize_subject(request.user)
+        payment_id = payment_id_from_request(request.payment_id)
+        record = self._lookup_payment(payment_id, user, request.payer)
+        if record is None:
+            await self._engine.catch_up()
+            record = self._lookup_payment(payment_id, user, request.payer)
+        if record is not None:
+            return pb.GetPaymentResponse(payment=payment_to_proto(record, user))
+        if bank := self._engine.coordinator.contradicted.get((payment_id, user)):
+            raise _rejection_error(RecordConflict(bank))
+        if self._engine.coordinator.may_lack_records:
+            message = "the gateway's records may be incomplete until it has compared them with every bank's"
+            raise Unavailable(message, retry_after_s=_RETRY_AFTER_S)
+        raise NotFound(f"{user} has no payment {request.payment_id}")
+
+    async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
+        """Return a page of the user's payments, newest first."""
+        user = self._authorize_subject(request.user)
+        size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
+        before = self._parse_page_token(request.page_token, user) if request.page_token else _SEQUENCE_MAX
+        decisions = self._store.history(user, before, size + 1)
+        page = pb.ListPaymentsResponse(payments=[payment_to_proto(each, user) for each in decisions[:size]])
+        if len(decisions) > size:
+            # Not the sequence number, which would reveal how many payments other users make.
+            last = decisions[size - 1].payment
+            page.next_page_token = f"{last.payer}/{format_payment_id(last.payment_id)}"
+        return page
+
+    async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
+        """Return the user's balance at one bank, or at all banks."""
+        user, bank = self._authorize_subject(request.user), request.bank
+        connections = [each for each in self._engine.sorted_connections() if bank in ("", each.name)]
+        unregistered = [name for name in self._engine.unregistered_banks() if bank in ("", name)]
+        if bank and not connections and not unregistered:
+            raise _rejection_error(BankUnknown(bank, "bank"))
+        responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))
+        balances = [balance for response in responses.values() for balance in response.balances]
+        unavailable = sorted([*errors, *unregistered])
+        if bank and unavailable:
+            raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=_RETRY_AFTER_S)
+        if bank and not balances:
+            raise NotFound(f"{user} has no account at {bank}")
+        return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
+
+    def _authorize_subject(self, requested: str) -> str:
+        """Return the user whose data is requested: the caller, or the user that an auditor names."""
+        principal = current_principal()
+        if principal.role == access_pb2.ROLE_AUDITOR:
+            if not is_user_name(requested):
+                raise invalid_fields(("user", "an auditor must name the user whose accounts to show"))
+        elif requested not in ("", principal.user):
+            raise PermissionDenied(f"{principal.user} may not read other users' accounts")
+        user = requested or principal.user
+        if user != principal.user:
+            self._audit.note(current_caller(), "read", about_user=user)
+        return user
+
+    def _lookup_payment(self, payment_id: bytes, user: str, payer: str) -> Decision | PendingPayment | None:
+        pending = self._engine.coordinator.in_flight.get((payment_id, user))
+        if pending is not None and payer in ("", user):
+            return pending
+        # The user's own payment first: somebody who paid the user may have used the same id.
+        for decision in sorted(self._store.decisions_of(payment_id), key=lambda each: each.payment.payer != user):
+            if _is_visible(decision, user) and payer in ("", decision.payment.payer):
+                return decision
+        return None
+
+    def _parse_page_token(self, page_token: str, user: str) -> int:
+        """Return the sequence number of the previous page's last payment."""
+        payer, _, payment_id = page_token.partition("/")
+        with suppress(ValidationError):
+            for decision in self._store.decisions_of(parse_payment_id(payment_id)):
+                if decision.payment.payer == payer and _is_visible(decision, user):
+                    return decision.sequence
+        raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
+
+    # -- sessions ---------------------------------------------------------------
 
     async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
-        """Exchange name and password for a token; set a new password if the request has one."""
+        """Start a session, and change the password if the request has a new one."""
         caller = current_caller()
-        logged_in = await self._logins.log_in(request.user, request.password, caller, request.new_password)
-        did, host = "change-password" if request.new_password else "login", peer_host(context)
-        self._audit.note(caller, did, user=logged_in.user, login=logged_in.token_id, host=host)
+        result = await self._sessions.log_in(request.user, request.password, caller, request.new_password)
+        action = "change-password" if request.new_password else "login"
+        self._audit.note(caller, action, user=result.user, login=result.token_id, host=peer_host(context))
         failpoint("gateway.login.before-response")
         return pb.LoginResponse(
-            token=logged_in.token,
-            expires_at=write_time(int(logged_in.expires_at * 1_000_000)),
-            user=logged_in.user,
-            role=logged_in.role,  # type: ignore[arg-type]
+            token=result.token,
+            expires_at=timestamp_to_proto(int(result.expires_at * 1_000_000)),
+            user=result.user,
+            role=access_pb2.Role.ValueType(result.role),
         )
 
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
-        """End the login of this call, or all logins of its user."""
-        self._logins.log_out(_login(), everywhere=request.everywhere)
+        """End the session of this call, or all sessions of its user."""
+        self._sessions.log_out(current_principal(), everywhere=request.everywhere)
         self._audit.note(current_caller(), "logout-everywhere" if request.everywhere else "logout")
         failpoint("gateway.logout.before-response")
         return pb.LogoutResponse()
 
     async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
-        """List the user's valid logins."""
-        own = _login()
-        held = self._logins.list_sessions(own.user)
-        logins = [
-            pb.Session(
-                created_at=write_time(int(login.created_at * 1_000_000)),
-                expires_at=write_time(int(login.expires_at * 1_000_000)),
-                certificate=login.certificate,
-                is_current=login.token_id == own.token_id,
-            )
-            for login in held
-        ]
-        return pb.ListSessionsResponse(sessions=logins)
-
-    # -- payments ---------------------------------------------------------------
-
-    async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
-        """Carry out one payment, and answer when its outcome is durable."""
-        payment = read_own_payment(request, _login().user)
-        if isinstance(payment, RpcError):
-            raise payment
-        self._audit.pay(current_caller(), [payment])
-        failpoint("gateway.pay.admitted")
-        answer = await self._loop.pay(payment, note_authority(current_caller(), payment, time.time_ns() // 1000))
-        failpoint("gateway.pay.before-response")
-        if not isinstance(answer, Decided):
-            raise explain(answer)
-        decision = answer.decision
-        return pb.PayResponse(
-            payment_id=request.payment_id,
-            outcome=decision.outcome.value,  # type: ignore[arg-type]
-            reason=decision.reason.value,  # type: ignore[arg-type]
-            replayed=answer.replayed,
-            decided_at=write_time(decision.decided_at_us),
+        """List the user's active sessions."""
+        principal = current_principal()
+        return pb.ListSessionsResponse(
+            sessions=[
+                pb.Session(
+                    created_at=timestamp_to_proto(int(session.created_at * 1_000_000)),
+                    expires_at=timestamp_to_proto(int(session.expires_at * 1_000_000)),
+                    certificate=session.certificate,
+                    is_current=session.token_id == principal.token_id,
+                )
+                for session in self._sessions.list_sessions(principal.user)
+            ]
         )
 
-    def PayMany(
-        self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
-    ) -> AsyncIterator[pb.PayManyResponse]:
-        """Carry out many payments per message; results are batched and sent as they come."""
-        return self.streams.carry(request_iterator)
 
-    async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
-        """Return one payment that concerns the user.
+class _Window:
+    """Flow control for streams. It closes at `STREAM_WINDOW` payments, and opens again at half of that."""
 
-        NOT_FOUND takes all earlier requests into account, and is not said while records may be missing, since a
-        client may conclude that its payment never happened.
-        """
-        user = self._find_subject(request.user)
-        payment_id = read_payment_id(request.payment_id)
-        shown = self._find_payment(payment_id, user, request.payer)
-        if shown is None:
-            await self._loop.catch_up()
-            shown = self._find_payment(payment_id, user, request.payer)
-        if shown is None:
-            if bank := self._loop.coordinator.contradicted.get((payment_id, user)):
-                raise explain(RecordConflict(bank))
-            if self._loop.coordinator.may_lack_records:
-                said = "the gateway's records may be incomplete: it has yet to compare them with every bank's"
-                raise RpcError(grpc.StatusCode.UNAVAILABLE, said, retry_after_s=RETRY_AFTER_S)
-            raise RpcError(grpc.StatusCode.NOT_FOUND, f"{user} has no payment {request.payment_id}")
-        return pb.GetPaymentResponse(payment=shown)
+    def __init__(self) -> None:
+        self.used = 0
+        self._is_open = asyncio.Event()
+        self._is_open.set()
 
-    def _find_subject(self, asked: str) -> str:
-        """Return the user whose payments or balances are requested: the caller, or the one that an auditor names.
+    async def wait(self) -> None:
+        while not self._is_open.is_set():
+            await self._is_open.wait()
 
-        Looking at another user is written to the audit log.
-        """
-        login = _login()
-        if login.role == access_pb2.ROLE_AUDITOR:
-            if not is_user_name(asked):
-                raise invalid_fields(("user", "an auditor must name the user whose accounts to show"))
-        elif asked not in ("", login.user):
-            said = f"{login.user} may not look at anyone else's accounts"
-            raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
-        user = asked or login.user
-        if user != login.user:
-            self._audit.note(current_caller(), "look", about_user=user)
-        return user
+    def acquire(self, count: int) -> None:
+        self.used += count
+        if self.used >= STREAM_WINDOW:
+            self._is_open.clear()
 
-    def _find_payment(self, payment_id: bytes, user: str, payer: str) -> pb.Payment | None:
-        in_flight = self._loop.coordinator.in_flight.get((payment_id, user))
-        if in_flight is not None and payer in ("", user):
-            return write_open_payment(in_flight.payment, user, in_flight.created_at_us)
-        decisions = self._store.decisions_of(payment_id)
-        # The user's own first: a payer may have used the same id.
-        for decision in sorted(decisions, key=lambda decision: decision.payment.payer != user):
-            if _concerns(decision, user) and payer in ("", decision.payment.payer):
-                return write_decision(decision, user)
-        return None
-
-    async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
-        """Return a page of the user's payments, newest first."""
-        user = self._find_subject(request.user)
-        size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE
-        before = self._find_place(request.page_token, user) if request.page_token else _NEWEST
-        decisions = self._store.history(user, before, size + 1)
-        page = pb.ListPaymentsResponse(payments=[write_decision(decision, user) for decision in decisions[:size]])
-        if len(decisions) > size:
-            page.next_page_token = _write_page_token(decisions[size - 1])
-        return page
-
-    def _find_place(self, page_token: str, user: str) -> int:
-        """Return the sequence of the payment that the previous page ended with; it must concern the user."""
-        payer, _, payment_id = page_token.partition("/")
-        with suppress(ValidationError):
-            for decision in self._store.decisions_of(parse_payment_id(payment_id)):
-                if decision.payment.payer == payer and _concerns(decision, user):
-                    return decision.sequence
-        raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
-
-    # -- balances ---------------------------------------------------------------
-
-    async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
-        """Ask one bank, or all, for the user's account."""
-        user = self._find_subject(request.user)
-        links = [self._find_link(user, request.bank)] if request.bank else self._loop.sorted_connections()
-        answers, away = await ask_all(links, lambda link: link.balances(user))
-        awaited = () if request.bank else self._loop.unregistered_banks()
-        balances = [balance for answer in answers.values() for balance in answer.balances]
-        response = pb.GetBalanceResponse(balances=balances, unavailable_banks=sorted([*away, *awaited]))
-        if request.bank and not response.balances:
-            raise _explain_no_balance(user, request.bank, is_away=bool(response.unavailable_banks))
-        return response
-
-    def _find_link(self, user: str, bank: str) -> BankConnection:
-        if bank in self._loop.unregistered_banks():
-            raise _explain_no_balance(user, bank, is_away=True)
-        if not is_bank_name(bank) or bank not in self._loop.connections:
-            raise explain(BankUnknown(bank, "bank"))
-        return self._loop.connections[bank]
+    def release(self, count: int) -> None:
+        self.used -= count
+        if self.used <= STREAM_WINDOW // 2:
+            self._is_open.set()
 
 
-def _explain_no_balance(user: str, bank: str, *, is_away: bool) -> RpcError:
-    if is_away:
-        return RpcError(grpc.StatusCode.UNAVAILABLE, f"{bank} is away; try again", retry_after_s=RETRY_AFTER_S)
-    return RpcError(grpc.StatusCode.NOT_FOUND, f"{user} has no account at {bank}")
+_Result = tuple[str, Answer | pb.PayError]
+"""A payment id as the client sent it, and the engine's answer or the reason why the engine never saw it."""
 
 
-def _login() -> Principal:
-    login = current_caller().principal
-    assert login is not None, "the access rule of this RPC asks for a login"
-    return login
+class _PaymentStream:
+    """The current PayMany call. `read` and `responses` run concurrently."""
+
+    def __init__(
+        self,
+        sessions: SessionManager,
+        engine: PaymentEngine,
+        audit: PaymentAudit,
+        user_window: _Window,
+        stopping: asyncio.Event,
+    ) -> None:
+        self._caller = current_caller()
+        self._user = current_principal().user
+        self._sessions = sessions
+        self._engine = engine
+        self._audit = audit
+        self._user_window = user_window
+        self._stopping = stopping
+        self._window = _Window()
+        self._results: BatchQueue[_Result | None] = BatchQueue()
+        """None marks the end of the requests."""
+
+    async def read(self, requests: AsyncIterator[pb.PayManyRequest]) -> None:
+        """Start the payments of each message, as fast as the windows allow."""
+        try:
+            async for request in requests:
+                failpoint("gateway.pay-many.read")
+                if len(request.payments) > PAYMENTS_PER_MESSAGE_MAX:
+                    raise ResourceExhausted(
+                        f"a message may have at most {PAYMENTS_PER_MESSAGE_MAX} payments, but this one has"
+                        f" {len(request.payments)}; none was started"
+                    )
+                await self._user_window.wait()
+                # The user may have ended the session while the message waited, perhaps because it was stolen.
+                self._sessions.authenticate(self._caller.token, self._caller.thumbprint)
+                self._start(request.payments)
+                await self._window.wait()
+        finally:
+            self._results.put(None)
+
+    async def responses(self) -> AsyncIterator[pb.PayManyResponse]:
+        """Yield results until the requests have ended and every payment has its result."""
+        is_reading = True
+        async for queued in self._results.batches():
+            results = [result for result in queued if result is not None]
+            is_reading = is_reading and len(results) == len(queued)
+            for start in range(0, len(results), _RESULTS_PER_MESSAGE_MAX):
+                failpoint("gateway.pay-many.before-response")
+                yield _results_to_proto(results[start : start + _RESULTS_PER_MESSAGE_MAX])
+            # Only after sending, so that a client that does not read its results cannot start more payments.
+            self._window.release(len(results))
+            if not is_reading and not self._window.used:
+                return
+
+    def _start(self, requests: Sequence[pb.PayRequest]) -> None:
+        """Queue the valid payments in the engine, and reject the others individually."""
+        self._window.acquire(len(requests))
+        self._user_window.acquire(len(requests))
+        now_us = time.time_ns() // 1000
+        accepted: list[Begin] = []
+        # Equal errors share one message: thousands of a kilobyte each may wait for a client that does not read.
+        errors: dict[str, pb.PayError] = {}
+        for request in requests:
+            payment_id = request.payment_id[:PAYMENT_ID_ECHOED_MAX]
+            try:
+                if self._stopping.is_set():
+                    raise _stopping_error()
+                payment = _parse_own_payment(request, self._user)
+            except RpcError as error:
+                if isinstance(error, PermissionDenied):
+                    self._audit.deny_payment(self._caller, payment_id, error.message)
+                if error.message not in errors:
+                    errors[error.message] = error_to_proto(error)
+                self._reply(payment_id, errors[error.message])
+            else:
+                authorization = _payer_authorization(self._caller, payment, now_us)
+                accepted.append(make(Begin, (payment, partial(self._reply, payment_id), authorization)))
+        self._audit.pay(self._caller, [begin.payment for begin in accepted])
+        self._engine.begin(accepted)
+
+    def _reply(self, payment_id: str, answer: Answer | pb.PayError) -> None:
+        self._results.put((payment_id, answer))
+        self._user_window.release(1)
 
 
-def _concerns(decision: Decision, user: str) -> bool:
-    """Tell whether a user may see a payment: one of their own, or one that they received."""
+def _parse_own_payment(request: pb.PayRequest, user: str) -> Payment:
+    """Validate a request, and require that it debits an account of ``user``. Raises `RpcError`."""
+    accounts = request.payer_account, request.payee_account
+    try:
+        payment = parse_payment(request.payment_id, accounts, request.amount_minor, request.currency, request.memo)
+    except ValidationError as error:
+        raise invalid_fields(*error.violations) from error
+    if payment.payer != user:
+        raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
+    return payment
+
+
+def _payer_authorization(caller: Caller, payment: Payment, now_us: int) -> PayerAuthorization:
+    """Record what was requested with which token, for the banks to verify (`nodes.bank.authorization`)."""
+    return make(PayerAuthorization, (caller.token, fingerprint(payment[:-1]), now_us))
+
+
+def _rejection_error(answer: Answer) -> RpcError:
+    """Return the error for a payment that the coordinator did not start."""
+    match answer:
+        case IdempotencyConflict(field):
+            message = f"this payment id is the idempotency key of another payment: {field} differs; use a new id"
+            return FailedPrecondition(message, [(field, message)])
+        case BankUnknown(bank, field):
+            message = f"there is no bank {bank[:40]!r}"
+            return NotFound(message, [(field, message)])
+        case BankUnavailable(bank):
+            message = f"{bank} is unavailable; the payment was not started, retry with the same id"
+            return Unavailable(message, retry_after_s=_RETRY_AFTER_S)
+        case Overloaded():
+            message = "too many payments are in flight; retry later with the same id"
+            return ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
+        case RecordConflict(bank):
+            return DataLoss(f"{bank}'s record of this payment contradicts the gateway's; contact the operator")
+        case _:
+            raise AssertionError(f"{answer} is not a rejection")
+
+
+def _stopping_error() -> RpcError:
+    return ResourceExhausted("the gateway is stopping; retry later with the same id", retry_after_s=_RETRY_AFTER_S)
+
+
+def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:
+    response = pb.PayManyResponse()
+    # Built in place: a separate message would get its own arena and then be copied.
+    add: Callable[..., object] = response.results.add
+    for payment_id, answer in results:
+        if isinstance(answer, Decided):
+            decision = answer.decision
+            add(payment_id=payment_id, outcome=decision.outcome, reason=decision.reason, replayed=answer.replayed)
+        elif isinstance(answer, pb.PayError):
+            add(payment_id=payment_id, error=answer)
+        else:
+            add(payment_id=payment_id, error=error_to_proto(_rejection_error(answer)))
+    return response
+
+
+def _is_visible(decision: Decision, user: str) -> bool:
+    """Return whether ``user`` may see a payment: as its payer, or as its payee if it was committed."""
     payment = decision.payment
     return user == payment.payer or (user == payment.payee and decision.is_committed)
-
-
-def _write_page_token(last: Decision) -> str:
-    """Name the last payment of a page; its sequence would reveal how many payments others make."""
-    return f"{last.payment.payer}/{format_payment_id(last.payment.payment_id)}"

@@ -1,108 +1,91 @@
-"""What banks call: registration and inquiry. A bank can speak only for itself."""
+"""The service for banks: registration and inquiries. A bank can act only under the name in its certificate."""
 
 import time
-from collections.abc import Callable, Iterable
-
-import grpc
 
 from interbank.names import is_address
 from interbank.v1 import bank_pb2, registry_pb2_grpc
 from interbank.v1 import registry_pb2 as pb
 from nodes.common.failpoints import failpoint
 from nodes.common.limits import LeakyBuckets
-from nodes.core.models import DecisionMessage, TransactionKey
-from nodes.core.validation import INQUIRY_MAX, ProtocolError
+from nodes.core.models import TransactionKey
+from nodes.core.validation import INQUIRY_MAX
+from nodes.gateway.banks.registry import BankRegistry
+from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import RpcError, invalid_fields
-from nodes.rpc.interceptors.limits import ConcurrencyLimit
+from nodes.rpc.errors import PermissionDenied, ResourceExhausted, invalid_fields
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
-from nodes.wire.codec import keys_from_proto, rows_to_proto
+from nodes.wire.codec import rows_to_proto
 
-_INQUIRIES_MAX = 16
-"""Inquiries in progress; a sound bank has one, or two when an operator requests another."""
-_MOVES_AT_ONCE = 10
-_MOVE_EACH_S = 2.0
+_ADDRESS_CHANGE_BURST = 10
+_ADDRESS_CHANGE_INTERVAL_S = 2.0
 _BANKS_MAX = 1000
 
 
 class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
-    """The gateway's interface for banks. ``dial`` is called with a bank's current address."""
+    """Implements registry.proto."""
 
-    def __init__(
-        self,
-        loop: PaymentEngine,
-        store: GatewayStore,
-        audit: AuditLog,
-        dial: Callable[[str, str], None],
-    ) -> None:
-        self._loop = loop
+    def __init__(self, engine: PaymentEngine, store: GatewayStore, audit: AuditLog, banks: BankRegistry) -> None:
+        self._engine = engine
         self._store = store
         self._audit = audit
-        self._dial = dial
-        self._inquiries = ConcurrencyLimit("inquiries", per_identity=_INQUIRIES_MAX)
-        self._moves = LeakyBuckets(time.monotonic, leak_rate=1 / _MOVE_EACH_S, max_keys=_BANKS_MAX)
+        self._banks = banks
+        self._address_changes = LeakyBuckets(
+            time.monotonic, leak_rate=1 / _ADDRESS_CHANGE_INTERVAL_S, max_keys=_BANKS_MAX
+        )
 
     async def RegisterBank(self, request: pb.RegisterBankRequest, context: Context) -> pb.RegisterBankResponse:
-        """Store the calling bank's address durably, and dial it."""
-        own_name = current_caller().identity.name
-        if request.name != own_name:
-            said = f"{own_name} may register only as itself, not as {request.name[:40]!r}"
-            raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
+        """Store the calling bank's address durably, and connect to it."""
+        bank = self._calling_bank()
+        if request.name != bank:
+            raise PermissionDenied(f"{bank} may register only as itself, not as {request.name[:40]!r}")
         if not is_address(request.address):
             raise invalid_fields(("address", "must be host:port with a port of 1 to 65535"))
-        self._require_member(own_name)
-        if self._store.banks().get(own_name) != request.address:
-            self._require_seldom(own_name)
-            self._store.save_bank(own_name, request.address)
+        if self._store.banks().get(bank) != request.address:
+            self._limit_address_changes(bank)
+            self._store.save_bank(bank, request.address)
             self._audit.note(current_caller(), "register", address=request.address)
         failpoint("gateway.register.before-connect")
-        self._dial(own_name, request.address)
-        return pb.RegisterBankResponse(epoch=self._loop.coordinator.epoch)
-
-    def _require_member(self, bank: str) -> None:
-        """Refuse a bank that has left: its certificate may stay valid for a year, but nobody backs its money."""
-        if not self._loop.is_allowed(bank):
-            said = f"{bank} is not among the banks of this cluster"
-            raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
-
-    def _require_seldom(self, bank: str) -> None:
-        """Refuse a bank that moves repeatedly: each move costs a disk write and a new connection."""
-        if self._moves.add(bank) > _MOVES_AT_ONCE:
-            self._moves.add(bank, -1)
-            said = f"{bank} moves too often: at most once in {_MOVE_EACH_S:g} s"
-            raise RpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, said, retry_after_s=_MOVE_EACH_S)
+        self._banks.dial(bank, request.address)
+        return pb.RegisterBankResponse(epoch=self._engine.coordinator.epoch)
 
     async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
-        """Return the decisions on what the calling bank holds in doubt, without payments still in flight."""
-        bank = current_caller().identity.name
-        self._require_member(bank)
+        """Return the decisions on the calling bank's in-doubt transactions, omitting those in flight."""
+        bank = self._calling_bank()
         if len(request.transactions) > INQUIRY_MAX:
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
-        with self._inquiries.hold(bank):
-            decides = await self._inquire(bank, request.transactions)
-        return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decides))
+        transactions = keys_from_request(request.transactions)
+        self._require_participant(bank, transactions)
+        decisions = await self._engine.inquire(bank, transactions)
+        return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decisions))
 
-    async def _inquire(self, bank: str, asked: Iterable[bank_pb2.TransactionKey]) -> list[DecisionMessage]:
-        try:
-            transactions = keys_from_proto(asked)
-        except ProtocolError as error:
-            raise RpcError(grpc.StatusCode.INVALID_ARGUMENT, f"transactions.{error}") from error
-        self._require_part(bank, transactions)
-        return await self._loop.inquire(bank, transactions)
+    def _calling_bank(self) -> str:
+        """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
+        bank = current_caller().identity.name
+        if not self._engine.is_allowed(bank):
+            raise PermissionDenied(f"{bank} is not among the banks of this cluster")
+        return bank
 
-    def _require_part(self, bank: str, transactions: list[TransactionKey]) -> None:
-        """Refuse a bank that asks about a transaction between others, which it cannot hold."""
-        recorded = self._store.load_decisions([(payment_id, payer) for payment_id, payer, _ in transactions])
-        coordinator = self._loop.coordinator
+    def _limit_address_changes(self, bank: str) -> None:
+        """Apply a rate limit, because each change costs an fsync and a new connection."""
+        if self._address_changes.add(bank) > _ADDRESS_CHANGE_BURST:
+            self._address_changes.add(bank, -1)
+            message = (
+                f"{bank} changes its address too often; the limit is once in {_ADDRESS_CHANGE_INTERVAL_S:g} s"
+            )
+            raise ResourceExhausted(message, retry_after_s=_ADDRESS_CHANGE_INTERVAL_S)
+
+    def _require_participant(self, bank: str, transactions: list[TransactionKey]) -> None:
+        """Deny an inquiry about a transaction between other banks."""
+        decisions = self._store.load_decisions([(payment_id, payer) for payment_id, payer, _ in transactions])
+        coordinator = self._engine.coordinator
         for payment_id, payer, epoch in transactions:
-            decision = recorded.get((payment_id, payer))
-            opened = coordinator.in_flight.get((payment_id, payer))
+            decision = decisions.get((payment_id, payer))
+            pending = coordinator.in_flight.get((payment_id, payer))
             if decision is not None and decision.epoch == epoch:
-                has_part = decision.payment.may_involve(bank)
+                is_participant = decision.payment.may_involve(bank)
             else:
-                has_part = opened is None or epoch != coordinator.epoch or bank in opened.payment.banks
-            if not has_part:
-                said = f"{bank} has no part in one of these transactions"
-                raise RpcError(grpc.StatusCode.PERMISSION_DENIED, said)
+                is_participant = pending is None or epoch != coordinator.epoch or bank in pending.payment.banks
+            if not is_participant:
+                raise PermissionDenied(f"{bank} is not a participant in one of these transactions")

@@ -1,347 +1,320 @@
-"""The gateway's link to one bank: a long-lived stream of batches, reopened whenever it breaks.
+"""The gateway's connection to one bank: a long-lived stream that is reopened whenever it fails.
 
-Everything that the loop's turns produce while the bank is busy goes out together in the next
-message. Each attempt uses a new channel, so a bank that came back at another address, or with
-another certificate, is reached.
+Each attempt uses a new channel, so it reaches a bank that came back with another address or certificate.
 
-When the gateway's own certificate or authorities change, a new channel and stream are opened
-before the old ones are closed, and take over between two turns. For the rules this is a
-connection like any other: the bank lists what it holds in doubt, and is sent again what it had
-not answered. What arrives on both streams arrives twice, which changes nothing.
+When certificates change, a new stream is opened before the old one is closed, and takes over between two batches.
+The protocol treats this like any reconnect: the bank lists its in-doubt transactions, and the gateway resends what
+the bank has not answered. Messages that arrive on both streams are idempotent.
 """
 
 import asyncio
-import math
-import random
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from traceback import clear_frames
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import grpc
+from tenacity import AsyncRetrying, retry_if_exception_type, wait_exponential, wait_fixed, wait_random_exponential
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc
 from nodes.common.failpoints import failpoint
-from nodes.common.retrying import double_wait
 from nodes.common.tasks import cancel_all
 from nodes.core.validation import ProtocolError
-from nodes.gateway.banks.handshake import DivergenceCheck
-from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPENING_TIMEOUT_S, BankStream, Batch
+from nodes.gateway.banks.handshake import StaleDatabaseError
+from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
 from nodes.telemetry.logs import EventLog
 from nodes.wire.validation import validate_balances, validate_totals, validate_transactions
 
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from nodes.gateway.engine import PaymentEngine
 
-_AWAY = (grpc.aio.AioRpcError, TimeoutError, ConnectionError, ProtocolError)
-_RETRY_MAX_S = 10.0
-"""Matters only for a bank that cannot register: one that can is dialled as soon as it is back."""
-_RENEWAL_RETRY_S = 1.0
-_HELD_S = 5.0
-_DIALS_APART_S = 0.05
-"""The least time between two dials, even if the bank keeps registering."""
-_APART_MAX_S = 2.0
-"""How far that interval grows if the bank keeps hanging up within a second: its opening message is costly."""
-_SHORT_S = 1.0
-_REVOKED = "its certificate was revoked, and it still uses it"
-_LEFT_ALONE_S = 2.0
-"""How long no balances are requested from a bank that did not answer."""
+Response = TypeVar("Response")
+_OpenedStream = tuple[BankStream, pb.TransactResponse]
+"""A stream and the bank's opening message on it."""
 
-
-class Gateway(Protocol):
-    """Is told what happens on the link; implemented by `nodes.gateway.engine`."""
-
-    divergence: DivergenceCheck
-
-    def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
-        """Handle the bank's opening message on a stream."""
-
-    def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
-        """Handle each later message."""
-
-    def bank_disconnected(self, bank: str) -> None:
-        """Note that there is no stream any more."""
-
-
-class StaleDatabaseError(ConnectionError):
-    """The books of the bank, or of the gateway, do not match what the other has heard."""
+_UNREACHABLE = (grpc.aio.AioRpcError, TimeoutError, ConnectionError)
+_FAILED = (*_UNREACHABLE, ProtocolError)
+_DIAL_BACKOFF = wait_random_exponential(multiplier=0.1, max=10)
+"""For a bank that is unreachable. A registration cuts the wait short."""
+_DIAL_INTERVAL_MIN_S = 0.05
+_FLAPPING_BACKOFF = wait_exponential(multiplier=0.1, max=2)
+"""For a bank whose streams fail at once. A registration does not shorten it: opening messages are expensive."""
+_STABLE_AFTER_S = 1.0
+_RENEWAL_BACKOFF = wait_fixed(1)
+_BALANCE_COOLDOWN_S = 2.0
+_TOTALS_TIMEOUT_S = 60.0
+_REVOKED = "the bank still uses a revoked certificate"
 
 
 class BankConnection:
-    """One bank, as the gateway reaches it."""
+    """The connection to the bank ``name``. `run` keeps it open, and reports to ``engine`` what the bank sends.
+
+    ``open_channel`` takes the bank's name and address. ``token_keys`` returns the public keys that verify tokens.
+    """
 
     def __init__(
         self,
         name: str,
         open_channel: Callable[[str, str], grpc.aio.Channel],
-        gateway: Gateway,
+        engine: "PaymentEngine",
         log: EventLog,
         *,
         token_keys: Callable[[], Sequence[str]],
     ) -> None:
         self.name = name
-        self._token_keys = token_keys
         self.address = ""
-        self.difference = ""
-        """Why the gateway refuses a reachable bank: its books, or the gateway's own, are out of date."""
-        self.is_tried = asyncio.Event()
-        """Set once the first attempt to reach the bank has succeeded or failed."""
+        self.divergence = ""
+        """Why the last handshake found the bank's database or the gateway's stale; empty if it did not."""
+        self.last_error = ""
+        """Why the last stream failed or could not be opened; empty once a stream opens."""
+        self.attempted = asyncio.Event()
+        """Set once the first attempt to connect has succeeded or failed."""
         self._open_channel = open_channel
-        self._gateway = gateway
+        self._engine = engine
         self._log = log.bind(bank=name)
-        self._dial_now = asyncio.Event()
-        self._renew_now = asyncio.Event()
-        self._is_newest = True
-        self._revocations = 0
-        """How many of the bank's certificates were revoked."""
-        self._told = ""
-        """The reason for the bank's absence that was logged last."""
-        self._has_opened = False
+        self._token_keys = token_keys
         self._stream: BankStream | None = None
-        self._retry: asyncio.TimerHandle | None = None
-        self._asked_again_s = -math.inf
-        """When balances may be requested again after a failure."""
+        self._dial_requested = asyncio.Event()
+        self._renewal_requested = asyncio.Event()
+        self._is_stale = False
+        self._revocation_count = 0
+        self._cooldown_until_s = 0.0
 
     @property
     def is_connected(self) -> bool:
-        """Whether there is a stream."""
+        """Whether a stream is open."""
         return self._stream is not None
 
     @property
-    def is_renewed(self) -> bool:
-        """Whether no messages go out any more on a stream opened before the last renewal."""
-        return self._stream is None or self._is_newest
-
-    @property
-    def renewal_fault(self) -> str:
-        """Why the bank is still reached on a stream from before the last renewal; empty if nothing has failed."""
-        return "" if self.is_renewed else self._told
-
-    def dial(self, address: str) -> None:
-        """Reach the bank at ``address`` from now on: at once, or when the present stream has ended."""
-        if self.is_connected and address == self.address:
-            return
-        self.address = address
-        self._dial_now.set()
-
-    def renew(self, within_s: float | None = None) -> None:
-        """Switch to a new channel with the current certificate; payments do not wait for it.
-
-        ``within_s`` is given when the bank's own certificate was revoked: if the switch takes longer,
-        the old stream is cut.
-        """
-        self._renew_now.set()
-        self._is_newest = False
-        if within_s is not None:
-            self._revocations += 1
-            asyncio.get_running_loop().call_later(within_s, self._cut)
-
-    def disconnect(self, reason: str) -> None:
-        """Break off the stream, if there is one."""
-        if self._stream is not None:
-            self._stream.disconnect(reason)
-
-    def _cut(self) -> None:
-        if not self._is_newest:
-            self.disconnect(_REVOKED)
+    def has_stale_stream(self) -> bool:
+        """Whether the stream in use was opened before the last call of `renew`."""
+        return self.is_connected and self._is_stale
 
     def send(self, batch: Batch) -> None:
-        """Queue a turn's batch for this bank; without a stream it is dropped, since the bank will ask."""
+        """Send a batch of prepares and decisions; `nodes.bank.service.BankService.Transact` receives it.
+
+        Without a stream the batch is dropped. The bank recovers the decisions when it reconnects.
+        """
         if self._stream is not None:
             self._stream.send(batch)
 
-    async def run(self) -> None:
-        """Keep a stream open, until cancelled."""
-        failures, short_lines, now_s = 0, 0, asyncio.get_running_loop().time
-        dialled_s = -_DIALS_APART_S
-        while True:
-            await self._dial_now.wait()
-            await asyncio.sleep(dialled_s + double_wait(_DIALS_APART_S, short_lines, _APART_MAX_S) - now_s())
-            self._dial_now.clear()
-            self._has_opened = False
-            dialled_s = now_s()
-            if self._retry is not None:
-                # Without this, a dial requested early would start a second chain of retries.
-                self._retry.cancel()
-            try:
-                await self._hold_streams()
-            except _AWAY as error:
-                # After a link that held for a while, back-off restarts: its bank is probably back in a moment.
-                held_s = now_s() - dialled_s
-                failures = 1 if held_s > _HELD_S else failures + 1
-                has_spoken = self._has_opened or isinstance(error, ProtocolError)
-                short_lines = short_lines + 1 if has_spoken and held_s < _SHORT_S else 0
-                self.is_tried.set()
-                self._report(error)
-            self._retry_later(failures)
+    def dial(self, address: str) -> None:
+        """Connect to ``address``: now, or once the current stream has ended."""
+        if not self.is_connected or address != self.address:
+            self.address = address
+            self._dial_requested.set()
 
-    async def balances(self, user: str) -> pb.GetBalancesResponse:
-        """Request a user's accounts, as of all decisions made before; raises ConnectionError.
+    def renew(self, within_s: float | None = None) -> None:
+        """Switch to a new channel with the current certificates, without interrupting payments.
 
-        After a failure the bank is not asked again for a moment: many callers ask, and each would have to wait.
+        Pass ``within_s`` if the bank's certificate was revoked: the old stream is aborted after that time.
         """
-        now_s = asyncio.get_running_loop().time
-        if now_s() < self._asked_again_s:
-            raise ConnectionError(f"{self.name} does not answer")
+        self._renewal_requested.set()
+        self._is_stale = True
+        if within_s is not None:
+            self._revocation_count += 1
+            asyncio.get_running_loop().call_later(within_s, self._disconnect_if_stale)
+
+    def disconnect(self, reason: str) -> None:
+        """Abort the current stream, if there is one."""
+        if self._stream is not None:
+            self._stream.abort(reason)
+
+    def _disconnect_if_stale(self) -> None:
+        if self._is_stale:
+            self.disconnect(_REVOKED)
+
+    # -- queries: each sees all earlier decisions, and raises ConnectionError if the bank is unavailable ------
+
+    async def get_balances(self, user: str) -> pb.GetBalancesResponse:
+        """Return a user's balance. After a failure, calls fail fast for a moment (a circuit breaker)."""
+        if time.monotonic() < self._cooldown_until_s:
+            raise ConnectionError(f"{self.name} is unavailable")
         try:
-            async with self._asking() as stub:
+            async with self._query() as stub:
                 response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=CALL_TIMEOUT_S)
                 validate_balances(self.name, user, response)
                 return response
         except ConnectionError:
-            self._asked_again_s = now_s() + _LEFT_ALONE_S
+            self._cooldown_until_s = time.monotonic() + _BALANCE_COOLDOWN_S
             raise
 
-    async def transactions(self, payment_id: bytes) -> pb.GetTransactionsResponse:
-        """Request what the bank has on record under a payment id; raises ConnectionError."""
-        async with self._asking() as stub:
+    async def get_transactions(self, payment_id: bytes) -> pb.GetTransactionsResponse:
+        """Return the bank's transactions with a payment id."""
+        async with self._query() as stub:
             request = pb.GetTransactionsRequest(payment_id=payment_id)
             response = await stub.GetTransactions(request, timeout=CALL_TIMEOUT_S)
             validate_transactions(response)
             return response
 
-    async def totals(self) -> pb.GetTotalsResponse:
-        """Request the totals of the bank's books; raises ConnectionError."""
-        async with self._asking() as stub:
-            response = await stub.GetTotals(pb.GetTotalsRequest(), timeout=60)
+    async def get_totals(self) -> pb.GetTotalsResponse:
+        """Return the totals of the bank's ledger."""
+        async with self._query() as stub:
+            response = await stub.GetTotals(pb.GetTotalsRequest(), timeout=_TOTALS_TIMEOUT_S)
             validate_totals(self.name, response)
             return response
 
-    async def settle(self) -> None:
-        """Return once the bank has carried out everything decided before now, or does not answer."""
-        with suppress(ConnectionError):
-            async with self._asking():
-                pass
+    async def flush(self) -> None:
+        """Wait until the bank has applied all earlier decisions, or is unavailable."""
+        if self._stream is not None:
+            with suppress(ConnectionError):
+                await self._stream.flush()
 
     @asynccontextmanager
-    async def _asking(self) -> "AsyncIterator[bank_pb2_grpc.BankServiceAsyncStub]":
-        """Provide a stub for the bank, once it has carried out everything decided before now.
-
-        An answer that is impossible for this bank counts as no answer; the log says why.
-        """
+    async def _query(self) -> "AsyncIterator[bank_pb2_grpc.BankServiceAsyncStub]":
+        """Flush the stream and provide a stub. Turn every failure, and an invalid response, to ConnectionError."""
         if self._stream is None:
-            raise ConnectionError(f"{self.name} is away")
+            raise ConnectionError(f"{self.name} is unavailable")
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                stub = await self._stream.settle()
+                stub = await self._stream.flush()
             yield stub
-        except TimeoutError as error:
-            raise ConnectionError(f"{self.name} does not answer") from error
-        except grpc.aio.AioRpcError as error:
-            said = f"{self.name} does not answer ({error.code().name}: {error.details()})"
-            raise ConnectionError(said) from error
+        except (TimeoutError, grpc.aio.AioRpcError) as error:
+            raise ConnectionError(f"{self.name} did not respond ({_describe(error)})") from error
         except ProtocolError as error:
-            self._log.critical("answer_refused", details=str(error))
-            raise ConnectionError(f"{self.name} sent an invalid answer") from error
+            self._log.critical("invalid_response", details=str(error))
+            raise ConnectionError(f"{self.name} sent an invalid response") from error
 
-    async def _hold_streams(self) -> None:
-        """Hold a stream, and after each renewal its replacement, until one breaks."""
-        self._renew_now.clear()
+    # -- connecting -------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Keep a stream open until cancelled. Call `dial` first."""
+        while True:
+            await AsyncRetrying(retry=retry_if_exception_type(_FAILED), wait=_FLAPPING_BACKOFF)(self._connect)
+
+    async def _connect(self) -> None:
+        """Open a stream and serve it until it fails. Raise only if it fails early, to keep backing off."""
+        dialing = AsyncRetrying(
+            retry=retry_if_exception_type(_UNREACHABLE), wait=_DIAL_BACKOFF, sleep=self._wait_for_dial
+        )
+        opened: _OpenedStream = await dialing(self._open_stream)
+        opened_at_s = time.monotonic()
+        try:
+            await self._serve(opened)
+        except _FAILED as error:
+            self._log_failure(error)
+            if time.monotonic() - opened_at_s < _STABLE_AFTER_S:
+                raise
+
+    async def _wait_for_dial(self, timeout_s: float) -> None:
+        await asyncio.sleep(_DIAL_INTERVAL_MIN_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._dial_requested.wait()
+
+    async def _open_stream(self) -> _OpenedStream:
+        """Open a new channel, run the handshake and read the bank's opening message."""
+        self._dial_requested.clear()
+        self._renewal_requested.clear()
+        channel, revocation_count = self._open_channel(self.name, self.address), self._revocation_count
+        try:
+            await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
+            stream = BankStream(
+                channel, partial(self._engine.bank_responded, self.name), self._log, self._token_keys
+            )
+            opening = await stream.open()
+            # Both may have changed while the stream was opening.
+            if self._engine.divergence.gateway_error:
+                raise StaleDatabaseError(self._engine.divergence.gateway_error)
+            if self._revocation_count != revocation_count:
+                raise ConnectionError(_REVOKED)
+            return stream, opening
+        except BaseException as error:
+            await channel.close()
+            if isinstance(error, _FAILED):
+                self._log_failure(error)
+            raise
+
+    async def _handshake(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
+        challenge = self._engine.divergence.challenge(self.name)
+        response = await stub.CompareHeads(challenge.to_proto(), timeout=OPEN_TIMEOUT_S)
+        self.divergence = self._engine.divergence.check(self.name, challenge, response)
+        if self.divergence:
+            raise StaleDatabaseError(self.divergence)
+
+    async def _serve(self, opened: _OpenedStream) -> None:
+        """Run a stream, and after each renewal its replacement, until the current one fails."""
         tasks: set[asyncio.Task[None]] = set()
-        opened = await self._open_stream()
         try:
             while True:
-                carrying = asyncio.create_task(self._take(*opened))
-                tasks.add(carrying)
-                carrying.add_done_callback(lambda ended: _forget(ended, tasks))
-                opened = await _unless_ended(carrying, self._open_next())
+                stream, opening = opened
+                self._activate(stream, opening)
+                running = asyncio.create_task(stream.run())
+                tasks.add(running)
+                running.add_done_callback(partial(_discard_task, tasks))
+                opened = await self._open_replacement(running)
                 failpoint("gateway.bank-stream.renewed")
-                # No turn runs in between: every message from here on goes out on the new stream.
-                self._end_stream()
+                # Nothing is awaited until the new stream is active, so no batch goes to a draining stream.
+                stream.drain()
         finally:
             self._stream = None
-            self._gateway.bank_disconnected(self.name)
+            self._engine.bank_disconnected(self.name)
             failpoint("gateway.bank-stream.lost")
             await cancel_all(*tasks)
 
-    def _take(self, stream: BankStream, opening: pb.TransactResponse) -> Coroutine[None, None, None]:
-        """Send on ``stream`` from now on; return the coroutine that serves it."""
+    def _activate(self, stream: BankStream, opening: pb.TransactResponse) -> None:
         failpoint("gateway.bank-stream.opened")
-        self._told = ""
-        self._has_opened = True
         self._log.info("bank_connected", address=self.address, in_doubt=len(opening.in_doubt))
-        self._stream = stream
-        self._asked_again_s = -math.inf
-        # Unless another renewal came while this stream was being opened: its replacement is on the way.
-        self._is_newest = not self._renew_now.is_set()
-        self.is_tried.set()
-        self._gateway.bank_connected(self.name, opening)
-        return stream.carry()
+        self._stream, self.last_error, self._cooldown_until_s = stream, "", 0.0
+        self._is_stale = self._renewal_requested.is_set()
+        self.attempted.set()
+        self._engine.bank_connected(self.name, opening)
 
-    def _end_stream(self) -> None:
-        if self._stream is not None:
-            self._stream.end()
+    async def _open_replacement(self, running: "asyncio.Task[None]") -> _OpenedStream:
+        """Wait for `renew` and open the next stream. Raise the error of ``running`` if it ends first."""
 
-    async def _open_next(self) -> tuple[BankStream, pb.TransactResponse]:
-        """Wait for a renewal and open the next stream; the old one stays in use until that succeeds."""
-        await self._renew_now.wait()
-        while True:
-            self._renew_now.clear()
-            try:
-                return await self._open_stream()
-            except _AWAY as error:
-                self._report(error)
-                await asyncio.sleep(_RENEWAL_RETRY_S)
+        async def open_on_renewal() -> _OpenedStream:
+            await self._renewal_requested.wait()
+            retrying = AsyncRetrying(retry=retry_if_exception_type(_FAILED), wait=_RENEWAL_BACKOFF)
+            return await retrying(self._open_stream)
 
-    async def _open_stream(self) -> tuple[BankStream, pb.TransactResponse]:
-        channel, revocations = self._open_channel(self.name, self.address), self._revocations
-        received = partial(self._gateway.bank_responded, self.name)
+        opening = asyncio.create_task(open_on_renewal())
         try:
-            await self._compare_heads(bank_pb2_grpc.BankServiceStub(channel))
-            stream = BankStream(channel, received, self._log, self._token_keys)
-            opening = await stream.open()
-            if self._gateway.divergence.gateway_error:
-                raise StaleDatabaseError(self._gateway.divergence.gateway_error)
-            if self._revocations != revocations:
-                # The bank showed the revoked certificate, and the stream would stay open with it.
-                raise ConnectionError(_REVOKED)
-            return stream, opening
-        except BaseException:
-            await channel.close()
-            raise
+            await asyncio.wait([running, opening], return_when=asyncio.FIRST_COMPLETED)
+            if opening.done():
+                return opening.result()
+            running.result()
+            raise ConnectionError("the stream is closed")
+        finally:
+            await cancel_all(opening)
 
-    async def _compare_heads(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
-        """Refuse a bank if its books, or ours, do not match what the other side knows."""
-        asked = self._gateway.divergence.challenge(self.name)
-        response = await stub.CompareHeads(asked.write(), timeout=OPENING_TIMEOUT_S)
-        self.difference = self._gateway.divergence.check(self.name, asked, response)
-        if self.difference:
-            raise StaleDatabaseError(self.difference)
-
-    def _report(self, error: Exception) -> None:
-        details = (
-            f"{error.code().name}: {error.details()}" if isinstance(error, grpc.aio.AioRpcError) else str(error)
-        )
-        details = details or type(error).__name__
-        if details != self._told:
-            write = self._log.critical if isinstance(error, StaleDatabaseError) else self._log.warning
-            write("bank_away", address=self.address, details=details)
-        self._told = details
-
-    def _retry_later(self, failures: int) -> None:
-        longest_s = double_wait(0.05, failures, _RETRY_MAX_S)
-        wait_s = random.uniform(longest_s / 2, longest_s)  # noqa: S311 - jitter, not a secret
-        self._retry = asyncio.get_running_loop().call_later(wait_s, self._dial_now.set)
+    def _log_failure(self, error: Exception) -> None:
+        """Log a failure unless it repeats the previous one."""
+        details = _describe(error)
+        if details != self.last_error:
+            log = self._log.critical if isinstance(error, StaleDatabaseError) else self._log.warning
+            log("bank_unavailable", address=self.address, details=details)
+        self.last_error = details
+        self.attempted.set()
 
 
-async def _unless_ended(carrying: "asyncio.Task[None]", opening: Coroutine[None, None, T]) -> T:
-    """Return the result of ``opening``; if ``carrying`` ends first, cancel ``opening`` and raise an error."""
-    task = asyncio.ensure_future(opening)
-    try:
-        await asyncio.wait([carrying, task], return_when=asyncio.FIRST_COMPLETED)
-        if task.done():
-            return task.result()
-        carrying.result()
-        raise ConnectionError("the stream has ended")
-    finally:
-        await cancel_all(task)
+async def fan_out(
+    connections: Sequence[BankConnection], query: Callable[[BankConnection], Awaitable[Response]]
+) -> tuple[dict[str, Response], dict[str, str]]:
+    """Query banks concurrently. Return the responses and the unavailable banks' errors, both by bank name."""
+    results = await asyncio.gather(*map(query, connections), return_exceptions=True)
+    responses, errors = {}, {}
+    for connection, result in zip(connections, results, strict=True):
+        if isinstance(result, ConnectionError):
+            errors[connection.name] = str(result)
+        elif isinstance(result, BaseException):
+            raise result
+        else:
+            responses[connection.name] = result
+    return responses, errors
 
 
-def _forget(ended: "asyncio.Task[None]", tasks: "set[asyncio.Task[None]]") -> None:
-    """Drop a finished stream; its error matters only to a caller that still waits for it."""
-    tasks.discard(ended)
-    error = None if ended.cancelled() else ended.exception()
-    if error is not None:
-        # Frames and error form a reference cycle, which would keep the connection open until garbage collection.
+def _describe(error: Exception) -> str:
+    if isinstance(error, grpc.aio.AioRpcError):
+        return f"{error.code().name}: {error.details()}"
+    return str(error) or type(error).__name__
+
+
+def _discard_task(tasks: "set[asyncio.Task[None]]", task: "asyncio.Task[None]") -> None:
+    tasks.discard(task)
+    if not task.cancelled() and (error := task.exception()):
+        # The error and its frames form a reference cycle that would keep the socket open until garbage collection.
         clear_frames(error.__traceback__)

@@ -1,14 +1,13 @@
-"""Compares what the gateway and a bank know of each other's books before they deal with each other.
+"""Detects a stale database, at a bank or at the gateway, before the two exchange payments.
 
-A file that was truncated, restored from an old copy or recreated lacks what the other side has on record:
-the newest link it heard of that chain, and the newest payment between the two. The gateway refuses such a
-bank until its file is repaired. What banks had heard before a recovery of the gateway's records
-(`nodes.core.records`) is compared with what that recovery gave up.
+A database that was truncated, restored from an old copy or recreated lacks something that its peer has recorded:
+the peer's newest checkpoint of its hash chain, or the newest payment between the two. The gateway does not connect
+to such a bank until its database is repaired.
 
-When two banks report that the gateway's own file is out of date, the gateway refuses all banks: whatever it
-decided from then on would be missing from the newest file once that is restored. A single bank is not
-trusted that far, since a compromised one could stop all payments. But as soon as one reports it, and until all
-have been asked, no attempt counts as aborted for lack of a decision: banks that hold money for it keep it.
+If two banks report that the gateway's own database is stale, the gateway disconnects from all banks, because its
+further decisions would be lost when the right database is restored. One report is not enough for that, or a
+compromised bank could stop all payments. But while one bank reports it, and until all banks have been checked,
+presumed abort is suspended: a missing decision may have been a commit, so the banks keep their holds.
 """
 
 import time
@@ -24,126 +23,122 @@ from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.wire.codec import head_from_proto, key_to_proto, keys_from_proto
 
-_MENDED_BY = (
-    "run `cluster down` and `cluster recover gateway --reason WHY`, or, if nothing was paid since,"
-    " replace it with the newest"
-)
-_WITNESSES = 2
-_AWAITED_S = 5.0
-"""How long after its start the gateway waits for the report of a bank that is away.
-
-Others may hold money until then, which `cluster status` takes for a fault after ten seconds.
-"""
+_QUORUM = 2
+_STARTUP_GRACE_S = 5.0
+"""How long after the start presumed abort waits for unavailable banks. `cluster status` warns of holds at 10 s."""
 
 
-def check_gateway_checkpoint(
-    chain: ChainTable, recoveries: Sequence[Recovery], bank: str, told: PeerCheckpoint
-) -> str:
-    """Describe how what ``bank`` heard of the gateway's chain differs from that chain; empty if it does not."""
-    recovery = last_gateway_recovery(recoveries)
-    if recovery and told.number < recovery.link:
-        return recovery.check_checkpoint(bank, told) or ""
-    return check_checkpoint(told, chain.head_at(told.number), bank) or ""
+class StaleDatabaseError(ConnectionError):
+    """The bank's database or the gateway's lacks something that the other has recorded."""
 
 
 class Challenge(NamedTuple):
-    """What a bank is asked about, since it must know both: a link of its chain, and a committed transaction.
+    """What a bank must know: the gateway's checkpoint of its chain, and their newest committed transaction.
 
-    The bank may continue on another stream in the meantime, so its answer is compared with this and nothing newer.
+    The bank may advance on another stream during the handshake, so its response is compared with these values.
     """
 
-    heard: PeerCheckpoint | None
+    checkpoint: PeerCheckpoint | None
     committed: TransactionKey | None
 
-    def write(self) -> pb.CompareHeadsRequest:
-        """Build the request."""
-        number = self.heard.number if self.heard else 0
+    def to_proto(self) -> pb.CompareHeadsRequest:
+        """Encode the challenge."""
         return pb.CompareHeadsRequest(
-            number=number, committed=key_to_proto(self.committed) if self.committed else None
+            number=self.checkpoint.number if self.checkpoint else 0,
+            committed=key_to_proto(self.committed) if self.committed else None,
         )
 
 
 class DivergenceCheck:
-    """Compares banks' answers with the records in the gateway's ``store``.
+    """Compares the banks' handshake responses with the gateway's ``store``.
 
-    ``give_up`` is called with the reason when the gateway's own file turns out to be out of date.
+    ``on_stale`` is called with `gateway_error` when that is set.
     """
 
-    def __init__(self, store: GatewayStore, give_up: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(self, store: GatewayStore, on_stale: Callable[[str], None] = lambda _: None) -> None:
+        self.gateway_error = ""
+        """Set once two banks have reported that the gateway's database is stale."""
         self._store = store
         self._recoveries = store.recoveries()
-        self._give_up = give_up
-        self._witnesses: set[str] = set()
-        self._compared: set[str] = set()
-        self._awaited_until_s = time.monotonic() + _AWAITED_S
-        self.gateway_error = ""
-        """Why the gateway refuses all banks, once two have reported it."""
+        self._on_stale = on_stale
+        self._checked: set[str] = set()
+        self._reporters: set[str] = set()
+        self._grace_ends_at_s = time.monotonic() + _STARTUP_GRACE_S
 
     def challenge(self, bank: str) -> Challenge:
-        """Return what to ask a bank about."""
+        """Return the challenge for the next handshake with ``bank``."""
         return Challenge(self._store.chain.last_checkpoint(bank), self._store.newest_committed(bank))
 
-    def may_lack_records(self, banks: Iterable[str]) -> bool:
-        """Tell whether the gateway's file may be an old copy, as far as these ``banks`` have been asked."""
-        is_awaiting = time.monotonic() < self._awaited_until_s and not self._compared.issuperset(banks)
-        return is_awaiting or bool(self._witnesses)
-
-    def check(self, bank: str, asked: Challenge, response: pb.CompareHeadsResponse) -> str:
-        """Say what is wrong with a bank's books, or with the gateway's own; empty if nothing is.
-
-        Raises `nodes.core.validation.ProtocolError`.
-        """
+    def check(self, bank: str, challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
+        """Return why the gateway must not connect to ``bank``, or an empty string. Raises `ProtocolError`."""
         if self.gateway_error:
             return self.gateway_error
-        self._compared.add(bank)
-        said = _explain_bank(asked, response)
-        if said:
+        self._checked.add(bank)
+        if evidence := _check_bank(challenge, response):
             return (
-                f"{bank}'s file is an old copy, or the wrong one ({said}): replace it with the newest, or, if"
-                f" that is lost, run `cluster down` and `cluster recover {bank} --reason WHY`"
+                f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy, or, if that is"
+                f" lost, run `cluster down` and `cluster recover {bank} --reason WHY`"
             )
-        said = self._explain_own(bank, response)
-        if said:
-            return self._note(bank, f"its file is an old copy, or the wrong one ({said}): {_MENDED_BY}")
-        self._witnesses.discard(bank)
+        if evidence := self._check_gateway(bank, response):
+            return self._report_stale_gateway(bank, evidence)
+        self._reporters.discard(bank)
         return ""
 
-    def _explain_own(self, bank: str, response: pb.CompareHeadsResponse) -> str:
-        """Say what the bank knows and the gateway does not."""
+    def may_lack_records(self, banks: Iterable[str]) -> bool:
+        """Return whether the gateway's database may be stale: a bank reports so, or one is not yet checked."""
+        is_waiting = time.monotonic() < self._grace_ends_at_s and not self._checked.issuperset(banks)
+        return is_waiting or bool(self._reporters)
+
+    def _check_gateway(self, bank: str, response: pb.CompareHeadsResponse) -> str:
+        """Describe what the bank has recorded and the gateway lacks, if anything."""
         if response.HasField("peer_checkpoint"):
-            number, _, hash_ = head_from_proto(response.peer_checkpoint)
-            said = check_gateway_checkpoint(
-                self._store.chain, self._recoveries, bank, PeerCheckpoint("gateway", number, hash_)
-            )
-            if said:
-                return said
+            head = head_from_proto(response.peer_checkpoint)
+            checkpoint = PeerCheckpoint("gateway", head.number, head.hash)
+            if evidence := check_gateway_checkpoint(self._store.chain, self._recoveries, bank, checkpoint):
+                return evidence
         if response.HasField("posted"):
             [posted] = keys_from_proto([response.posted])
             if not self._store.has_committed(posted):
-                return f"its records lack {_name(posted)}, which {bank} has carried out"
+                return f"it lacks {_describe(posted)}, which {bank} has posted"
         return ""
 
-    def _note(self, bank: str, fault: str) -> str:
-        """Count a bank's report against the gateway's own file."""
-        self._witnesses.add(bank)
-        if len(self._witnesses) == _WITNESSES:
-            self.gateway_error = fault
-            self._give_up(fault)
-        return self.gateway_error or f"{fault}; but only {bank} says so, and may be at fault itself"
-
-
-def _explain_bank(asked: Challenge, response: pb.CompareHeadsResponse) -> str:
-    """Say what the bank should know and does not."""
-    if asked.heard:
-        said = check_checkpoint(
-            asked.heard, head_from_proto(response.entry) if response.HasField("entry") else None, "the gateway"
+    def _report_stale_gateway(self, bank: str, evidence: str) -> str:
+        error = (
+            f"its database is stale or was replaced ({evidence}): run `cluster down` and `cluster recover gateway"
+            " --reason WHY`, or, if no payment was made since, restore the newest copy"
         )
-        if said:
-            return said
-    if asked.committed and not response.knows_committed:
-        return f"its books lack {_name(asked.committed)}, which was committed"
+        self._reporters.add(bank)
+        if len(self._reporters) < _QUORUM:
+            return f"{error}; only {bank} reports this, so the problem may be there"
+        self.gateway_error = error
+        self._on_stale(error)
+        return error
+
+
+def check_gateway_checkpoint(
+    chain: ChainTable, recoveries: Sequence[Recovery], bank: str, checkpoint: PeerCheckpoint
+) -> str:
+    """Describe how a bank's checkpoint differs from the gateway's chain; empty if it matches.
+
+    A checkpoint from before a recovery of the gateway is compared with what that recovery recorded.
+    """
+    recovery = last_gateway_recovery(recoveries)
+    if recovery and checkpoint.number < recovery.link:
+        return recovery.check_checkpoint(bank, checkpoint) or ""
+    return check_checkpoint(checkpoint, chain.head_at(checkpoint.number), bank) or ""
+
+
+def _check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
+    """Describe what the gateway has recorded and the bank lacks, if anything."""
+    if challenge.checkpoint:
+        entry = head_from_proto(response.entry) if response.HasField("entry") else None
+        if evidence := check_checkpoint(challenge.checkpoint, entry, "the gateway"):
+            return evidence
+    if challenge.committed and not response.knows_committed:
+        return f"it lacks {_describe(challenge.committed)}, which was committed"
     return ""
 
 
-def _name(transaction: TransactionKey) -> str:
-    return f"payment {format_payment_id(transaction[0])} of {transaction[1]}"
+def _describe(transaction: TransactionKey) -> str:
+    payment_id, payer, _ = transaction
+    return f"payment {format_payment_id(payment_id)} of {payer}"

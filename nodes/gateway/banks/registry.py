@@ -1,29 +1,113 @@
-"""The cluster's banks and their addresses, from a JSON file that is reloaded when it changes.
+"""The banks of the cluster: which may register, their addresses, and a connection to each.
 
-A bank's certificate may stay valid for a year after the bank has left the cluster, so only listed banks may
-register. If the gateway remembers a bank at another address, that one belongs to another cluster, from
-which this one was copied. For a bank listed without an address nobody can tell, so it must register after
-each start of the gateway.
+A bank's certificate may stay valid for a year after the bank has left the cluster, so membership is decided by the
+bank list, a JSON file such as ``{"HDFC": "localhost:60051", "SBI": null}`` that is reloaded when it changes.
 """
 
+import asyncio
+import contextvars
 import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from interbank.names import is_address, is_bank_name
+import grpc
+
+from interbank.names import Identity, PeerKind, is_address, is_bank_name
+from interbank.tls import Tls, dial, expected_server_name
 from nodes.common.errors import ConfigError
+from nodes.common.process import run_or_die
+from nodes.common.tasks import cancel_all
+from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.client_calls import log_calls
+from nodes.rpc.server import NodeServer
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.telemetry.logs import EventLog
+
+_STARTUP_TIMEOUT_S = 2.0
+_FLUSH_TIMEOUT_S = 0.5
+_REVOCATION_GRACE_S = 0.4
+"""How long a bank whose certificate was revoked has to present a new one before it is disconnected."""
+
+
+class BankRegistry:
+    """Creates the connections in ``engine``, and runs each in a task. ``server`` has the current certificates."""
+
+    def __init__(
+        self, engine: PaymentEngine, server: NodeServer, log: EventLog, token_keys: Callable[[], Sequence[str]]
+    ) -> None:
+        self._engine = engine
+        self._server = server
+        self._log = log
+        self._token_keys = token_keys
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self, store: GatewayStore, bank_list: Path | None) -> None:
+        """Dial the banks that registered in earlier runs. Without a bank list, any bank may register.
+
+        A bank whose stored address is not the listed one must register again first. In a copy of a cluster, the
+        stored address is that of the original cluster's bank, which must not serve both gateways.
+        """
+        listed: dict[str, str | None] = {}
+        if bank_list is not None:
+            listed = load_bank_list(bank_list)
+            self._engine.allow_banks(listed)
+            self._server.watch.add(lambda: self._engine.allow_banks(load_bank_list(bank_list)), bank_list)
+            for name in store.forget_banks(listed):
+                self._log.info("bank_removed", bank=name)
+        for name, address in store.banks().items():
+            if listed.get(name, address) == address:
+                self.dial(name, address)
+
+    def dial(self, name: str, address: str) -> None:
+        """Connect to a new or known bank at ``address``."""
+        connection = self._engine.connections.get(name)
+        if connection is None:
+            connection = BankConnection(
+                name, self._open_channel, self._engine, self._log, token_keys=self._token_keys
+            )
+            self._engine.add_bank(connection)
+            # An empty context, so that the task does not inherit the request id of the RegisterBank call.
+            self._tasks.append(asyncio.create_task(run_or_die(connection.run()), context=contextvars.Context()))
+        connection.dial(address)
+
+    def renew(self, old: Tls, new: Tls) -> None:
+        """Move every connection to the new certificates, and disconnect banks whose certificate was revoked."""
+        for connection in self._engine.connections.values():
+            bank = Identity(new.identity.cluster, PeerKind.BANK, connection.name)
+            is_revoked = expected_server_name(bank, new.revoked) != expected_server_name(bank, old.revoked)
+            connection.renew(within_s=_REVOCATION_GRACE_S if is_revoked else None)
+
+    async def wait_for_first_attempts(self) -> None:
+        """Wait until each known bank is connected or has proved unreachable."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_STARTUP_TIMEOUT_S):
+                for connection in list(self._engine.connections.values()):
+                    await connection.attempted.wait()
+
+    async def close(self) -> None:
+        """Give the banks a moment to apply the last decisions, and close all connections."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_FLUSH_TIMEOUT_S):
+                await asyncio.gather(*(connection.flush() for connection in self._engine.connections.values()))
+        await cancel_all(*self._tasks)
+
+    def _open_channel(self, name: str, address: str) -> grpc.aio.Channel:
+        tls = self._server.tls
+        bank = Identity(tls.identity.cluster, PeerKind.BANK, name)
+        return log_calls(dial(address, tls, bank), self._log, bank)
 
 
 def load_bank_list(path: Path) -> dict[str, str | None]:
-    """Read the addresses by bank name; raises `ConfigError`."""
+    """Return the listed addresses by bank name; None if only the bank knows its address. Raises `ConfigError`."""
     try:
         banks = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(
-            f"cannot read the list of banks {path}: {error}; `cluster up` writes it again"
-        ) from error
+        raise ConfigError(f"cannot read the bank list {path}: {error}; `cluster up` writes it again") from error
     if not isinstance(banks, dict) or not all(
         is_bank_name(name) and (address is None or (isinstance(address, str) and is_address(address)))
         for name, address in banks.items()
     ):
-        raise ConfigError(f'{path} must say where each bank is, such as {{"HDFC": "localhost:60051"}}')
+        raise ConfigError(f'{path} must map bank names to addresses, such as {{"HDFC": "localhost:60051"}}')
     return banks

@@ -1,291 +1,309 @@
-"""One stream between the gateway and a bank: batches out, votes and confirmations back.
+"""One Transact stream to a bank: prepares and decisions go out, votes and acknowledgements come back.
 
-Everything that the loop's turns produce while the bank is busy goes out together in the next message.
+Batches that the engine produces while the bank is busy are coalesced into the next message.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import grpc
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc
-from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.codec import prepares_to_proto
-from nodes.gateway.owed import Owed
 from nodes.telemetry.call_log import CALLED, CallLog
 from nodes.telemetry.logs import EventLog
 from nodes.wire.codec import head_to_proto, keys_from_proto, rows_to_proto
 
-OPENING_TIMEOUT_S = 5.0
+OPEN_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = 2.0
-_TRANSACT = "/interbank.v1.BankService/Transact"
-_TOO_MUCH = "the bank sent a message that is too large or unreadable"
-_SILENCE_MAX_S = 1.5
-"""A bank that owes an answer for this long counts as away, so payments with it are refused at once."""
-_LAST_ANSWERS_WITHIN_S = 2.0
-"""How long a replaced stream is still read."""
-_MESSAGES_UNDER_WAY = 2
-"""One that the bank is working on, and one large one queued behind it."""
-_NO_MORE = 2**63
+_ACK_TIMEOUT_S = 1.5
+"""A bank that acknowledges nothing for this long is unavailable, so that new payments with it fail fast."""
+_DRAIN_TIMEOUT_S = 2.0
+"""How long a stream that was replaced is still read."""
 _LINGER_S = 0.006
-"""How long a decision waits for prepares to share a message with."""
-_LINGERING_MAX = 48
-"""More decisions than these leave at once: the next prepares would wait while the bank carries them out."""
-_LARGE_ITEMS = 512
-"""The number of prepares and decisions from which a message is worth its fixed cost."""
-_WAITING_ITEMS_MAX = 200_000
-"""The most that a bank can leave waiting by confirming one message after another just in time."""
+"""How long decisions wait for prepares to share a message with. No client waits for them."""
+_LINGER_ITEMS_MAX = 48
+"""More decisions than this are sent at once, because applying them would delay the next prepares."""
+_LARGE_MESSAGE_ITEMS = 512
+"""From this many prepares and decisions on, a message may be pipelined behind one that is in flight."""
 _MESSAGE_ITEMS_MAX = 8192
-"""The most prepares and decisions in one message, which stays far below the transport's limit."""
-
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[pb.TransactRequest, pb.TransactResponse]"
+"""Keeps a message far below gRPC's size limit."""
+_QUEUED_ITEMS_MAX = 200_000
+"""Bounds the memory used by a bank that acknowledges just often enough to avoid the timeout."""
+_UNREADABLE = "the bank sent a message that is too large or malformed"
 
 
 class Barrier(NamedTuple):
-    """Asks the bank for the state of its books when this arrives."""
+    """A snapshot barrier. The fields are those of `TransactRequest`."""
 
-    cut: int
+    snapshot_number: int
     retain_state: bool
-    freezes_file: bool = False
+    pause_checkpoints: bool = False
 
 
 class Batch(NamedTuple):
-    """One turn's messages for a bank."""
+    """What one batch of the engine sends to one bank. ``head`` is the gateway's chain head after that batch."""
 
     prepares: list[Prepare]
-    decides: list[DecisionMessage]
+    decisions: list[DecisionMessage]
     head: ChainHead
-    """The gateway's chain after that turn."""
-    marker: Barrier | None = None
+    barrier: Barrier | None = None
+
+
+class InFlightWindow:
+    """Numbers the requests of a stream, and matches responses to those that are not yet acknowledged.
+
+    A response may not contain more items than its requests did: a message has room for a million votes, with which
+    a compromised bank could occupy the gateway. Nor may it skip a snapshot barrier, which would delay the
+    inquiries of all other banks.
+    """
+
+    def __init__(self) -> None:
+        self.acked_number = 0
+        self._requests: deque[tuple[int, int]] = deque()
+        """The item count and the snapshot number (0 if none) of each request, oldest first."""
+
+    def __len__(self) -> int:
+        return len(self._requests)
+
+    @property
+    def sent_number(self) -> int:
+        """The number of the newest request."""
+        return self.acked_number + len(self._requests)
+
+    def add(self, request: pb.TransactRequest) -> None:
+        """Give ``request`` the next number."""
+        items = len(request.prepares.payment_ids) + len(request.decisions.payment_ids)
+        self._requests.append((items, request.snapshot_number))
+        request.number = self.sent_number
+
+    def acknowledge(self, response: pb.TransactResponse) -> None:
+        """Remove the requests that ``response`` acknowledges; raises `ProtocolError` if it does not match them."""
+        count = response.acked_number - self.acked_number
+        if not 0 < count <= len(self._requests):
+            raise ProtocolError("the bank acknowledged a request that is not in flight")
+        items, snapshot_numbers = zip(*[self._requests.popleft() for _ in range(count)], strict=True)
+        self.acked_number = response.acked_number
+        if len(response.votes.payment_ids) + len(response.contradictions) > sum(items):
+            raise ProtocolError("the bank's response has more items than its requests")
+        if max(snapshot_numbers) not in (0, response.snapshot.number):
+            raise ProtocolError("the bank ignored a snapshot barrier")
 
 
 class BankStream:
-    """One stream on a channel of its own: `open` it, then `carry` messages in both directions."""
+    """One stream on a channel of its own. Call `open`, then `run`, which closes the channel when it ends.
+
+    ``on_response`` receives every response after the opening message. ``token_keys`` returns the public keys that
+    verify tokens, as PEM.
+    """
 
     def __init__(
         self,
         channel: grpc.aio.Channel,
-        received: Callable[[pb.TransactResponse], None],
+        on_response: Callable[[pb.TransactResponse], None],
         log: EventLog,
         token_keys: Callable[[], Sequence[str]],
     ) -> None:
-        self._token_keys = token_keys
-        self._stub = bank_pb2_grpc.BankServiceStub(channel)
-        self._outgoing: BatchQueue[Batch | None] = BatchQueue()
-        self._waiting_items = 0
         self._channel = channel
-        self._call: _Call = self._stub.Transact()
-        self._received = received
-        self._lines = CallLog(log, CALLED, {"rpc": _TRANSACT})
-        self._owed = Owed()
-        self._sent_number = self._done_number = 0
+        self._stub = bank_pb2_grpc.BankServiceStub(channel)
+        self._call = self._stub.Transact()
+        self._on_response = on_response
+        self._call_log = CallLog(log, CALLED, {"rpc": "/interbank.v1.BankService/Transact"})
+        self._token_keys = token_keys
+        self._window = InFlightWindow()
+        self._queue: list[Batch] = []
+        self._queued_items = 0
+        self._dequeue_count = 0
+        self._linger: asyncio.TimerHandle | None = None
         self._is_due = False
-        self._is_ending = False
-        self._broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._lingering: asyncio.TimerHandle | None = None
-        self._settling: list[tuple[int, asyncio.Future[None]]] = []
-        self._settling_next: list[asyncio.Future[None]] = []
-        self._has_room = asyncio.Event()
-        self._has_begun = False
-        """Whether a batch was queued: the first has the decisions on all that the bank held in doubt."""
+        """Whether the queue is to be sent as soon as the window allows."""
+        self._is_draining = self._is_closed = False
+        self._writable = asyncio.Event()
+        self._progress = asyncio.Event()
+        """Pulsed when the queue is sent, a request is acknowledged or the stream closes."""
+        self._aborted = asyncio.Event()
+        self._abort_reason = ""
 
     async def open(self) -> pb.TransactResponse:
-        """Return the bank's opening message."""
-        # Not wait_for: before Python 3.12 it can lose a cancellation, and the gateway would never end.
-        async with asyncio.timeout(OPENING_TIMEOUT_S):
+        """Return the bank's opening message, which lists its in-doubt transactions."""
+        # Not wait_for: before Python 3.12 it can swallow a cancellation, and the gateway would never stop.
+        async with asyncio.timeout(OPEN_TIMEOUT_S):
             opening = await self._call.read()
         if opening is grpc.aio.EOF:
-            raise ConnectionError("the stream was closed before its opening message")
+            raise ConnectionError("the bank closed the stream before its opening message")
         if not isinstance(opening, pb.TransactResponse) or len(opening.in_doubt) > IN_DOUBT_MAX:
-            raise ProtocolError(_TOO_MUCH)
+            raise ProtocolError(_UNREADABLE)
         keys_from_proto(opening.in_doubt)
         return opening
 
-    async def carry(self) -> None:
-        """Send queued batches and pass on responses until the stream breaks or has ended."""
-        self._lines.opened()
+    async def run(self) -> None:
+        """Exchange messages until the stream is drained; raises if it fails."""
+        self._call_log.opened()
         try:
-            await first_to_end(self._read(), self._write(), self._watch(), self._wait_for_break())
+            await first_to_end(self._read(), self._write(), self._watch_acks(), self._watch_abort())
         finally:
-            self._lines.ended()
-            self._note_taken(0)
-            self._note_done(_NO_MORE)
+            self._call_log.ended()
+            self._is_closed = True
+            self._queue.clear()
+            self._notify()
             self._call.cancel()
-            # Unary calls in flight on the channel may finish; if the stream broke, none will.
-            await self._channel.close(CALL_TIMEOUT_S if self._is_ending else None)
-            # They are part of a reference cycle, which would keep the connection open until garbage collection.
+            # Unary calls on the channel of a replaced stream may still finish.
+            await self._channel.close(CALL_TIMEOUT_S if self._is_draining else None)
+            # These are part of a reference cycle, which would keep the socket open until garbage collection.
             del self._call, self._channel, self._stub
 
-    def disconnect(self, reason: str) -> None:
-        """Break off the stream."""
-        if not self._broken.done():
-            self._broken.set_exception(ConnectionError(reason))
-
-    def end(self) -> None:
-        """Send only what is queued already; the bank's remaining responses are still passed on."""
-        self._is_ending = True
-        self._outgoing.put(None)
-        self._note_room()
-
     def send(self, batch: Batch) -> None:
-        """Queue a batch; it goes out with all others queued by the time there is room.
+        """Queue a batch for the next message."""
+        self._queue.append(batch)
+        self._queued_items += len(batch.prepares) + len(batch.decisions)
+        if self._queued_items > _QUEUED_ITEMS_MAX:
+            self.abort("the bank is too far behind")
+        if self._is_due or batch.prepares or batch.barrier or self._queued_items > _LINGER_ITEMS_MAX:
+            self._mark_due()
+        elif self._linger is None:
+            self._linger = asyncio.get_running_loop().call_later(_LINGER_S, self._mark_due)
 
-        A few decisions wait a moment for prepares to share a message with, since no caller waits for them.
+    async def flush(self) -> "bank_pb2_grpc.BankServiceAsyncStub":
+        """Wait until the bank has applied every batch queued so far; return a stub on the stream's channel.
+
+        Raises ConnectionError if the stream closes first.
         """
-        self._has_begun = True
-        self._outgoing.put(batch)
-        self._waiting_items += len(batch.prepares) + len(batch.decides)
-        if self._waiting_items > _WAITING_ITEMS_MAX:
-            self.disconnect("the bank falls further and further behind")
-        if batch.prepares or batch.marker or self._waiting_items > _LINGERING_MAX:
-            self._be_due()
-        elif self._lingering is None:
-            self._lingering = asyncio.get_running_loop().call_later(_LINGER_S, self._be_due)
-
-    async def settle(self) -> "bank_pb2_grpc.BankServiceAsyncStub":
-        """Return a stub for the bank once it has carried out everything queued before.
-
-        Raises ConnectionError if the stream ends first.
-        """
-        self._require_open()
-        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if len(self._outgoing) or not self._has_begun:
-            self._settling_next.append(settled)
-            self._be_due()
-        elif self._done_number < self._sent_number:
-            self._settling.append((self._sent_number, settled))
-        else:
-            return self._stub
-        await settled
-        self._require_open()
+        dequeue_count = self._dequeue_count
+        # The first batch is always awaited: it has the decisions on the bank's in-doubt transactions.
+        if self._queue or not dequeue_count:
+            self._mark_due()
+            await self._wait_until(lambda: self._dequeue_count > dequeue_count)
+        number = self._window.sent_number
+        await self._wait_until(lambda: self._window.acked_number >= number)
         return self._stub
 
-    def _require_open(self) -> None:
-        if self._done_number == _NO_MORE:
-            raise ConnectionError("the stream has ended")
+    def drain(self) -> None:
+        """Send what is queued, pass on the remaining responses, and then close."""
+        self._is_draining = True
+        self._update_writable()
+
+    def abort(self, reason: str) -> None:
+        """Make `run` raise ConnectionError."""
+        self._abort_reason = self._abort_reason or reason
+        self._aborted.set()
 
     async def _read(self) -> None:
         while isinstance(response := await self._call.read(), pb.TransactResponse):
             if not response.votes.payment_ids and not response.HasField("snapshot"):
                 failpoint("gateway.decision.confirmed")
-            self._owed.settle(response)
-            self._note_done(response.acked_number)
-            self._lines.passed(response)
-            self._received(response)
+            self._window.acknowledge(response)
+            self._notify()
+            self._call_log.passed(response)
+            self._on_response(response)
         if response is None:
-            raise ProtocolError(_TOO_MUCH)
+            raise ProtocolError(_UNREADABLE)
         raise ConnectionError("the bank closed the stream")
 
     async def _write(self) -> None:
-        """Send what is queued as soon as there is room for it."""
-        gathered: list[Batch | None] = []
-        while not gathered or gathered[-1] is not None:
-            await self._has_room.wait()
-            gathered = await self._outgoing.take()
-            messages = _messages([batch for batch in gathered if batch is not None])
-            self._note_taken(len(messages))
-            for number, request in enumerate(messages, self._sent_number - len(messages) + 1):
-                request.number = number
-                if request.prepares.payment_ids:
-                    request.token_keys.extend(self._token_keys())
-                self._lines.sent(request)
-                self._owed.send(request)
-                await self._send(request)
-                if request.prepares.payment_ids:
-                    failpoint("gateway.prepare.sent-to-one")
-                elif request.decisions.payment_ids:
-                    failpoint("gateway.decision.sent-to-one")
+        while self._queue or not self._is_draining:
+            await self._writable.wait()
+            for request in self._dequeue():
+                await self._write_request(request)
         await self._call.done_writing()
-        await asyncio.sleep(_LAST_ANSWERS_WITHIN_S)
+        await asyncio.sleep(_DRAIN_TIMEOUT_S)
 
-    async def _wait_for_break(self) -> None:
-        await self._broken
+    def _dequeue(self) -> list[pb.TransactRequest]:
+        """Turn the whole queue into requests, and add them to the window."""
+        requests = coalesce(self._queue)
+        for request in requests:
+            self._window.add(request)
+        self._queue, self._queued_items, self._is_due = [], 0, False
+        self._dequeue_count += 1
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+        self._notify()
+        return requests
 
-    async def _send(self, request: pb.TransactRequest) -> None:
+    async def _write_request(self, request: pb.TransactRequest) -> None:
+        if request.prepares.payment_ids:
+            request.token_keys.extend(self._token_keys())
+        self._call_log.sent(request)
         try:
             await self._call.write(request)
         except asyncio.InvalidStateError as error:
-            # gRPC raises this when the call has ended and its reader has not been told yet.
-            raise ConnectionError("the stream has ended") from error
+            # gRPC raises this if the call has ended and the reader has not noticed yet.
+            raise ConnectionError("the stream is closed") from error
+        if request.prepares.payment_ids:
+            failpoint("gateway.prepare.sent-to-one")
+        elif request.decisions.payment_ids:
+            failpoint("gateway.decision.sent-to-one")
 
-    def _be_due(self) -> None:
-        self._is_due = True
-        self._note_room()
-
-    def _note_taken(self, messages: int) -> None:
-        """Note that everything queued was turned into this number of messages."""
-        self._sent_number += messages
-        self._settling += [(self._sent_number, settled) for settled in self._settling_next]
-        self._settling_next.clear()
-        self._waiting_items = 0
-        self._is_due = False
-        if self._lingering is not None:
-            self._lingering.cancel()
-            self._lingering = None
-        self._note_done(self._done_number)
-
-    def _note_done(self, number: int) -> None:
-        """Note that the bank has carried out the messages up to ``number``."""
-        self._done_number = number
-        for last_number, settled in self._settling:
-            if last_number <= number and not settled.done():
-                settled.set_result(None)
-        self._settling = [waits for waits in self._settling if not waits[1].done()]
-        self._note_room()
-
-    def _note_room(self) -> None:
-        """Hold back a small message while another is in flight, so that it grows (Nagle, RFC 896)."""
-        in_flight = self._sent_number - self._done_number
-        is_large = self._waiting_items >= _LARGE_ITEMS
-        has_room = not in_flight or (is_large and in_flight < _MESSAGES_UNDER_WAY)
-        if self._is_ending or (self._is_due and has_room):
-            self._has_room.set()
-        else:
-            self._has_room.clear()
-
-    async def _watch(self) -> None:
-        """End the stream if the bank owes an answer and has been silent for too long."""
+    async def _watch_acks(self) -> None:
         while True:
-            sent_number, acked_number = self._sent_number, self._done_number
-            await asyncio.sleep(_SILENCE_MAX_S)
-            if self._done_number == acked_number < sent_number:
-                raise TimeoutError(f"the bank has been silent for {_SILENCE_MAX_S} s")
+            sent_number, acked_number = self._window.sent_number, self._window.acked_number
+            await asyncio.sleep(_ACK_TIMEOUT_S)
+            if self._window.acked_number == acked_number < sent_number:
+                raise TimeoutError(f"the bank has not responded for {_ACK_TIMEOUT_S} s")
+
+    async def _watch_abort(self) -> None:
+        await self._aborted.wait()
+        raise ConnectionError(self._abort_reason)
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not self._is_closed:
+            if condition():
+                return
+            await self._progress.wait()
+        raise ConnectionError("the stream is closed")
+
+    def _notify(self) -> None:
+        self._progress.set()
+        self._progress.clear()
+        self._update_writable()
+
+    def _mark_due(self) -> None:
+        self._is_due = True
+        self._update_writable()
+
+    def _update_writable(self) -> None:
+        """Hold back a small message while another is in flight, so that it grows (Nagle's algorithm, RFC 896)."""
+        window_size = 2 if self._queued_items >= _LARGE_MESSAGE_ITEMS else 1
+        if self._is_draining or (self._is_due and self._queue and len(self._window) < window_size):
+            self._writable.set()
+        else:
+            self._writable.clear()
 
 
-def _messages(batches: list[Batch]) -> list[pb.TransactRequest]:
-    """Pack all queued batches into few messages, none of which extends past a marker."""
-    messages: list[pb.TransactRequest] = []
+def coalesce(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
+    """Pack batches into as few requests as possible. A barrier ends its request."""
+    requests: list[pb.TransactRequest] = []
     start = 0
     for end, batch in enumerate(batches, 1):
-        if batch.marker is None and end < len(batches):
+        if batch.barrier is None and end < len(batches):
             continue
-        merged = _merge(batches[start:end])
-        if batch.marker is not None:
-            merged = merged or [pb.TransactRequest()]
-            merged[-1].snapshot_number, merged[-1].retain_state, merged[-1].pause_checkpoints = batch.marker
-        if merged:
-            merged[-1].head.CopyFrom(head_to_proto(batch.head))
-        messages += merged
+        packed = _pack(batches[start:end])
+        if batch.barrier is not None:
+            packed = packed or [pb.TransactRequest()]
+            packed[-1].snapshot_number, packed[-1].retain_state, packed[-1].pause_checkpoints = batch.barrier
+        if packed:
+            packed[-1].head.CopyFrom(head_to_proto(batch.head))
+        requests += packed
         start = end
-    return messages
+    return requests
 
 
-def _merge(batches: list[Batch]) -> list[pb.TransactRequest]:
+def _pack(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
     prepares = [prepare for batch in batches for prepare in batch.prepares]
-    decides = [decide for batch in batches for decide in batch.decides]
-    epoch = next((batch.prepares[0].epoch for batch in batches if batch.prepares), 0)
+    decisions = [decision for batch in batches for decision in batch.decisions]
     return [
         pb.TransactRequest(
-            epoch=epoch,
+            epoch=prepares[0].epoch if prepares else 0,
             prepares=prepares_to_proto(prepares[start : start + _MESSAGE_ITEMS_MAX]),
-            decisions=rows_to_proto(pb.Decisions, decides[start : start + _MESSAGE_ITEMS_MAX]),
+            decisions=rows_to_proto(pb.Decisions, decisions[start : start + _MESSAGE_ITEMS_MAX]),
         )
-        for start in range(0, max(len(prepares), len(decides)), _MESSAGE_ITEMS_MAX)
+        for start in range(0, max(len(prepares), len(decisions)), _MESSAGE_ITEMS_MAX)
     ]

@@ -32,16 +32,13 @@ from interbank.v1 import (
     registry_pb2_grpc,
 )
 from nodes.audit.service import AuditService
-from nodes.bank.__main__ import BankStatus
 from nodes.bank.authorization import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
 from nodes.core.authorization import PayerAuthorization, PaymentFields, fingerprint
 from nodes.core.coordinator import Coordinator
 from nodes.core.models import Payment, Prepare
-from nodes.gateway.__main__ import Status
 from nodes.gateway.api.operator import OperatorService
-from nodes.gateway.api.payment_stream import PaymentStreams
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.auth import sessions as logins
@@ -54,6 +51,7 @@ from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import Begin, Tick
 from nodes.gateway.codec import prepares_to_proto
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.access import Gatekeeper, collect_rules
 from nodes.rpc.context import Caller
 from nodes.rpc.health_service import HealthService
@@ -172,41 +170,41 @@ class BankBeside:
     def __init__(self, name: str, gateway: PaymentEngine, issuer: TokenIssuer) -> None:
         self.name = name
         self.address = "localhost:1"
-        self.is_connected = self.is_renewed = True
-        self.difference = self.renewal_fault = ""
+        self.is_connected, self.has_stale_stream = True, False
+        self.divergence = self.last_error = ""
         self.connection = apsw.Connection(":memory:")
         self.connection.execute(BANK_SCHEMA)
         self.connection.execute("INSERT INTO bank VALUES (?)", (name,))
         self.store = BankStore(self.connection)
         self.store.open_accounts(OPENED, "INR", 0)
         self.loop = BankEngine(name, self.store, TokenVerifier(CLUSTER), report=lambda _: None)
-        self.service = BankService(name, self.loop, self.store, self._ask_gateway)
+        self.service = BankService(name, self.loop, self.store, SimpleNamespace(inquire=self._ask_gateway))
         self._gateway = gateway
         self._issuer = issuer
 
     def send(self, batch: Batch) -> None:
         epoch = batch.prepares[0].epoch if batch.prepares else 0
-        prepares, decides = prepares_to_proto(batch.prepares), rows_to_proto(bank_pb2.Decisions, batch.decides)
+        prepares, decides = prepares_to_proto(batch.prepares), rows_to_proto(bank_pb2.Decisions, batch.decisions)
         keys = self._issuer.public_keys()
         request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decisions=decides, token_keys=keys)
-        if batch.marker is not None:
-            request.snapshot_number, request.retain_state, request.pause_checkpoints = batch.marker
+        if batch.barrier is not None:
+            request.snapshot_number, request.retain_state, request.pause_checkpoints = batch.barrier
         self.loop.receive(request, self.answer)
 
     def answer(self, response: bank_pb2.TransactResponse) -> None:
         """Hand a response to the gateway, as its connection would."""
         self._gateway.bank_responded(self.name, response)
 
-    async def balances(self, user: str) -> bank_pb2.GetBalancesResponse:
+    async def get_balances(self, user: str) -> bank_pb2.GetBalancesResponse:
         return await self.service.GetBalances(bank_pb2.GetBalancesRequest(user=user), None)
 
-    async def transactions(self, payment_id: bytes) -> bank_pb2.GetTransactionsResponse:
+    async def get_transactions(self, payment_id: bytes) -> bank_pb2.GetTransactionsResponse:
         return await self.service.GetTransactions(bank_pb2.GetTransactionsRequest(payment_id=payment_id), None)
 
     async def in_doubt(self) -> bank_pb2.ListInDoubtResponse:
         return await self.service.ListInDoubt(bank_pb2.ListInDoubtRequest(), None)
 
-    async def totals(self) -> bank_pb2.GetTotalsResponse:
+    async def get_totals(self) -> bank_pb2.GetTotalsResponse:
         return await self.service.GetTotals(bank_pb2.GetTotalsRequest(), None)
 
     async def _ask_gateway(self) -> tuple[int, int]:
@@ -447,19 +445,24 @@ class World:
         registered: Any = Registered()
         silent: Any = _Silent()
         mute: Any = _Mute()
-        payments = PaymentService(self.logins, self.gateway, self.store, silent)
         # The token of all calls is on no record, since a fuzzed logout would end it.
-        payments.streams = PaymentStreams(self.gateway, silent, lambda _: None)
+        sessions: Any = SimpleNamespace(
+            authenticate=lambda *_: None,
+            log_in=self.logins.log_in,
+            log_out=self.logins.log_out,
+            list_sessions=self.logins.list_sessions,
+        )
+        payments = PaymentService(sessions, self.gateway, self.store, silent)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, registered)
-        registry = RegistryService(self.gateway, self.store, silent, lambda *_: None)
+        registry = RegistryService(self.gateway, self.store, silent, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, registered)
         operator = OperatorService(self.gateway, self.store, silent)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, registered)
         auditing = AuditService(
-            self.store.chain, operator.standing, operator.read_records, self.store.resume_checkpoints
+            self.store.chain, operator.snapshot_state, operator.read_records, self.store.resume_checkpoints
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
-        status = Status(
+        status = GatewayStatusReporter(
             self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, mute), self._issuer, _NO_HOLDERS
         )
         _add_watched(registered, status.describe)
@@ -473,8 +476,7 @@ class World:
             bank.store.chain, bank.loop.snapshots.find, bank.service.read_records, bank.store.resume_checkpoints
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
-        link: Any = SimpleNamespace(failure="")
-        _add_watched(registered, BankStatus(bank.loop, bank.service, link, bank.store, "INR").describe)
+        _add_watched(registered, lambda _: None)
         return registered
 
     def _wrap(self, node: str, registered: Registered) -> dict[tuple[str, str], Any]:

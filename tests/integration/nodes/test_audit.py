@@ -136,7 +136,7 @@ def test_a_bank_whose_ledger_was_replaced_is_refused(doomed_nodes):
             path.unlink()
         doomed_nodes.spawn("HDFC")
         log = doomed_nodes.folder / "gateway.log"
-        wait_until(lambda: "HDFC's file is an old copy" in log.read_text(), "the gateway noticed")
+        wait_until(lambda: "HDFC's database is stale" in log.read_text(), "the gateway noticed")
         with pytest.raises(grpc.RpcError) as refused:
             alice.pay("bob@HDFC", 500)
         assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -156,7 +156,7 @@ def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed
     with doomed_nodes.client("alice") as alice:
         alice.pay("bob@HDFC", 5)
     doomed_nodes.kill("SBI")
-    with pytest.raises(grpc.RpcError, match="SBI is away"):
+    with pytest.raises(grpc.RpcError, match="SBI is unavailable"):
         cut()
     doomed_nodes.kill("gateway")
     doomed_nodes.spawn("gateway", doomed_nodes.expect("HDFC", "ICICI"))

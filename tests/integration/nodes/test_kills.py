@@ -216,7 +216,7 @@ def test_a_payment_to_a_bank_that_is_away_is_refused_at_once_and_not_begun(nodes
         with pytest.raises(grpc.RpcError) as away:
             alice.stub.Pay(request, timeout=5, metadata=alice.metadata)
         assert away.value.code() is grpc.StatusCode.UNAVAILABLE
-        assert "SBI is away; nothing was begun" in away.value.details()
+        assert "SBI is unavailable; the payment was not started" in away.value.details()
         nodes.start("SBI")
         assert alice.stub.Pay(request, timeout=5, metadata=alice.metadata).outcome == pb.OUTCOME_COMMITTED
 
@@ -236,6 +236,6 @@ def test_while_a_bank_is_away_the_gateway_says_why_it_cannot_check_the_money(nod
 
     wait_until(lambda: is_said(""), "the gateway has looked")
     nodes.kill("HDFC")
-    wait_until(lambda: is_said("HDFC is away"), "it says why it cannot")
+    wait_until(lambda: is_said("HDFC is unavailable"), "it says why it cannot")
     nodes.start("HDFC")
     wait_until(lambda: is_said(""), "it has looked again")

@@ -42,7 +42,7 @@ def test_a_look_at_the_accounts_of_others_is_logged(site):
     assert site.call("PaymentService/GetBalance", request, metadata=site.as_user("eve")).code is CODE.OK
     assert site.call("PaymentService/GetBalance", metadata=site.as_user("alice")).code is CODE.OK
     found = [
-        (line["user"], line["about_user"]) for line in read(site, "audit.log")[before:] if line["did"] == "look"
+        (line["user"], line["about_user"]) for line in read(site, "audit.log")[before:] if line["did"] == "read"
     ]
     assert found == [("eve", "alice")]
 

@@ -127,7 +127,7 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
         assert said.startswith(f"{BANK} says it has committed payments on which the gateway has no decision (1)")
         currencies.append("of no country")
         await asyncio.to_thread(site.call, "OperatorService/CreateSnapshot", files=site.operator)
-        await asyncio.to_thread(wait_until, lambda: event(site, "bank_away", BANK), "the end of the line")
+        await asyncio.to_thread(wait_until, lambda: event(site, "bank_unavailable", BANK), "the end of the line")
         assert await asyncio.to_thread(is_alive, site)
 
 

@@ -41,7 +41,7 @@ class Compared(NamedTuple):
 
 def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> Compared:
     """Return what a bank has recorded of the gateway's books, and what it knows itself."""
-    link = store.chain.head_at(asked.heard.number) if asked.heard else None
+    link = store.chain.head_at(asked.checkpoint.number) if asked.checkpoint else None
     knows = asked.committed is None or bank_turn.knows_committed(ledger, store, asked.committed)
     return Compared(link, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
 

@@ -57,16 +57,16 @@ class BankLine:
 
     def send(self, batch: Batch) -> None:
         """Send a turn's messages for the bank. On a broken stream nothing can be sent."""
-        if batch.marker is not None:
-            self._world.witness.cuts.mark((self._epoch, batch.marker.cut), batch.head)
+        if batch.barrier is not None:
+            self._world.witness.cuts.mark((self._epoch, batch.barrier.snapshot_number), batch.head)
         if not self.is_connected and self._world.network.is_orderly:
             return
-        decides = self._waiting + batch.decides
-        if not (batch.prepares or batch.marker) and self._world.happens(0.3):
+        decides = self._waiting + batch.decisions
+        if not (batch.prepares or batch.barrier) and self._world.happens(0.3):
             self._waiting = decides
             return
         self._waiting = []
-        self._world.network.send(GATEWAY, self._bank, "receive", (self._epoch, batch._replace(decides=decides)))
+        self._world.network.send(GATEWAY, self._bank, "receive", (self._epoch, batch._replace(decisions=decides)))
 
     def lose(self) -> None:
         """Record that the stream is gone, with everything that waited for it."""

@@ -183,7 +183,7 @@ def _check_newest_payments(world: World, node: str, store: GatewayStore | BankSt
 
 def _compare_payments(heads: DivergenceCheck, bank: str, store: BankStore, ledger: Ledger) -> str:
     """Return how gateway and bank differ, judged only by the newest payment that each has recorded."""
-    asked = heads.challenge(bank)._replace(heard=None)
+    asked = heads.challenge(bank)._replace(checkpoint=None)
     return heads.check(bank, asked, compare(store, ledger, asked)._replace(heard=None).write())
 
 

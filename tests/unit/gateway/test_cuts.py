@@ -22,8 +22,8 @@ class FakeLink:
         self.is_marked = asyncio.Event()
 
     def send(self, batch):
-        self.cuts.append(batch.marker.cut)
-        self.keeps.append(batch.marker.retain_state)
+        self.cuts.append(batch.barrier.snapshot_number)
+        self.keeps.append(batch.barrier.retain_state)
         self.is_marked.set()
 
 

@@ -46,7 +46,7 @@ class Bank:
 
     def send(self, batch):
         self.batches.append(batch)
-        if batch.marker:
+        if batch.barrier:
             self.has_barrier.set()
         if batch.prepares:
             self.has_prepares.set()
@@ -127,7 +127,7 @@ async def test_presumed_abort_waits_until_every_bank_has_ruled_out_missing_recor
     gateway.engine.add_bank(Bank("AXIS"))
     gateway.engine.bank_connected("HDFC", pb.TransactResponse(in_doubt=[key_to_proto((*PAYMENT.key, 1))]))
     await gateway.engine.catch_up()
-    assert not any(batch.decides for batch in gateway.banks[0].batches)
+    assert not any(batch.decisions for batch in gateway.banks[0].batches)
     gateway.handshake("AXIS")
     await gateway.engine.catch_up()
     assert gateway.banks[0].batches[-1].decides == [DecisionMessage(*PAYMENT.key, 1, commit=False)]
@@ -191,7 +191,10 @@ async def test_a_snapshot_barrier_follows_the_decisions_of_its_batch(gateway):
     for bank in gateway.banks:
         await asyncio.wait_for(bank.has_barrier.wait(), WITHIN_S)
     for bank in gateway.banks[:2]:
-        assert [(len(batch.decides), bool(batch.marker)) for batch in bank.batches[-2:]] == [(1, False), (0, True)]
+        assert [(len(batch.decisions), bool(batch.barrier)) for batch in bank.batches[-2:]] == [
+            (1, False),
+            (0, True),
+        ]
     assert gateway.engine.snapshots.head.last_sequence == 1
 
 

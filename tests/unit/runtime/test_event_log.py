@@ -63,9 +63,9 @@ def test_characters_that_control_a_terminal_are_escaped(tmp_path):
 def test_a_line_has_the_fields_of_its_log_and_of_its_call(tmp_path):
     log = open_event_log(tmp_path / "x.log", "gateway")
     use_context({"request_id": "7"})
-    log.bind(bank="HDFC").warning("bank_away", details="closed")
+    log.bind(bank="HDFC").warning("bank_unavailable", details="closed")
     use_context({})
     line = json.loads((tmp_path / "x.log").read_bytes())
     assert line.pop("ts")
     known = {"node": "gateway", "bank": "HDFC", "request_id": "7"}
-    assert line == {"event": "bank_away", "level": "warning", "details": "closed", **known}
+    assert line == {"event": "bank_unavailable", "level": "warning", "details": "closed", **known}

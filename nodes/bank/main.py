@@ -1,0 +1,198 @@
+"""A bank's process: its command line, the wiring of its components, start-up and shutdown."""
+
+import asyncio
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+import click
+
+from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
+from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
+from nodes.audit.service import AuditService
+from nodes.bank.authorization import TokenVerifier
+from nodes.bank.engine import BankEngine
+from nodes.bank.gateway_client import GatewayClient
+from nodes.bank.provisioning import AccountsMismatch, Provisioner, parse_chunk, read_chunks
+from nodes.bank.service import BankService
+from nodes.common.failpoints import failpoint
+from nodes.common.parent_watch import exit_with_parent
+from nodes.common.process import FILE, NodeOptions, node_options, parse_address, run_node, run_or_die
+from nodes.common.tasks import cancel_all
+from nodes.rpc.failed_handshakes import FailedHandshakes
+from nodes.rpc.node_service import NodeService
+from nodes.rpc.server import NodeServer
+from nodes.security.tls import load_server_tls
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
+from nodes.storage.sqlite.swap import guard_database
+from nodes.telemetry.audit_log import AuditLog
+from nodes.telemetry.logs import log_contradiction, open_event_log
+
+_SHUTDOWN_GRACE_S = 2.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class BankOptions(NodeOptions):
+    """A bank's command line."""
+
+    name: str
+    advertise: str | None
+    gateway: str
+    accounts: Path
+
+
+def _parse_name(text: str) -> str:
+    if not is_bank_name(text):
+        raise ValueError(f"{text!r} is not a valid bank name: {BANK_NAME_RULE}")
+    return text
+
+
+@click.command()
+@click.option("--name", type=_parse_name, metavar="NAME", required=True, help=f"Name: {BANK_NAME_RULE}.")
+@click.option(
+    "--advertise",
+    type=parse_address,
+    metavar="HOST:PORT",
+    help="Address at which the gateway reaches this bank, if it differs from --listen.",
+)
+@click.option("--gateway", type=parse_address, metavar="HOST:PORT", required=True, help="Address of the gateway.")
+@click.option(
+    "--accounts",
+    type=FILE,
+    required=True,
+    help='Accounts to open, in minor units: {"currency": "INR", "accounts": {"alice": 500000}}.'
+    " Existing accounts keep their balance.",
+)
+@node_options
+def main(**values: Any) -> None:
+    """Run a bank, which keeps a ledger and takes part in the payments that a gateway coordinates.
+
+    The bank registers with the gateway by itself, and serves until SIGTERM.
+    """
+    options = BankOptions(**values)
+    if options.advertise is None and _is_wildcard(options.listen):
+        raise click.UsageError(
+            f"--advertise is required, because the gateway cannot connect to {options.listen};"
+            " give the host:port at which it reaches this bank"
+        )
+    enable_storage_failpoints(options.failpoints)
+    failpoint("bank.start.before-parent-watch")
+    exit_with_parent(options.lifeline_fd)
+    sys.exit(run_node(lambda stop: Bank(options).serve(stop)))
+
+
+def _is_wildcard(address: str) -> bool:
+    try:
+        return ip_address(address.rpartition(":")[0].strip("[]")).is_unspecified
+    except ValueError:
+        return False
+
+
+class Bank:
+    """The components of a bank. The constructor opens its files, and the accounts that are new."""
+
+    def __init__(self, options: BankOptions) -> None:
+        self._options = options
+        tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
+        chunks = read_chunks(options.accounts)
+        self._currency = parse_chunk(options.accounts, chunks[0]).currency
+        self._log = log = open_event_log(options.log, options.name)
+        self._store = store = BankStore.open(options.database, options.name)
+        failpoint("bank.start.before-provisioning")
+        self._provisioner, opened = Provisioner(options.accounts, store), 0
+        # The bank can serve without the new accounts. The first reload reports the mismatch as a warning.
+        with suppress(AccountsMismatch):
+            opened = sum(self._provisioner.open_accounts(chunks))
+        self._customers = store.count_customers()
+
+        verifier = TokenVerifier(tls.identity.cluster)
+        self._engine = engine = BankEngine(options.name, store, verifier, partial(log_contradiction, log))
+        log.info("started", in_doubt=len(engine.ledger.holds), accounts_opened=opened)
+        self._audit = audit = AuditLog(options.audit)
+        self._server = NodeServer(options.listen, tls, log, denied=audit.deny)
+        self._gateway = GatewayClient(options.gateway, self._server, engine, log)
+        self._service = BankService(options.name, engine, store, self._gateway)
+        self._add_services()
+
+        watch = self._server.watch
+        watch.add(self._reload_accounts, options.accounts)
+        watch.outputs = (audit,)
+        guard_database(watch, options.database, store.copy_to)
+
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set, and then shut down."""
+        await self._server.start()
+        failpoint("bank.start.listening")
+        address = self._options.advertise or self._options.listen
+        background = (
+            self._engine.run(),
+            self._gateway.run(self._options.name, address, self._service.is_connected),
+            self._server.watch.run(),
+            FailedHandshakes(self._log).run(),
+            self._report_serving(),
+        )
+        tasks = [asyncio.create_task(run_or_die(coroutine)) for coroutine in background]
+
+        await stop.wait()
+        await self._service.close_streams()
+        failpoint("bank.stop.requested")
+        self._log.info("stopping")
+        await self._server.stop(_SHUTDOWN_GRACE_S)
+        failpoint("bank.stop.calls-drained")
+        await cancel_all(*tasks)
+        self._audit.close()
+        self._store.close()
+        failpoint("bank.stop.database-closed")
+        self._log.info("stopped")
+
+    def _add_services(self) -> None:
+        server, store, service = self._server, self._store, self._service
+        audit = AuditService(
+            store.chain, self._engine.snapshots.find, service.read_records, store.resume_checkpoints
+        )
+        node = NodeService(
+            name=self._options.name,
+            role="bank",
+            instance=self._options.instance,
+            describe=self._describe,
+            server=server,
+        )
+        server.add(bank_pb2_grpc.add_BankServiceServicer_to_server, service)
+        server.add(audit_pb2_grpc.add_AuditServiceServicer_to_server, audit)
+        server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, node)
+
+    async def _report_serving(self) -> None:
+        await self._service.first_connected.wait()
+        self._server.set_ready(True)
+
+    def _reload_accounts(self) -> Iterator[None]:
+        """Reload the accounts file in steps, between which payments continue."""
+        chunks = read_chunks(self._options.accounts)
+        for opened in self._provisioner.open_accounts(chunks):
+            if opened:
+                self._customers += opened
+                self._log.info("accounts_opened", count=opened)
+            yield
+        yield from self._provisioner.verify(chunks)
+
+    def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
+        """Fill in the fields of ``status`` that are specific to a bank."""
+        status.is_ready = self._service.is_connected()
+        if not status.is_ready:
+            status.not_ready_reason = self._gateway.error or "the gateway has not connected yet"
+        status.commits = self._store.commits
+        bank, holds = status.bank, self._engine.ledger.holds
+        bank.in_doubt = len(holds)
+        if oldest := next(iter(holds.values()), None):
+            bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - oldest.at_us // 1000)
+        bank.gateway_is_connected = status.is_ready
+        bank.customers = self._customers
+        bank.net_due_minor = self._store.net_due(self._currency)
+        bank.currency = self._currency

@@ -1,0 +1,186 @@
+"""The gateway's process: its command line, the wiring of its components, start-up and shutdown."""
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from interbank.names import PeerKind
+from interbank.v1 import audit_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
+from nodes.audit.service import AuditService
+from nodes.common.failpoints import failpoint
+from nodes.common.file_watch import file_versions
+from nodes.common.parent_watch import exit_with_parent
+from nodes.common.process import FILE, NodeOptions, node_options, parse_duration, run_node, run_or_die
+from nodes.common.tasks import cancel_all
+from nodes.core.coordinator import Coordinator
+from nodes.gateway.api.operator import OperatorService
+from nodes.gateway.api.payments import PaymentService
+from nodes.gateway.api.registry import RegistryService
+from nodes.gateway.audit_log import PaymentAudit
+from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.auth.users import AccountHolders, load_users, load_users_incrementally
+from nodes.gateway.balance_monitor import BalanceMonitor
+from nodes.gateway.banks.registry import BankRegistry
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.status import GatewayStatusReporter
+from nodes.gateway.transaction_log import TransactionLog
+from nodes.rpc.failed_handshakes import FailedHandshakes
+from nodes.rpc.node_service import NodeService
+from nodes.rpc.server import NodeServer
+from nodes.security.signing_keys import load_token_keys, retired_keys_path
+from nodes.security.tls import load_server_tls
+from nodes.security.tokens import TokenIssuer
+from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.swap import guard_database
+from nodes.telemetry.logs import log_contradiction, open_event_log
+
+_SHUTDOWN_GRACE_S = 2.5
+
+
+@dataclass(frozen=True, kw_only=True)
+class GatewayOptions(NodeOptions):
+    """The gateway's command line."""
+
+    users: Path
+    token_key: Path
+    transactions: Path
+    payment_timeout: float
+    banks: Path | None
+
+
+@click.command()
+@click.option("--users", type=FILE, required=True, help="The users who may log in (JSON).")
+@click.option("--token-key", type=FILE, required=True, help="Private key that signs tokens (PEM, P-256).")
+@click.option("--transactions", type=FILE, required=True, help="Transaction log: one JSON line per payment.")
+@click.option(
+    "--payment-timeout",
+    type=parse_duration,
+    metavar="DURATION",
+    default="2s",
+    show_default=True,
+    help="How long banks may take to vote.",
+)
+@click.option(
+    "--banks",
+    type=FILE,
+    help="All banks and their addresses (JSON). Other banks are rejected, and forgotten unless they have taken"
+    " part in a payment.",
+)
+@node_options
+def main(**values: Any) -> None:
+    """Run the gateway, which accepts payments from clients and coordinates them between banks.
+
+    Banks register by themselves. On SIGTERM the gateway finishes the payments in flight and exits.
+    """
+    options = GatewayOptions(**values)
+    enable_storage_failpoints(options.failpoints)
+    failpoint("gateway.start.before-parent-watch")
+    exit_with_parent(options.lifeline_fd)
+    sys.exit(run_node(lambda stop: Gateway(options).serve(stop)))
+
+
+class Gateway:
+    """The components of a gateway. The constructor opens its files and begins a new epoch."""
+
+    def __init__(self, options: GatewayOptions) -> None:
+        self._options = options
+        tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
+        users_version, users = file_versions(options.users), load_users(options.users)
+        self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
+        self._log = log = open_event_log(options.log, "gateway")
+        self._store = store = GatewayStore.open(options.database)
+        failpoint("gateway.start.before-new-epoch")
+        epoch = store.begin_epoch()
+        failpoint("gateway.start.after-new-epoch")
+        self._transaction_log = TransactionLog(options.transactions, store)
+        self._audit = audit = PaymentAudit(options.audit)
+        failpoint("gateway.start.after-log-catch-up")
+
+        timeout_ms = int(options.payment_timeout * 1000)
+        coordinator = Coordinator(epoch=epoch, last_sequence=store.last_sequence(), timeout_ms=timeout_ms)
+        self._engine = engine = PaymentEngine(
+            coordinator, store, record=self._transaction_log.append, report=partial(log_contradiction, log)
+        )
+        self._sessions = sessions = SessionManager(users, self._issuer, store.sessions)
+        self._server = NodeServer(options.listen, tls, log, authenticate=sessions.authenticate, denied=audit.deny)
+        self._banks = BankRegistry(engine, self._server, log, self._issuer.public_keys)
+        self._server.on_renewal = self._banks.renew
+        self._payments = PaymentService(sessions, engine, store, audit)
+        self._balance_monitor = BalanceMonitor(engine.snapshots, log)
+        self._account_holders = AccountHolders(options.users)
+        self._account_holders.use_users(users)
+        self._status = GatewayStatusReporter(
+            engine, store, self._balance_monitor, self._issuer, self._account_holders
+        )
+        self._add_services()
+
+        watch = self._server.watch
+        watch.add(self._reload_users, options.users, loaded=users_version)
+        watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
+        watch.outputs = audit, self._transaction_log
+        guard_database(watch, options.database, store.copy_to)
+
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set. Then drain the clients' calls, and after them the banks' streams."""
+        coordinator = self._engine.coordinator
+        self._log.info("started", epoch=coordinator.epoch, decisions=coordinator.last_sequence)
+        background = self._engine, self._server.watch, self._balance_monitor, FailedHandshakes(self._log)
+        tasks = [asyncio.create_task(run_or_die(component.run())) for component in background]
+        self._banks.start(self._store, self._options.banks)
+        await self._server.start()
+        failpoint("gateway.start.listening")
+        await self._banks.wait_for_first_attempts()
+        failpoint("gateway.start.banks-connected")
+        self._status.is_ready = True
+        self._server.set_ready(True)
+
+        await stop.wait()
+        failpoint("gateway.stop.requested")
+        self._log.info("stopping", in_flight=len(coordinator.in_flight))
+        await asyncio.gather(self._server.stop(_SHUTDOWN_GRACE_S), self._payments.drain_streams())
+        failpoint("gateway.stop.calls-drained")
+        await self._banks.close()
+        failpoint("gateway.stop.streams-closed")
+        await cancel_all(*tasks)
+        for resource in (self._sessions, self._transaction_log, self._audit, self._store):
+            resource.close()
+        failpoint("gateway.stop.database-closed")
+        self._log.info("stopped")
+
+    def _add_services(self) -> None:
+        server, store = self._server, self._store
+        registry = RegistryService(self._engine, store, self._audit, self._banks)
+        operator = OperatorService(self._engine, store, self._audit)
+        audit = AuditService(store.chain, operator.snapshot_state, operator.read_records, store.resume_checkpoints)
+        node = NodeService(
+            name="gateway",
+            role="gateway",
+            instance=self._options.instance,
+            describe=self._status.describe,
+            server=server,
+        )
+        server.add(payment_pb2_grpc.add_PaymentServiceServicer_to_server, self._payments)
+        server.add(registry_pb2_grpc.add_RegistryServiceServicer_to_server, registry)
+        server.add(operator_pb2_grpc.add_OperatorServiceServicer_to_server, operator)
+        server.add(audit_pb2_grpc.add_AuditServiceServicer_to_server, audit)
+        server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, node)
+
+    def _reload_users(self) -> Iterator[None]:
+        """Reload the users file in steps, between which payments continue."""
+        users = yield from load_users_incrementally(self._options.users)
+        yield
+        self._sessions.use_users(users)
+        yield
+        self._account_holders.use_users(users)
+        self._log.info("users_reloaded", file=str(self._options.users))
+
+    def _reload_token_keys(self) -> None:
+        self._issuer.use_keys(load_token_keys(self._options.token_key))
+        self._log.info("token_key_reloaded", key_id=self._issuer.key_id)

@@ -1,0 +1,74 @@
+"""The gateway's part of NodeService.GetStatus: readiness, counters, and warnings for the operator."""
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from interbank.v1 import operator_pb2 as pb
+from nodes.gateway.auth.users import AccountHolders
+from nodes.gateway.balance_monitor import BalanceMonitor
+from nodes.gateway.engine import PaymentEngine
+from nodes.security.tokens import TokenIssuer
+from nodes.storage.sqlite.gateway import GatewayStore
+
+_BANK_ERROR_CHARS_MAX = 200
+
+
+@dataclass
+class GatewayStatusReporter:
+    """Collects the status from the gateway's components."""
+
+    engine: PaymentEngine
+    store: GatewayStore
+    balance_monitor: BalanceMonitor
+    issuer: TokenIssuer
+    account_holders: AccountHolders
+    is_ready: bool = False
+
+    def describe(self, status: pb.GetStatusResponse) -> None:
+        """Fill in the fields of ``status`` that are specific to the gateway."""
+        connections = self.engine.connections.values()
+        status.is_ready = self.is_ready
+        status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
+        status.commits = self.store.commits
+        status.certificate.token_key = self.issuer.key_id
+        status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
+        status.warnings.extend(self._warnings())
+        gateway = status.gateway
+        gateway.epoch = self.engine.coordinator.epoch
+        gateway.committed, gateway.declined = self.store.counters()
+        gateway.in_flight = len(self.engine.coordinator.in_flight)
+        gateway.durations.extend(self.engine.durations.counts)
+        gateway.durations_sum_us = self.engine.durations.sum_us
+        if check := self.balance_monitor.latest:
+            gateway.balance_check, gateway.balance_check_failed = check.summary, check.has_failed
+            gateway.balance_check_age_ms = int((time.monotonic() - check.at_s) * 1000)
+        gateway.balance_check_error = self.balance_monitor.error
+        for connection in connections:
+            gateway.banks.add(
+                name=connection.name, address=connection.address, is_connected=connection.is_connected
+            )
+        gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
+
+    def _warnings(self) -> Iterator[str]:
+        coordinator, connections = self.engine.coordinator, self.engine.connections.values()
+        yield from sorted({each.divergence for each in connections if each.divergence})
+        for connection in connections:
+            if connection.has_stale_stream and connection.last_error:
+                error = connection.last_error[:_BANK_ERROR_CHARS_MAX]
+                yield (
+                    f"{connection.name} accepts no new connection ({error}) and still uses one from before the"
+                    " certificates changed: restart it, or, if you do not trust it, run"
+                    f" `cluster certs revoke {connection.name}`"
+                )
+        yield from self.account_holders.check_banks(coordinator.connected)
+        # Transactions that await a heuristic decision are reported by `cluster indoubt`.
+        unresolved = {transaction[:2] for transaction in coordinator.unresolved}
+        conflicts = Counter(bank for key, bank in coordinator.contradicted.items() if key not in unresolved)
+        for bank, count in sorted(conflicts.items()):
+            yield (
+                f"{bank} reports committed payments on which the gateway has no decision ({count}), so their"
+                " payers get no outcome: `cluster audit` lists them; once the bank's ledger is correct,"
+                " `cluster restart gateway` allows them to be retried"
+            )
