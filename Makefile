@@ -53,12 +53,12 @@ else
 	$(PY) -m tests.simulation.model --payments 2 --epochs 1 --streams 2 --inquiries 0
 endif
 
-power-loss: setup ## 10,000 database images after simulated power cuts; IMAGES=n, SEED=n, SYNCHRONOUS=FULL|NORMAL|OFF
+power-loss: setup ## 10,000 database images after simulated power loss; IMAGES=n, SEED=n, SYNCHRONOUS=FULL|NORMAL|OFF
 	$(PY) -m tests.simulation.power_loss --images $(or $(IMAGES),10000) --seed $(or $(SEED),0) \
 		--synchronous $(or $(SYNCHRONOUS),FULL)
 
-mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--in-order shows how soon
-	$(PY) -m tests.simulation.simulator.mutants $(OPTIONS)
+mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--update-seeds searches for each again
+	$(PY) -m tests.simulation.simulator.mutation $(OPTIONS)
 
 handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HANDSHAKES=n
 	$(PY) -m tests.integration.handshakes --handshakes $(or $(HANDSHAKES),100000)

@@ -1,19 +1,17 @@
 """A model checker: explores every state of a small cluster with two banks and two payments, by the real rules.
 
-The simulator sees a few of very many days. Here every state of a small case is checked, in order of the number of
-steps that lead to it. So an error is found with the shortest trace.
+The simulator samples schedules. This checks every state of a small case breadth first, so it finds a violation
+with the shortest trace.
 
-    stores.py   the stores as plain values; a property test compares them with the real ones
-    nodes.py    gateway and bank as functions of a state and an event, by the real `process_batch`
-    space.py    states of the whole cluster: the nodes' states and every message ever sent
-    claims.py   what must hold in each state
-    search.py   breadth-first search; from every hundredth state it also checks that everything finishes
-                once nothing fails any more
-    words.py    describes events in traces
+    stores.py       the stores as immutable values; a property test compares them with the real ones
+    nodes.py        the gateway and a bank as functions of a state and an event, using the real `process_batch`
+    space.py        global states: the nodes' states and every message ever sent
+    invariants.py   what must hold in each state
+    search.py       breadth-first search, with a liveness check from every hundredth state
 
-Messages are lost, duplicated, delayed and reordered. The gateway and banks die and restart, streams open and
-break, banks inquire, deadlines pass. Turns over several messages, and clients with changed bodies, are left to the
-simulator.
+Messages are lost, duplicated, delayed and reordered. The gateway and banks crash and restart, streams open and
+break, banks inquire, deadlines pass. Batches of several messages, and retries with changed fields, are left to
+the simulator.
 
 There are finitely many states and messages. The space is large because each message ever sent may have arrived or
 not: every stream that a bank opens, and every inquiry, doubles it. So these are limited, and so are the gateway's

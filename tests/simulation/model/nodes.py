@@ -1,25 +1,25 @@
-"""Gateway and bank as functions: a state and an event give the next state and the messages sent.
+"""The gateway and a bank as pure functions from a state and an event to the next state and the messages sent.
 
-Each state has what is on disk, and what is in memory where that differs. The functions build the real rules from
-the state, take one real turn, and read the state back. They depend on nothing else, so each result is cached.
+A state has what is on disk, and what is in memory where that differs. The functions build the real rules from
+the state, process one real batch, and read the state back. They are pure, so each result is cached.
 """
 
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from nodes.bank import batch as bank_turn
+from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided
 from nodes.core.ledger import Account, Hold, Ledger
 from nodes.core.models import DecisionMessage, Outcome, Payment, Prepare, Reason, TransactionKey, Vote, VoteKind
 from nodes.core.participant import Participant
-from nodes.gateway import batch as gateway_turn
+from nodes.gateway import batch as gateway_batch
 from tests.simulation.model.stores import BankDisk, GatewayDisk, PlainBankStore, PlainGatewayStore
 
 TIMEOUT_MS = 1000
 GATEWAY = "gateway"
 
 
-class Wrong(Exception):
+class Violation(Exception):
     """The rules did something that must never happen."""
 
 
@@ -28,7 +28,7 @@ class Message(NamedTuple):
 
     sender: str
     to: str
-    content: "Prepare | DecisionMessage | Vote | Opening | Question"
+    content: "Prepare | DecisionMessage | Vote | Opening | InquiryMessage"
 
 
 class Opening(NamedTuple):
@@ -37,7 +37,7 @@ class Opening(NamedTuple):
     in_doubt: tuple[TransactionKey, ...]
 
 
-class Question(NamedTuple):
+class InquiryMessage(NamedTuple):
     """A bank's inquiry about a transaction that it holds in doubt."""
 
     transaction: TransactionKey
@@ -51,14 +51,14 @@ class Event(NamedTuple):
 
 
 class GatewayState(NamedTuple):
-    """``open`` has (payment, banks that have voted yes), oldest first; ``told`` has (payment, outcome)."""
+    """``open`` has (payment, banks that voted yes), oldest first. ``reported`` has (payment, outcome)."""
 
     disk: GatewayDisk
     epoch: int
     last_sequence: int
     open: tuple[tuple[Payment, tuple[str, ...]], ...]
     connected: tuple[str, ...]
-    told: frozenset[tuple[Payment, Outcome]]
+    reported: frozenset[tuple[Payment, Outcome]]
 
 
 class BankState(NamedTuple):
@@ -77,32 +77,32 @@ class BankState(NamedTuple):
 # -- the gateway ----------------------------------------------------------------
 
 
-def start_gateway(disk: GatewayDisk, told: frozenset[tuple[Payment, Outcome]]) -> GatewayState:
-    """Start the gateway from its disk: with a new epoch, no open payments and no connections."""
+def start_gateway(disk: GatewayDisk, reported: frozenset[tuple[Payment, Outcome]]) -> GatewayState:
+    """Start the gateway from its disk, with a new epoch, no payments in flight and no connections."""
     store = PlainGatewayStore(disk)
     epoch = store.begin_epoch()
-    return GatewayState(store.disk, epoch, store.last_sequence(), (), (), told)
+    return GatewayState(store.disk, epoch, store.last_sequence(), (), (), reported)
 
 
-def turn_gateway(
+def step_gateway(
     state: GatewayState, event: Event | Message, banks: tuple[str, ...]
 ) -> tuple[GatewayState, list[Message]]:
     """Apply one event to the gateway."""
     if isinstance(event, Event) and event.what == "restart":
-        return start_gateway(state.disk, state.told), []
+        return start_gateway(state.disk, state.reported), []
     rules, store = _build_coordinator(state, banks), PlainGatewayStore(state.disk)
     now_ms = len(state.open)
     if isinstance(event, Event) and event.what == "deadline":
         now_ms = TIMEOUT_MS
-    spoken = gateway_turn.process_batch(rules, store, _gateway_events(event), gateway_turn.Now(now_ms, 0))
-    if spoken.effects.contradictions:
-        raise Wrong(f"the gateway meets a contradiction: {spoken.effects.contradictions[0]}")
-    told = {
+    result = gateway_batch.process_batch(rules, store, _gateway_events(event), gateway_batch.Now(now_ms, 0))
+    if result.effects.contradictions:
+        raise Violation(f"the gateway meets a contradiction: {result.effects.contradictions[0]}")
+    reported = {
         (answer.decision.payment, answer.decision.outcome)
-        for _, answer in spoken.effects.answers
+        for _, answer in result.effects.answers
         if isinstance(answer, Decided)
     }
-    return _read_coordinator(rules, store, state.told | told), _say_as_gateway(spoken)
+    return _read_coordinator(rules, store, state.reported | reported), _gateway_messages(result)
 
 
 def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinator:
@@ -119,60 +119,60 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
     return rules
 
 
-def _gateway_events(event: Event | Message) -> list[gateway_turn.Event]:
+def _gateway_events(event: Event | Message) -> list[gateway_batch.Event]:
     match event:
         case Event("begin", Payment() as payment):
-            return [gateway_turn.Begin(payment, "client")]
+            return [gateway_batch.Begin(payment, "client")]
         case Event("disconnect", str(bank)):
-            return [gateway_turn.Disconnected(bank)]
+            return [gateway_batch.Disconnected(bank)]
         case Message(bank, _, Vote() as vote):
-            return [gateway_turn.Voted(bank, [vote], [])]
+            return [gateway_batch.Voted(bank, [vote], [])]
         case Message(bank, _, Opening(in_doubt)):
-            return [gateway_turn.Connected(bank, list(in_doubt))]
-        case Message(bank, _, Question(transaction)):
-            return [gateway_turn.Inquiry(bank, [transaction], lambda _: None)]
+            return [gateway_batch.Connected(bank, list(in_doubt))]
+        case Message(bank, _, InquiryMessage(transaction)):
+            return [gateway_batch.Inquiry(bank, [transaction], lambda _: None)]
         case _:
             return []
 
 
 def _read_coordinator(
-    rules: Coordinator, store: PlainGatewayStore, told: frozenset[tuple[Payment, Outcome]]
+    rules: Coordinator, store: PlainGatewayStore, reported: frozenset[tuple[Payment, Outcome]]
 ) -> GatewayState:
-    opened = tuple(
+    started = tuple(
         (each.payment, tuple(bank for bank in each.payment.banks if not rules.awaits(bank, each.payment.key)))
         for each in rules.in_flight.values()
     )
     connected = tuple(sorted(bank for bank, is_connected in rules.connected.items() if is_connected))
-    return GatewayState(store.disk, rules.epoch, rules.last_sequence, opened, connected, told)
+    return GatewayState(store.disk, rules.epoch, rules.last_sequence, started, connected, reported)
 
 
-def _say_as_gateway(spoken: gateway_turn.BatchResult) -> list[Message]:
-    effects = spoken.effects
-    said = [Message(GATEWAY, bank, each) for bank, prepares in effects.prepares.items() for each in prepares]
-    said += [
-        Message(GATEWAY, bank, each) for bank, decides in effects.decision_messages.items() for each in decides
+def _gateway_messages(result: gateway_batch.BatchResult) -> list[Message]:
+    effects = result.effects
+    sent = [Message(GATEWAY, bank, each) for bank, prepares in effects.prepares.items() for each in prepares]
+    sent += [
+        Message(GATEWAY, bank, each) for bank, decisions in effects.decision_messages.items() for each in decisions
     ]
-    said += [Message(GATEWAY, inquiry.bank, each) for inquiry, decides in spoken.inquiries for each in decides]
-    return said
+    sent += [Message(GATEWAY, inquiry.bank, each) for inquiry, decisions in result.inquiries for each in decisions]
+    return sent
 
 
 # -- a bank ---------------------------------------------------------------------
 
 
-def turn_bank(state: BankState, event: Event | Message) -> tuple[BankState, list[Message]]:
+def step_bank(state: BankState, event: Event | Message) -> tuple[BankState, list[Message]]:
     """Apply one event to a bank."""
     if isinstance(event, Event) and event.what == "restart":
         return state._replace(memory=None), []
     store, ledger = _build_ledger(state)
     participant = Participant(state.name, ledger)
     if isinstance(event, Event) and event.what == "ask":
-        return state, [Message(state.name, GATEWAY, Question(each)) for each in participant.in_doubt()]
-    said = bank_turn.process_batch(participant, store, [_bank_event(event)], 0)
-    if said[0].contradictions:
-        raise Wrong(f"{state.name} meets a contradiction: {said[0].contradictions[0]}")
-    messages = [Message(state.name, GATEWAY, vote) for vote in said[0].votes]
+        return state, [Message(state.name, GATEWAY, InquiryMessage(each)) for each in participant.in_doubt()]
+    sent = bank_batch.process_batch(participant, store, [_bank_event(event)], 0)
+    if sent[0].contradictions:
+        raise Violation(f"{state.name} meets a contradiction: {sent[0].contradictions[0]}")
+    messages = [Message(state.name, GATEWAY, vote) for vote in sent[0].votes]
     if isinstance(event, Event):
-        messages.append(Message(state.name, GATEWAY, Opening(tuple(sorted(said[0].in_doubt)))))
+        messages.append(Message(state.name, GATEWAY, Opening(tuple(sorted(sent[0].in_doubt)))))
     return _read_ledger(state, ledger, store), messages
 
 
@@ -184,14 +184,14 @@ def _build_ledger(state: BankState) -> tuple[PlainBankStore, Ledger]:
     return store, Ledger(accounts.get, state.memory[1])
 
 
-def _bank_event(event: Event | Message) -> bank_turn.Event:
+def _bank_event(event: Event | Message) -> bank_batch.Event:
     match event:
         case Message(_, _, Prepare() as prepare):
-            return bank_turn.Received([prepare], [True], [], "stream")
-        case Message(_, _, DecisionMessage() as decide):
-            return bank_turn.Received([], [], [decide], "stream")
+            return bank_batch.Received([prepare], [True], [], "stream")
+        case Message(_, _, DecisionMessage() as decision):
+            return bank_batch.Received([], [], [decision], "stream")
         case _:
-            return bank_turn.StreamOpened("stream")
+            return bank_batch.StreamOpened("stream")
 
 
 def _read_ledger(before: BankState, ledger: Ledger, store: PlainBankStore) -> BankState:

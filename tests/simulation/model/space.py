@@ -1,9 +1,9 @@
-"""The state space: states of the small cluster, and the steps between them.
+"""The state space: the global states of the small cluster, and the steps between them.
 
-A state of the whole cluster has the state of the gateway, of each bank, and the set of all messages ever sent. A
-message in that set may arrive now, again, later, or never. So loss, duplication, delay and reordering need no
-steps of their own. Neither does a node that dies between two messages: that is as if the later ones were lost.
-States and messages are numbered when they first occur, and a state of the whole is one integer.
+A global state has the state of each node, and the set of all messages ever sent. A message in that set may
+arrive now, again, later or never, so loss, duplication, delay and reordering need no steps of their own.
+Neither does a crash between two sends, which is equivalent to losing the later messages. Node states and
+messages are numbered when they first occur, and a global state is one integer.
 """
 
 from collections.abc import Iterator
@@ -17,8 +17,8 @@ from tests.simulation.model.nodes import (
     GatewayState,
     Message,
     start_gateway,
-    turn_bank,
-    turn_gateway,
+    step_bank,
+    step_gateway,
 )
 from tests.simulation.model.stores import BankDisk, GatewayDisk
 
@@ -29,11 +29,11 @@ _MASK = (1 << _BITS) - 1
 
 
 class Bounds(NamedTuple):
-    """How often something may happen at most. None means any number of times.
+    """The limits of a search. None means unbounded.
 
-    ``epochs`` limits the starts of the gateway, ``streams`` the streams that each bank opens, and ``inquiries``
-    the inquiries of each bank, each about one transaction. Nothing else is limited: messages are lost, duplicated,
-    delayed and reordered, streams break, deadlines pass, clients retry and banks die at any time.
+    ``epochs`` limits the starts of the gateway, ``streams`` the streams of each bank, and ``inquiries`` the
+    inquiries of each bank, each about one transaction. Nothing else is limited: at any time messages are lost,
+    duplicated, delayed and reordered, streams break, deadlines pass, clients retry and banks crash.
     """
 
     epochs: int
@@ -41,12 +41,11 @@ class Bounds(NamedTuple):
     inquiries: int | None = None
 
     def __str__(self) -> str:
-        def say(bound: int | None) -> str:
+        def format_bound(bound: int | None) -> str:
             return "any number of" if bound is None else str(bound)
 
-        return (
-            f"{self.epochs} epochs, {say(self.streams)} streams and {say(self.inquiries)} inquiries of each bank"
-        )
+        streams, inquiries = format_bound(self.streams), format_bound(self.inquiries)
+        return f"{self.epochs} epochs, {streams} streams and {inquiries} inquiries of each bank"
 
 
 class Cluster(NamedTuple):
@@ -58,22 +57,22 @@ class Cluster(NamedTuple):
 
 def small_cluster(payments: int, bounds: Bounds) -> Cluster:
     """Return up to two payments from an account that has enough money for one."""
-    wanted = tuple(
+    requested = tuple(
         Payment(bytes([number]) * 16, "alice", "HDFC", "bob", "ICICI", 60, "INR", "")
         for number in range(1, payments + 1)
     )
-    return Cluster(wanted, bounds)
+    return Cluster(requested, bounds)
 
 
 class Step(NamedTuple):
-    """An event, the node that it happens to, and the resulting state of the whole."""
+    """An event, the node that handles it, and the resulting global state."""
 
     node: str
     event: Event | Message
     after: int
 
 
-class WentWrong(Exception):
+class StepFailed(Exception):
     """The rules failed, or did something that must never happen, when ``event`` happened to ``node``."""
 
     def __init__(self, node: str, event: Event | Message, what: str) -> None:
@@ -92,7 +91,7 @@ class Space:
         self._state_numbers: dict[GatewayState | BankState, int] = {}
         self._after: dict[tuple[int, Event | int], tuple[int, int]] = {}
         self._events: dict[int, list[Event]] = {}
-        self._heard_by: dict[str, int] = dict.fromkeys((GATEWAY, *BANKS), 0)
+        self._addressed_to: dict[str, int] = dict.fromkeys((GATEWAY, *BANKS), 0)
         self._votes_of: dict[str, int] = dict.fromkeys(BANKS, 0)
 
     def first(self) -> int:
@@ -103,9 +102,9 @@ class Space:
             numbers.append(self._number(BankState(bank, BankDisk(accounts), None)))
         return _join(numbers, 0)
 
-    def split(self, whole: int) -> tuple[GatewayState, BankState, BankState]:
+    def split(self, global_state: int) -> tuple[GatewayState, BankState, BankState]:
         """Return the states of the nodes."""
-        gateway, *banks = (self.states[number] for number in _numbers(whole))
+        gateway, *banks = (self.states[number] for number in _numbers(global_state))
         assert isinstance(gateway, GatewayState)
         first, second = banks
         assert isinstance(first, BankState)
@@ -113,42 +112,48 @@ class Space:
         return gateway, first, second
 
     @staticmethod
-    def nodes_of(whole: int) -> int:
+    def nodes_of(global_state: int) -> int:
         """Return a number for the nodes' states alone, regardless of the messages."""
-        return whole & ((1 << 3 * _BITS) - 1)
+        return global_state & ((1 << 3 * _BITS) - 1)
 
-    def votes_of(self, whole: int) -> Iterator[tuple[BankState, int, int]]:
+    def votes_of(self, global_state: int) -> Iterator[tuple[BankState, int, int]]:
         """Yield each bank's state, its number, and the votes that it has sent, as bits."""
-        for bank, number in zip(BANKS, _numbers(whole)[1:], strict=True):
+        for bank, number in zip(BANKS, _numbers(global_state)[1:], strict=True):
             state = self.states[number]
             assert isinstance(state, BankState)
-            yield state, number, whole >> (3 * _BITS) & self._votes_of[bank]
+            yield state, number, global_state >> (3 * _BITS) & self._votes_of[bank]
 
-    def messages_of(self, said: int) -> list[Message]:
+    def messages_of(self, sent: int) -> list[Message]:
         """Return the messages given as bits."""
-        return [self.messages[number] for number in _bits(said)]
+        return [self.messages[number] for number in _bits(sent)]
 
-    def let_happen(self, whole: int, node: str, event: Event | Message) -> tuple[int, list[Message]]:
-        """Return the state of the whole after an event at a node, and the messages that the node sends."""
+    def apply(self, global_state: int, node: str, event: Event | Message) -> tuple[int, list[Message]]:
+        """Return the global state after an event at a node, and the messages that the node sends."""
         place = (GATEWAY, *BANKS).index(node)
         what = self._number_message(event) if isinstance(event, Message) else event
-        after, words = self._turn(node, _numbers(whole)[place], what)
-        return _replace(whole, _BITS * (2 - place), after) | words << (3 * _BITS), self.messages_of(words)
+        after, new_messages = self._step(node, _numbers(global_state)[place], what)
+        return _replace(global_state, _BITS * (2 - place), after) | new_messages << (3 * _BITS), self.messages_of(
+            new_messages
+        )
 
-    def steps(self, whole: int) -> Iterator[Step]:
-        """Yield each step that changes something. Raises `WentWrong`."""
-        numbers, said = _numbers(whole), whole >> (3 * _BITS)
+    def steps(self, global_state: int) -> Iterator[Step]:
+        """Yield each step that changes something. Raises `StepFailed`."""
+        numbers, sent = _numbers(global_state), global_state >> (3 * _BITS)
         for place, node in enumerate((GATEWAY, *BANKS)):
             number = numbers[place]
             shift = _BITS * (2 - place)
             for event in self._events_of(number):
-                after, words = self._turn(node, number, event)
-                if after != number or words & ~said:
-                    yield Step(node, event, _replace(whole, shift, after) | words << (3 * _BITS))
-            for message in _bits(said & self._heard_by[node]):
-                after, words = self._turn(node, number, message)
-                if after != number or words & ~said:
-                    yield Step(node, self.messages[message], _replace(whole, shift, after) | words << (3 * _BITS))
+                after, new_messages = self._step(node, number, event)
+                if after != number or new_messages & ~sent:
+                    yield Step(node, event, _replace(global_state, shift, after) | new_messages << (3 * _BITS))
+            for message in _bits(sent & self._addressed_to[node]):
+                after, new_messages = self._step(node, number, message)
+                if after != number or new_messages & ~sent:
+                    yield Step(
+                        node,
+                        self.messages[message],
+                        _replace(global_state, shift, after) | new_messages << (3 * _BITS),
+                    )
 
     def _events_of(self, number: int) -> list[Event]:
         events = self._events.get(number)
@@ -171,15 +176,15 @@ class Space:
 
     def _bank_events(self, state: BankState) -> Iterator[Event]:
         _, streams, inquiries = self.cluster.bounds
-        opened, asked = state.done
-        if streams is None or opened < streams:
+        started, asked = state.done
+        if streams is None or started < streams:
             yield Event("open")
         if state.disk.holds and (inquiries is None or asked < inquiries):
             yield Event("ask")
         if state.memory is not None:
             yield Event("restart")
 
-    def _turn(self, node: str, number: int, event: Event | int) -> tuple[int, int]:
+    def _step(self, node: str, number: int, event: Event | int) -> tuple[int, int]:
         """Return (the node's next state, the messages sent as bits). Each result is cached."""
         known = self._after.get((number, event))
         if known is None:
@@ -188,23 +193,23 @@ class Space:
             after: GatewayState | BankState
             try:
                 if isinstance(state, GatewayState):
-                    after, said = turn_gateway(state, happens, BANKS)
+                    after, sent = step_gateway(state, happens, BANKS)
                 else:
-                    after, said = turn_bank(state, happens)
+                    after, sent = step_bank(state, happens)
                     after = after._replace(done=self._count(after.done, event))
             except Exception as error:  # any exception from the rules is a finding
-                raise WentWrong(node, happens, f"{type(error).__name__}: {error}") from error
-            words = sum({1 << self._number_message(message) for message in said})
-            known = self._after[number, event] = self._number(after), words
+                raise StepFailed(node, happens, f"{type(error).__name__}: {error}") from error
+            new_messages = sum({1 << self._number_message(message) for message in sent})
+            known = self._after[number, event] = self._number(after), new_messages
         return known
 
     def _count(self, done: tuple[int, int], event: Event | int) -> tuple[int, int]:
         """Count what is limited, up to its limit. Playing out a state may go beyond it."""
         _, streams, inquiries = self.cluster.bounds
         what = event.what if isinstance(event, Event) else ""
-        opened, asked = done
+        started, asked = done
         return (
-            min(opened + (what == "open"), streams or 0),
+            min(started + (what == "open"), streams or 0),
             min(asked + (what == "ask"), inquiries or 0),
         )
 
@@ -213,7 +218,7 @@ class Space:
         if number is None:
             number = self._state_numbers[state] = len(self.states)
             self.states.append(state)
-            assert number <= _MASK, "more states of nodes than their numbers have room for"
+            assert number <= _MASK, "too many node states for the bits that number them"
         return number
 
     def _number_message(self, message: Message) -> int:
@@ -221,25 +226,25 @@ class Space:
         if number is None:
             number = self._message_numbers[message] = len(self.messages)
             self.messages.append(message)
-            self._heard_by[message.to] |= 1 << number
+            self._addressed_to[message.to] |= 1 << number
             if isinstance(message.content, Vote):
                 self._votes_of[message.sender] |= 1 << number
         return number
 
 
-def _join(numbers: list[int], said: int) -> int:
-    whole = said
+def _join(numbers: list[int], sent: int) -> int:
+    global_state = sent
     for number in numbers:
-        whole = whole << _BITS | number
-    return whole
+        global_state = global_state << _BITS | number
+    return global_state
 
 
-def _numbers(whole: int) -> tuple[int, int, int]:
-    return whole >> (2 * _BITS) & _MASK, whole >> _BITS & _MASK, whole & _MASK
+def _numbers(global_state: int) -> tuple[int, int, int]:
+    return global_state >> (2 * _BITS) & _MASK, global_state >> _BITS & _MASK, global_state & _MASK
 
 
-def _replace(whole: int, shift: int, number: int) -> int:
-    return whole & ~(_MASK << shift) | number << shift
+def _replace(global_state: int, shift: int, number: int) -> int:
+    return global_state & ~(_MASK << shift) | number << shift
 
 
 def _bits(number: int) -> Iterator[int]:

@@ -1,7 +1,7 @@
-"""Stores as plain values: what turns need of `GatewayStore` and `BankStore`, without a database.
+"""Stores as immutable values: the parts of `GatewayStore` and `BankStore` that a batch uses, without a database.
 
-A store is made from a value, used for one turn, and read back as a value, so that a state can be kept, compared
-and returned to. tests/simulation/model/test_stores.py compares them with the real ones.
+A store is built from a value, used for one batch, and read back as a value, so that states can be compared
+and revisited. test_stores.py compares these stores with the real ones.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,8 +12,8 @@ from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Contradiction, Decision, PaymentKey
 
 
-class Refused(Exception):
-    """The database's constraints forbid this. The process would die."""
+class ConstraintError(Exception):
+    """The real database would reject this write, and the process would exit."""
 
 
 class GatewayDisk(NamedTuple):
@@ -24,7 +24,7 @@ class GatewayDisk(NamedTuple):
 
 
 class PlainGatewayStore:
-    """The part of the gateway's store that a turn uses."""
+    """The part of the gateway's store that a batch uses."""
 
     def __init__(self, disk: GatewayDisk) -> None:
         self.disk = disk
@@ -40,9 +40,9 @@ class PlainGatewayStore:
 
     def load_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
         """Return the decisions by key, for those keys that have one."""
-        wanted = set(keys)
+        requested = set(keys)
         return {
-            decision.payment.key: decision for decision in self.disk.decisions if decision.payment.key in wanted
+            decision.payment.key: decision for decision in self.disk.decisions if decision.payment.key in requested
         }
 
     def commit(
@@ -52,11 +52,11 @@ class PlainGatewayStore:
         _now_us: int,
         _resolutions: Collection[Resolution] = (),
     ) -> None:
-        """Make a turn durable."""
+        """Commit a batch."""
         after = (*self.disk.decisions, *decisions)
         keys = {decision.payment.key for decision in after}
         if len(keys) != len(after) or len({decision.sequence for decision in after}) != len(after):
-            raise Refused("a payment is decided once")
+            raise ConstraintError("a payment is decided once")
         self.disk = self.disk._replace(decisions=after)
 
 
@@ -69,7 +69,7 @@ class BankDisk(NamedTuple):
 
 
 class PlainBankStore:
-    """The part of a bank's store that a turn uses."""
+    """The part of a bank's store that a batch uses."""
 
     def __init__(self, disk: BankDisk) -> None:
         self.disk = disk
@@ -84,30 +84,30 @@ class PlainBankStore:
 
     def load_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
         """Return the newest epoch's entry by key, for those keys that have one."""
-        wanted = set(keys)
+        requested = set(keys)
         found: dict[PaymentKey, Entry] = {}
         for entry in self.disk.journal:
             key = entry.payment_id, entry.payer
-            if key in wanted and (key not in found or found[key].epoch < entry.epoch):
+            if key in requested and (key not in found or found[key].epoch < entry.epoch):
                 found[key] = entry
         return found
 
     def commit(self, changes: LedgerChanges, _now_us: int) -> None:
-        """Make a turn durable."""
+        """Commit a batch."""
         holds = {hold.key: hold for hold in self.disk.holds}
         for key in changes.released:
             holds.pop(key, None)
         for hold in changes.holds:
             if holds.setdefault(hold.key, hold) is not hold:
-                raise Refused("a payment has one hold")
+                raise ConstraintError("a payment has one hold")
         journal = (*self.disk.journal, *changes.entries)
         if len({entry[:3] for entry in journal}) != len(journal):
-            raise Refused("a transaction ends once")
+            raise ConstraintError("a transaction ends once")
         accounts = {row[0]: row for row in self.disk.accounts}
         for account in changes.accounts:
             row = account.name, account.currency, account.posted, account.held, account.incoming
             if (account.is_customer and account.available < 0) or min(account.held, account.incoming) < 0:
-                raise Refused("an account's sums have limits")
+                raise ConstraintError("an account's sums have limits")
             accounts[account.name] = row
         self.disk = BankDisk(
             tuple(sorted(accounts.values())), tuple(sorted(holds.values())), tuple(Entry(*e) for e in journal)

@@ -5,15 +5,16 @@ import pytest
 from tests.simulation.model.nodes import BankState, GatewayState
 from tests.simulation.model.search import Search
 from tests.simulation.model.space import Bounds, small_cluster
-from tests.simulation.simulator.mutants import MUTANTS, applied
+from tests.simulation.simulator.mutants import MUTANTS
+from tests.simulation.simulator.mutation import applied
 
 _STATES = 40_000
-_BUGS = {mutant.name: mutant for mutant in MUTANTS}
+_MUTANTS = {mutant.name: mutant for mutant in MUTANTS}
 
 
 def test_no_state_violates_an_invariant_and_every_run_ends():
     found = Search(small_cluster(2, Bounds(epochs=2))).run(_STATES)
-    assert (found.wrong, found.trace) == ("", [])
+    assert (found.violation, found.trace) == ("", [])
     assert found.states >= _STATES
     assert found.depth >= 12
     assert found.played_out >= _STATES // 100
@@ -26,12 +27,12 @@ def test_no_state_violates_an_invariant_and_every_run_ends():
 def test_a_bounded_space_is_explored_completely(payments, bounds, states):
     """The number is fixed, so that a change of the rules or the search that skips states is noticed."""
     found = Search(small_cluster(payments, bounds)).run(100_000)
-    assert (found.wrong, found.is_complete, found.states) == ("", True, states)
+    assert (found.violation, found.is_complete, found.states) == ("", True, states)
 
 
 def test_a_search_that_was_stopped_is_not_reported_as_complete():
     found = Search(small_cluster(2, Bounds(epochs=2))).run(1000)
-    assert (found.wrong, found.is_complete) == ("", False)
+    assert (found.violation, found.is_complete) == ("", False)
 
 
 def test_no_event_exceeds_its_bound():
@@ -42,20 +43,20 @@ def test_no_event_exceeds_its_bound():
 
 
 def test_a_bug_is_found_with_the_shortest_trace():
-    with applied(_BUGS["presumes commit"]):
+    with applied(_MUTANTS["presumes commit"]):
         found = Search(small_cluster(2, Bounds(epochs=2))).run(_STATES)
-    assert found.wrong == "I2 HDFC has posted what was not decided"
+    assert found.violation == "I2 HDFC has posted what was not decided"
     assert "\n".join(found.trace) == (
         "HDFC       opens a stream\n"
-        "gateway    hears HDFC: in doubt here: nothing\n"
+        "gateway    receives from HDFC: in doubt here: nothing\n"
         "ICICI      opens a stream\n"
-        "gateway    hears ICICI: in doubt here: nothing\n"
-        "gateway    is asked by a client for payment 1\n"
-        "gateway    dies and starts again\n"
-        "HDFC       hears gateway: prepare payment 1 of epoch 1\n"
+        "gateway    receives from ICICI: in doubt here: nothing\n"
+        "gateway    receives a request for payment 1\n"
+        "gateway    crashes and restarts\n"
+        "HDFC       receives from gateway: prepare payment 1 of epoch 1\n"
         "HDFC       opens a stream\n"
-        "gateway    hears HDFC: in doubt here: payment 1 of epoch 1\n"
-        "HDFC       hears gateway: commit payment 1 of epoch 1"
+        "gateway    receives from HDFC: in doubt here: payment 1 of epoch 1\n"
+        "HDFC       receives from gateway: commit payment 1 of epoch 1"
     )
 
 
@@ -64,23 +65,23 @@ def test_a_bug_is_found_with_the_shortest_trace():
     [
         "decides twice",
         "commits on the first yes",
-        "takes a no for a yes",
-        "commits when the deadline comes",
-        "speaks before it has written",
-        "forgets what it decided",
-        "aborts what is under way when asked",
-        "hears a bank connect and says nothing",
-        "votes before the hold is on disk",
+        "counts a no as a yes",
+        "commits at the deadline",
+        "sends before it commits",
+        "ignores stored decisions",
+        "aborts a payment in flight on inquiry",
+        "omits recorded decisions from its answers",
+        "votes before the hold is durable",
         "votes yes after an abort",
         "lets an older epoch take over a hold",
         "keeps the old epoch's hold beside the new",
-        "does not count what is held",
+        "ignores holds when checking the funds",
         "lets an older abort release a newer hold",
         "debits and does not credit",
     ],
 )
 def test_other_bugs_are_found_as_well(name):
-    with applied(_BUGS[name]):
+    with applied(_MUTANTS[name]):
         found = Search(small_cluster(2, Bounds(epochs=2))).run(20_000)
-    assert found.wrong
+    assert found.violation
     assert len(found.trace) >= found.depth > 0

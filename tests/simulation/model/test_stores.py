@@ -1,4 +1,4 @@
-"""The plain stores return the same as the real ones, and refuse the same."""
+"""The model's stores return the same as the real ones, and reject the same writes."""
 
 import apsw
 from hypothesis import given, settings
@@ -10,7 +10,7 @@ from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.simulation.model.stores import BankDisk, GatewayDisk, PlainBankStore, PlainGatewayStore, Refused
+from tests.simulation.model.stores import BankDisk, ConstraintError, GatewayDisk, PlainBankStore, PlainGatewayStore
 
 IDS = [bytes([number]) * 16 for number in range(3)]
 USERS = ["alice", "bob"]
@@ -54,10 +54,10 @@ def connect(schema: str) -> apsw.Connection:
 
 
 def attempt(connection: apsw.Connection | None, write, *what) -> bool:
-    """Write; return False if that was refused, in which case nothing is written."""
+    """Write, and return whether the store accepted it."""
     try:
         write(*what)
-    except (apsw.ConstraintError, Refused):
+    except (apsw.ConstraintError, ConstraintError):
         if connection is not None and connection.in_transaction:
             connection.execute("ROLLBACK")
         return False
@@ -66,12 +66,12 @@ def attempt(connection: apsw.Connection | None, write, *what) -> bool:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(changes, max_size=6))
-def test_the_plain_bank_store_behaves_like_the_real_one(turns):
+def test_the_plain_bank_store_behaves_like_the_real_one(batches):
     connection = connect(bank_store.SCHEMA)
     real, plain = BankStore(connection), PlainBankStore(BankDisk(()))
-    for turn in turns:
-        is_written = attempt(connection, real.commit, turn, 1)
-        assert attempt(None, plain.commit, turn, 1) == is_written
+    for batch in batches:
+        is_written = attempt(connection, real.commit, batch, 1)
+        assert attempt(None, plain.commit, batch, 1) == is_written
         if not is_written:
             return  # the process ends
         assert real.load_entries(KEYS) == plain.load_entries(KEYS)
@@ -86,14 +86,14 @@ def show(account: Account | None) -> tuple | None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(decisions, max_size=2), max_size=5), st.integers(0, 3))
-def test_the_plain_gateway_store_behaves_like_the_real_one(turns, starts):
+def test_the_plain_gateway_store_behaves_like_the_real_one(batches, starts):
     connection = connect(gateway_store.SCHEMA)
     real, plain = GatewayStore(connection), PlainGatewayStore(GatewayDisk())
     for _ in range(starts):
         assert real.begin_epoch() == plain.begin_epoch()
-    for turn in turns:
-        is_written = attempt(connection, real.commit, turn, [], 1)
-        assert attempt(None, plain.commit, turn, [], 1) == is_written
+    for batch in batches:
+        is_written = attempt(connection, real.commit, batch, [], 1)
+        assert attempt(None, plain.commit, batch, [], 1) == is_written
         if not is_written:
             return
         assert real.load_decisions(KEYS) == plain.load_decisions(KEYS)

@@ -1,4 +1,4 @@
-"""Cut the power: ``python -m tests.simulation.power_loss --images 10000``; 1 if anything was lost."""
+"""Simulate power loss: ``python -m tests.simulation.power_loss --images 10000``. Exits with 1 on data loss."""
 
 import argparse
 import sys
@@ -7,20 +7,20 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.simulation.power_loss.campaign import SUBJECTS, cut_many
+from tests.simulation.power_loss.checker import SUBJECTS, check_images
 
 
 def main() -> int:
-    """Run what the flags say."""
+    """Check as many images as the options ask for."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.power_loss", description=__doc__)
     parser.add_argument("--images", type=int, default=10_000)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--synchronous", choices=("FULL", "NORMAL", "OFF"), default="FULL")
-    flags = parser.parse_args()
-    began = time.monotonic()
+    options = parser.parse_args()
+    started = time.monotonic()
     images, lost = 0, Counter[str]()
     with tempfile.TemporaryDirectory() as folder:
-        for loss in cut_many(Path(folder), flags.images, seed=flags.seed, synchronous=flags.synchronous):
+        for loss in check_images(Path(folder), options.images, seed=options.seed, synchronous=options.synchronous):
             images += 1
             if loss is not None:
                 lost[loss.subject] += 1
@@ -28,8 +28,8 @@ def main() -> int:
                     print(f"{loss.subject}, recording {loss.recording}, operation {loss.operation}: {loss.what}")
     names = ", ".join(kind.__name__.removesuffix("Subject").lower() for kind in SUBJECTS)
     print(
-        f"{images:,} images ({names}) with synchronous={flags.synchronous}: {lost.total():,} lost something,"
-        f" in {time.monotonic() - began:.1f} s"
+        f"{images:,} images ({names}) with synchronous={options.synchronous}: {lost.total():,} lost something,"
+        f" in {time.monotonic() - started:.1f} s"
     )
     return 1 if lost else 0
 

@@ -1,9 +1,9 @@
-"""The files as a power cut may leave them.
+"""The disk images that a power loss can leave.
 
-Synced data is there. Of the data written to a file since its last sync, each sector is there or not. Creating or
-deleting a file changes its folder, which is synced with the first sync of a new log or journal. Until then a new
-file may be missing, and a deleted one may be back, complete. Data lost in a failed sync is not there, whatever is
-synced later.
+Synced data survives. Of the data written to a file since its last sync, each sector may or may not survive.
+Creating or deleting a file changes its directory, which is synced with the first sync of a new WAL or journal.
+Until then a new file may be missing, and a deleted one may reappear. Data dropped by a failed sync is lost,
+whatever is synced later.
 """
 
 from collections.abc import Iterator
@@ -53,7 +53,7 @@ class _Disk:
 
 
 def cut_power(recording: Recording, at: int, random: Random) -> dict[str, bytes]:
-    """Return the files after a power cut following operation number ``at``."""
+    """Return the files after a power loss that follows operation number ``at``."""
     disk = _Disk(recording.start)
     for operation in recording.operations[:at]:
         disk.take(operation)

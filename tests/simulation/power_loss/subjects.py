@@ -1,4 +1,4 @@
-"""The programs under test: real stores with real turns. A subject opens its database as its program does."""
+"""The programs under test: the real stores with real batches. Each opens its database as its program does."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,12 +10,12 @@ import apsw
 
 from interbank.models import PaymentRequest
 from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
-from nodes.bank import batch as bank_turn
+from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
 from nodes.core.models import DecisionMessage, Payment, Prepare, Reason, Vote, VoteKind
 from nodes.core.participant import Participant
-from nodes.gateway import batch as gateway_turn
+from nodes.gateway import batch as gateway_batch
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session
@@ -67,7 +67,7 @@ class _Stored:
 
 
 class BankSubject(_Stored):
-    """A bank: several prepares and decisions in each turn."""
+    """A bank, with several prepares and decisions in each batch."""
 
     def __init__(self, path: Path) -> None:
         self._store = BankStore.open(path, "HDFC")
@@ -79,22 +79,22 @@ class BankSubject(_Stored):
         self._participant = Participant("HDFC", Ledger(self._store.load_account, self._store.holds()))
 
     def step(self, random: Random) -> None:
-        """Take a turn over some prepares and some decisions."""
-        held = self._participant.in_doubt()
-        decided = random.sample(held, min(len(held), random.randrange(4)))
-        decides = [DecisionMessage(*transaction, commit=random.random() < 0.7) for transaction in decided]
+        """Process a batch of prepares and decisions."""
+        existing = self._participant.in_doubt()
+        decided = random.sample(existing, min(len(existing), random.randrange(4)))
+        decisions = [DecisionMessage(*transaction, commit=random.random() < 0.7) for transaction in decided]
         if random.random() < 0.2:
-            decides.append(DecisionMessage(random.randbytes(16), "bob", 1, commit=False))
+            decisions.append(DecisionMessage(random.randbytes(16), "bob", 1, commit=False))
         prepares = [_draw_prepare(random) for _ in range(random.randrange(4))]
-        event = bank_turn.Received(prepares, [True] * len(prepares), decides, "stream")
-        bank_turn.process_batch(self._participant, self._store, [event], random.randrange(10**15))
+        event = bank_batch.Received(prepares, [True] * len(prepares), decisions, "stream")
+        bank_batch.process_batch(self._participant, self._store, [event], random.randrange(10**15))
 
     def check_ledger(self) -> list[str]:
         return [*self._store.check_ledger(), *self._store.chain.check_links(whole=True)]
 
 
 class GatewaySubject(_Stored):
-    """The gateway: payments begin, get votes and time out; banks register; logins end."""
+    """The gateway: payments start, get votes and time out; banks register; sessions start and end."""
 
     def __init__(self, path: Path) -> None:
         self._store = GatewayStore.open(path)
@@ -109,27 +109,27 @@ class GatewaySubject(_Stored):
         self._rules.connected.update(HDFC=True, ICICI=True)
 
     def step(self, random: Random) -> None:
-        """Take a turn over requests and votes, or record a bank or a login."""
+        """Process a batch of requests and votes, or store a bank or a session."""
         if random.random() < 0.1:
             self._store.save_bank(random.choice(("HDFC", "ICICI")), f"localhost:{random.randrange(9999)}")
             return
         if random.random() < 0.1:
-            held = [login.token_id for login in self._store.sessions.load_sessions()]
-            begun = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
+            existing = [session.token_id for session in self._store.sessions.load_sessions()]
+            session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
             self._store.sessions.commit(
-                ended=held[:3], created=[begun], overrides={"alice": PasswordOverride(begun.token_id, "")}
+                ended=existing[:3], created=[session], overrides={"alice": PasswordOverride(session.token_id, "")}
             )
             return
-        events: list[gateway_turn.Event] = [
-            gateway_turn.Voted(bank, [self._draw_vote(random, opened.payment)], [])
-            for opened in list(self._rules.in_flight.values())
-            for bank in opened.payment.banks
+        events: list[gateway_batch.Event] = [
+            gateway_batch.Voted(bank, [self._draw_vote(random, pending.payment)], [])
+            for pending in list(self._rules.in_flight.values())
+            for bank in pending.payment.banks
             if random.random() < 0.7
         ]
-        events += [gateway_turn.Begin(_draw_payment(random), None) for _ in range(random.randrange(4))]
+        events += [gateway_batch.Begin(_draw_payment(random), None) for _ in range(random.randrange(4))]
         self._now_ms += 20
-        now = gateway_turn.Now(self._now_ms, random.randrange(10**15))
-        gateway_turn.process_batch(self._rules, self._store, events, now)
+        now = gateway_batch.Now(self._now_ms, random.randrange(10**15))
+        gateway_batch.process_batch(self._rules, self._store, events, now)
 
     def _draw_vote(self, random: Random, payment: Payment) -> Vote:
         kind, reason = VoteKind.YES, Reason.NONE

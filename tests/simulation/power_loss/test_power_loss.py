@@ -1,4 +1,4 @@
-"""No power cut loses what was acknowledged. With fewer syncs, these tests would find a loss."""
+"""A power loss destroys nothing that was acknowledged. With fewer syncs, these tests find a loss."""
 
 from collections import Counter
 from random import Random
@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from nodes.storage.sqlite import database
-from tests.simulation.power_loss.campaign import SUBJECTS, cut_many
+from tests.simulation.power_loss.checker import SUBJECTS, check_images
 from tests.simulation.power_loss.filesystem import FileSystem, Operation
 from tests.simulation.power_loss.image import cut_power
 from tests.simulation.power_loss.recording import Recording, record
@@ -15,10 +15,10 @@ from tests.simulation.power_loss.subjects import BankSubject, GatewaySubject, Ou
 _IMAGES = 450
 
 
-def test_a_power_cut_loses_nothing_that_was_acknowledged(tmp_path):
-    cuts = list(cut_many(tmp_path, _IMAGES))
-    assert len(cuts) == _IMAGES
-    assert [loss for loss in cuts if loss is not None] == []
+def test_a_power_loss_destroys_nothing_that_was_acknowledged(tmp_path):
+    results = list(check_images(tmp_path, _IMAGES))
+    assert len(results) == _IMAGES
+    assert [loss for loss in results if loss is not None] == []
 
 
 @pytest.mark.parametrize(
@@ -30,13 +30,15 @@ def test_a_power_cut_loses_nothing_that_was_acknowledged(tmp_path):
     ],
 )
 def test_with_fewer_syncs_acknowledged_data_is_lost(tmp_path, synchronous, losers):
-    lost = Counter(loss.subject for loss in cut_many(tmp_path, 60, synchronous=synchronous) if loss is not None)
+    lost = Counter(
+        loss.subject for loss in check_images(tmp_path, 60, synchronous=synchronous) if loss is not None
+    )
     assert set(lost) == losers
 
 
 def test_without_rewriting_the_log_after_a_failed_sync_data_is_lost(tmp_path, monkeypatch):
     monkeypatch.setattr(database, "_write_log_anew", lambda _: None)
-    assert any(cut_many(tmp_path, _IMAGES))
+    assert any(check_images(tmp_path, _IMAGES))
 
 
 @pytest.mark.parametrize("kind", SUBJECTS)
@@ -47,16 +49,16 @@ def test_a_recording_covers_the_life_of_a_database(tmp_path, kind):
     logs = [operation for operation in recording.operations if operation.file.endswith("-wal")]
     assert done["sync", "-wal"] >= 40
     assert done["sync", ""] >= 5, "checkpoints"
-    assert sum(operation.kind == "write" and operation.offset == 0 for operation in logs) >= 5, "logs begin anew"
+    assert sum(operation.kind == "write" and operation.offset == 0 for operation in logs) >= 5, "the WAL restarts"
     assert done["delete", "-wal"] >= 1, "closed and opened again"
     assert len({mark.state for mark in recording.marks}) > 20
 
 
-# -- what a power cut leaves ----------------------------------------------------
+# -- what a power loss leaves ---------------------------------------------------
 
 
 def leftovers(*operations: Operation, start: dict[str, bytes] | None = None) -> set[tuple[tuple[str, bytes], ...]]:
-    """Return each state in which a power cut at the end may leave the files."""
+    """Return each state in which a power loss at the end can leave the files."""
     recording = Recording(start or {}, list(operations), [])
     images = (cut_power(recording, len(operations), Random(seed)) for seed in range(300))
     return {tuple(sorted(image.items())) for image in images}

@@ -3,9 +3,9 @@
 from typing import TYPE_CHECKING, NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.bank import batch as bank_turn
+from nodes.bank import batch as bank_batch
 from nodes.bank.codec import snapshot_to_proto
-from nodes.core import authorization as authority
+from nodes.core import authorization
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.ledger import Ledger
 from nodes.core.models import Prepare, TransactionKey
@@ -18,14 +18,14 @@ from tests.simulation.simulator.network import GATEWAY, Message
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
-LOGIN_ENDS_US = 2**62
+TOKEN_EXPIRES_US = 2**62
 
 
-class Compared(NamedTuple):
+class HandshakeResponse(NamedTuple):
     """A bank's response when its stream is opened, like `CompareHeadsResponse`."""
 
     link: ChainHead | None
-    heard: PeerCheckpoint | None
+    checkpoint: PeerCheckpoint | None
     knows_committed: bool
     posted: TransactionKey | None
 
@@ -33,21 +33,23 @@ class Compared(NamedTuple):
         """Return it as the wire message."""
         return pb.CompareHeadsResponse(
             entry=head_to_proto(self.link) if self.link else None,
-            peer_checkpoint=pb.ChainHead(number=self.heard.number, hash=self.heard.hash) if self.heard else None,
+            peer_checkpoint=pb.ChainHead(number=self.checkpoint.number, hash=self.checkpoint.hash)
+            if self.checkpoint
+            else None,
             knows_committed=self.knows_committed,
             posted=key_to_proto(self.posted) if self.posted else None,
         )
 
 
-def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> Compared:
-    """Return what a bank has recorded of the gateway's books, and what it knows itself."""
+def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> HandshakeResponse:
+    """Answer the gateway's divergence check, as `BankService.CompareHeads` does."""
     link = store.chain.head_at(asked.checkpoint.number) if asked.checkpoint else None
-    knows = asked.committed is None or bank_turn.knows_committed(ledger, store, asked.committed)
-    return Compared(link, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
+    knows = asked.committed is None or bank_batch.knows_committed(ledger, store, asked.committed)
+    return HandshakeResponse(link, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
 
 
 class Bank:
-    """Collects what arrives, takes turns, and sends the results. It may die between any two messages."""
+    """Queues messages, processes them in batches, and sends the responses. It can crash before any send."""
 
     def __init__(self, name: str, world: "World") -> None:
         self.name = name
@@ -56,24 +58,24 @@ class Bank:
         self.ledger = Ledger(self.store.load_account, self.store.holds())
         self.ledger._CACHED_ACCOUNTS_MAX = world.cached_accounts
         self.participant = Participant(name, self.ledger)
-        self.inbox: list[bank_turn.Event] = []
+        self.inbox: list[bank_batch.Event] = []
 
     # -- what arrives -----------------------------------------------------------
 
     def open(self, message: Message) -> None:
-        """Accept a stream from the gateway, which says what it has heard of this bank's chain."""
-        self.inbox.append(bank_turn.StreamOpened(message.body))
+        """Accept a stream from the gateway, with its challenge for the divergence check."""
+        self.inbox.append(bank_batch.StreamOpened(message.body))
 
     def receive(self, message: Message) -> None:
-        """Receive a message on the gateway's stream. Each prepare is judged by the login that it names."""
-        epoch, (prepares, decides, head, marker) = message.body
+        """Receive a message on the gateway's stream, and authorize its prepares."""
+        epoch, (prepares, decisions, head, marker) = message.body
         authorized = list(map(_is_authorized, prepares))
-        cut = marker or (0, False, False)
-        self.inbox.append(bank_turn.Received(prepares, authorized, decides, epoch, 1, *cut, head))
+        snapshot = marker or (0, False, False)
+        self.inbox.append(bank_batch.Received(prepares, authorized, decisions, epoch, 1, *snapshot, head))
 
     def receive_decisions(self, message: Message) -> None:
         """Receive the response to an inquiry."""
-        self.inbox.append(bank_turn.Received([], [], message.body, None))
+        self.inbox.append(bank_batch.Received([], [], message.body, None))
 
     def lose_stream(self) -> None:
         """Record that the stream is gone. Responses to earlier messages on it go nowhere."""
@@ -82,36 +84,36 @@ class Bank:
     # -- what it does -----------------------------------------------------------
 
     def ask(self) -> None:
-        """Ask the gateway about all holds in doubt."""
+        """Inquire about all in-doubt transactions."""
         in_doubt = self.participant.in_doubt()
         if in_doubt:
             self._world.network.send(self.name, GATEWAY, "inquire", in_doubt)
 
-    def turn(self) -> None:
-        """Take a turn, and send the results. Any of these messages may be the last."""
+    def process_batch(self) -> None:
+        """Process the queued events and send the responses, unless the process crashes first."""
         world = self._world
         events, self.inbox = self.inbox, []
         held = dict(self.ledger.holds)
-        world.coverage.look_at_bank(self.ledger, self.store, events)
-        answers = bank_turn.process_batch(self.participant, self.store, events, world.now_ms * 1000)
-        world.witness.bank_turned(self, held, events, answers)
-        for said in answers:
-            if said.stream is None:
+        world.coverage.count_bank_batch(self.ledger, self.store, events)
+        answers = bank_batch.process_batch(self.participant, self.store, events, world.now_ms * 1000)
+        world.observer.bank_processed(self, held, events, answers)
+        for response in answers:
+            if response.stream is None:
                 continue
-            world.may_die(self.name, "before answering")
-            if said.number == 0:
-                epoch, asked = said.stream
-                body = epoch, said.in_doubt, asked, compare(self.store, self.ledger, asked)
-                world.network.send(self.name, GATEWAY, "hear_opening", body)
+            world.maybe_crash(self.name, "before answering")
+            if response.number == 0:
+                epoch, asked = response.stream
+                body = epoch, response.in_doubt, asked, compare(self.store, self.ledger, asked)
+                world.network.send(self.name, GATEWAY, "receive_opening", body)
             else:
-                cut = None if said.snapshot is None else snapshot_to_proto(said.snapshot, self.name)
-                answer = said.stream, cut, self.store.chain.head, said.votes, said.contradictions
-                world.network.send(self.name, GATEWAY, "hear", answer)
+                snapshot = None if response.snapshot is None else snapshot_to_proto(response.snapshot, self.name)
+                answer = response.stream, snapshot, self.store.chain.head, response.votes, response.contradictions
+                world.network.send(self.name, GATEWAY, "receive_response", answer)
 
 
 def _is_authorized(prepare: Prepare) -> bool:
     """Stand in for `nodes.bank.authorization`. Here a token is its user's name, and is valid throughout."""
     if prepare.authorization is None:
         return False
-    claims = authority.TokenClaims(prepare.authorization.token, 0, LOGIN_ENDS_US)
-    return authority.is_authorized(prepare.payment_fields, prepare.authorization, claims)
+    claims = authorization.TokenClaims(prepare.authorization.token, 0, TOKEN_EXPIRES_US)
+    return authorization.is_authorized(prepare.payment_fields, prepare.authorization, claims)

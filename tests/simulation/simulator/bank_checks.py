@@ -1,27 +1,27 @@
-"""Checks what a bank does and sends in a turn, and that it omits nothing (`simulator.gateway_checks`)."""
+"""Checks each batch of a bank: what it does and sends, and that it omits nothing."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from nodes.bank import batch as bank_turn
-from nodes.core import authorization as authority
+from nodes.bank import batch as bank_batch
+from nodes.core import authorization
 from nodes.core.ledger import Account, Hold, clearing_account
 from nodes.core.models import DecisionMessage, PaymentKey, Prepare, Reason, Vote, VoteKind
-from tests.simulation.simulator.bank import LOGIN_ENDS_US, Bank
+from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
 from tests.simulation.simulator.network import CURRENCIES
-from tests.simulation.simulator.violation import demand
+from tests.simulation.simulator.oracle import require
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 
-class BankTurn(NamedTuple):
-    """A finished turn of a bank, before it sends anything. ``held`` are its holds from before the turn."""
+class BankBatchChecks(NamedTuple):
+    """The checks of a committed batch, before anything is sent. ``held`` has the holds from before the batch."""
 
     bank: Bank
     held: Mapping[PaymentKey, Hold]
-    events: list[bank_turn.Event]
-    answers: list[bank_turn.Response]
+    events: list[bank_batch.Event]
+    answers: list[bank_batch.Response]
     world: "World"
 
     @property
@@ -30,50 +30,57 @@ class BankTurn(NamedTuple):
         return _list_prepares(self.events)
 
     @property
-    def decides(self) -> list[DecisionMessage]:
+    def decisions(self) -> list[DecisionMessage]:
         """All decisions that it has received."""
         return [
-            decide for event in self.events if isinstance(event, bank_turn.Received) for decide in event.decisions
+            message
+            for event in self.events
+            if isinstance(event, bank_batch.Received)
+            for message in event.decisions
         ]
 
     def check(self) -> None:
         """Run all checks, and record the bank's votes and the aborts that it knows of."""
-        name, witness = self.bank.name, self.world.witness
-        for said in self.answers:
-            demand(not said.contradictions, f"I2 {name} meets no contradiction", said.contradictions)
-            for vote in said.votes:
+        name, observer = self.bank.name, self.world.observer
+        for response in self.answers:
+            require(not response.contradictions, f"I2 {name} finds no contradiction", response.contradictions)
+            for vote in response.votes:
                 if vote.kind is VoteKind.YES:
                     self._check_yes(vote)
-                    witness.yes.add((name, vote[:3]))
+                    observer.yes.add((name, vote[:3]))
                 elif vote.kind is not VoteKind.COMMITTED:
-                    demand(self._has_ground(vote), f"I10 {name} refuses nothing without a ground", vote)
+                    require(self._is_justified(vote), f"I10 {name} votes no only with a true reason", vote)
                     hold = self.bank.ledger.holds.get(vote[:2])
                     is_released = hold is None or hold.epoch > vote.epoch
-                    demand(is_released, f"I11 {name} holds nothing for what it refuses", (vote, hold))
-                    witness.no.setdefault((name, vote[:3]), vote.reason or Reason.ABORTED_BY_BANK)
-        self._check_silence()
+                    require(
+                        is_released, f"I11 {name} keeps no hold for a transaction that it declines", (vote, hold)
+                    )
+                    observer.no.setdefault((name, vote[:3]), vote.reason or Reason.ABORTED_BY_BANK)
+        self._check_completeness()
         self._check_holds()
-        witness.aborted.update((name, decide[:3]) for decide in self.decides if not decide.commit)
+        observer.aborted.update((name, message[:3]) for message in self.decisions if not message.commit)
 
     # -- votes ------------------------------------------------------------------
 
     def _check_yes(self, vote: Vote) -> None:
         name, transaction = self.bank.name, vote[:3]
-        demand(self._is_ordered(vote), f"I14 {name} votes yes on what its payer ordered alone", vote)
-        is_late = (name, transaction) in self.world.witness.aborted
-        demand(not is_late, f"I4 {name} votes yes on nothing that it knows is aborted", vote)
-        has_refused = (name, transaction) in self.world.witness.no
-        demand(not has_refused, f"I4 {name} votes yes on nothing that it has refused", vote)
+        require(self._is_ordered(vote), f"I14 {name} votes yes only on authorized payments", vote)
+        is_late = (name, transaction) in self.world.observer.aborted
+        require(not is_late, f"I4 {name} never votes yes after an abort", vote)
+        has_declined = (name, transaction) in self.world.observer.no
+        require(not has_declined, f"I4 {name} never votes yes after voting no", vote)
         # A transaction that it has posted does not count: a yes would move money again if the gateway had lost the
         # decision.
         hold = self.bank.ledger.holds.get(vote[:2])
         is_held = hold is not None and hold[:3] == vote[:3]
-        demand(is_held or self._may_end(vote), f"I4 {name} holds what it votes yes on", vote)
+        require(is_held or self._may_end(vote), f"I4 {name} has a hold for each yes vote", vote)
         if hold is not None:
-            # Check this now: the other bank usually refuses an excessive amount too, and then no trace of it is
+            # Check this now: the other bank usually declines an excessive amount too, and then no trace of it is
             # left.
             accounts = map(self.bank.ledger.account, (hold.debit_account, hold.credit_account))
-            demand(all(map(self._is_within_limits, accounts)), f"I5 {name} promises no more than it may", hold)
+            require(
+                all(map(self._is_within_limits, accounts)), f"I5 {name} places holds only within the limits", hold
+            )
 
     def _is_within_limits(self, account: Account | None) -> bool:
         assert account is not None
@@ -84,25 +91,25 @@ class BankTurn(NamedTuple):
     def _is_ordered(self, vote: Vote) -> bool:
         """Return whether the payer has ordered this transaction."""
         asked = [prepare for prepare in self.prepares if prepare[:3] == vote[:3] and prepare.authorization]
-        return vote[:3] not in self.world.witness.not_ordered and all(map(_is_ordered, asked))
+        return vote[:3] not in self.world.observer.unauthorized and all(map(_is_ordered, asked))
 
-    def _has_ground(self, vote: Vote) -> bool:
-        """Return whether a refusal is justified by what was heard, or, if it is new, by the books."""
+    def _is_justified(self, vote: Vote) -> bool:
+        """Return whether a no vote is justified by an earlier outcome, or else by the ledger."""
         name = self.bank.name
         if vote.kind is VoteKind.ABORTED:
-            ended = [decide[:3] for decide in self.decides if not decide.commit]
-            ended += [transaction for bank, transaction in self.world.witness.aborted if bank == name]
+            ended = [message[:3] for message in self.decisions if not message.commit]
+            ended += [transaction for bank, transaction in self.world.observer.aborted if bank == name]
         else:
-            ended = [transaction for bank, transaction in self.world.witness.no if bank == name]
+            ended = [transaction for bank, transaction in self.world.observer.no if bank == name]
         if any(each[:2] == vote[:2] and each[2] >= vote.epoch for each in ended):
             return True
-        return vote.kind is not VoteKind.ABORTED and self._is_refused_rightly(vote)
+        return vote.kind is not VoteKind.ABORTED and self._is_reason_true(vote)
 
-    def _is_refused_rightly(self, vote: Vote) -> bool:
+    def _is_reason_true(self, vote: Vote) -> bool:
         """Return whether the reason that the bank gives is true."""
         bank, prepare = self.bank, next(prepare for prepare in self.prepares if prepare[:3] == vote[:3])
-        if vote[:3] in self.world.witness.not_ordered:
-            return vote.reason is Reason.NOT_AUTHORIZED  # Any other reason would tell something of the accounts.
+        if vote[:3] in self.world.observer.unauthorized:
+            return vote.reason is Reason.NOT_AUTHORIZED  # Any other reason would leak account data.
         match vote.reason:
             case Reason.PAYER_ACCOUNT_NOT_FOUND | Reason.PAYEE_ACCOUNT_NOT_FOUND:
                 payer, payee = (prepare.payer_bank, prepare.payer), (prepare.payee_bank, prepare.payee)
@@ -124,7 +131,7 @@ class BankTurn(NamedTuple):
         return False
 
     def _has_moved_more(self) -> bool:
-        """Return whether balances may have changed since the vote. Decisions heard before it already counted."""
+        """Return whether balances may have changed since the vote. Earlier decisions are already included."""
         return not len(self.prepares) == 1 == len(_list_prepares(self.events[-1:]))
 
     def _is_past_limit(self, prepare: Prepare) -> bool:
@@ -140,58 +147,60 @@ class BankTurn(NamedTuple):
 
     # -- what must not be omitted -----------------------------------------------
 
-    def _check_silence(self) -> None:
+    def _check_completeness(self) -> None:
         """Check that the bank answers each message, votes on everything, and reports all holds in doubt."""
         name, held, holds = self.bank.name, self.held, self.bank.ledger.holds
-        markers = [event.snapshot_number if isinstance(event, bank_turn.Received) else 0 for event in self.events]
-        answered = [said.snapshot.number if said.snapshot else 0 for said in self.answers]
-        demand(answered == markers, f"I10 {name} answers each message once, and each marker", (markers, answered))
-        prepares, voted = self.prepares, {vote[:3] for said in self.answers for vote in said.votes}
+        barrier = [event.snapshot_number if isinstance(event, bank_batch.Received) else 0 for event in self.events]
+        answered = [response.snapshot.number if response.snapshot else 0 for response in self.answers]
+        require(answered == barrier, f"I10 {name} responds once to each message and barrier", (barrier, answered))
+        prepares, voted = self.prepares, {vote[:3] for response in self.answers for vote in response.votes}
         for prepare in prepares:
             if prepare[:3] not in voted:
-                tries = (*held.values(), *holds.values(), *prepares)
-                is_over = any(each[:2] == prepare[:2] and each.epoch > prepare.epoch for each in tries)
-                demand(is_over, f"I10 {name} answers each prepare, but for those of a try that is over", prepare)
-        for said in self.answers:
-            if said.stream is not None and said.number == 0:
+                attempts = (*held.values(), *holds.values(), *prepares)
+                is_over = any(each[:2] == prepare[:2] and each.epoch > prepare.epoch for each in attempts)
+                require(is_over, f"I10 {name} votes on each prepare that no newer epoch supersedes", prepare)
+        for response in self.answers:
+            if response.stream is not None and response.number == 0:
                 kept = {hold[:3]: hold.at_us for key, hold in held.items() if holds.get(key) == hold}
-                demand(kept.keys() <= {*said.in_doubt}, f"I4 {name} tells all that it has in doubt", kept)
-                since = [kept[transaction] for transaction in said.in_doubt if transaction in kept]
-                demand(since == sorted(since), f"I11 {name} tells first what it has held longest", since)
+                require(
+                    kept.keys() <= {*response.in_doubt}, f"I4 {name} lists all its in-doubt transactions", kept
+                )
+                since = [kept[transaction] for transaction in response.in_doubt if transaction in kept]
+                require(since == sorted(since), f"I11 {name} lists its oldest holds first", since)
 
     # -- holds ------------------------------------------------------------------
 
     def _check_holds(self) -> None:
         name, held, holds = self.bank.name, self.held, self.bank.ledger.holds
         [(kept,)] = self.world.disks[name].rows("SELECT count(*) FROM hold")
-        demand(kept == len(holds), f"I4 {name} has on its disk what it has promised", (kept, holds))
+        require(kept == len(holds), f"I4 {name} has all its holds on disk", (kept, holds))
         now_us = self.world.now_ms * 1000
         wrong = [hold for key, hold in holds.items() if hold.at_us != now_us and hold != held.get(key)]
-        demand(not wrong, f"I11 {name} knows how old its holds are: it asks about the old ones", wrong)
+        require(not wrong, f"I11 {name} dates its holds, to inquire about the old ones", wrong)
         for key, hold in held.items():
             now = holds.get(key)
             if now is None or now.epoch != hold.epoch:
-                demand(self._may_end(hold), f"I4 {name} keeps what it promised until it is told", hold)
+                require(self._may_end(hold), f"I4 {name} keeps each hold until its decision arrives", hold)
 
     def _may_end(self, hold: Hold | Vote) -> bool:
-        """Return whether the bank has heard the outcome of a hold, or of a new attempt in a later epoch."""
+        """Return whether the bank has received the decision on a hold, or a prepare of a later epoch."""
         is_decided = any(
-            decide[:2] == hold[:2]
-            and (decide.epoch == hold.epoch or (decide.epoch > hold.epoch and not decide.commit))
-            for decide in self.decides
+            message[:2] == hold[:2]
+            and (message.epoch == hold.epoch or (message.epoch > hold.epoch and not message.commit))
+            for message in self.decisions
         )
         return is_decided or any(
             prepare[:2] == hold[:2] and prepare.epoch > hold.epoch for prepare in self.prepares
         )
 
 
-def _list_prepares(events: list[bank_turn.Event]) -> list[Prepare]:
-    return [prepare for event in events if isinstance(event, bank_turn.Received) for prepare in event.prepares]
+def _list_prepares(events: list[bank_batch.Event]) -> list[Prepare]:
+    return [prepare for event in events if isinstance(event, bank_batch.Received) for prepare in event.prepares]
 
 
 def _is_ordered(prepare: Prepare) -> bool:
     """Return whether a prepare carries an order by its payer for exactly this payment."""
     assert prepare.authorization is not None
-    login, ordered, accepted_at_us = prepare.authorization
-    is_same = ordered == authority.fingerprint((*prepare[:2], *prepare[3:8]))
-    return login == prepare.payer and is_same and 0 <= accepted_at_us <= LOGIN_ENDS_US
+    token, ordered, accepted_at_us = prepare.authorization
+    is_same = ordered == authorization.fingerprint((*prepare[:2], *prepare[3:8]))
+    return token == prepare.payer and is_same and 0 <= accepted_at_us <= TOKEN_EXPIRES_US

@@ -1,42 +1,42 @@
-"""Counts which rows of the state tables were reached: those at the top of coordinator.py and participant.py.
+"""Counts how often each row of the state tables in coordinator.py and participant.py is reached.
 
-Only the first event of each turn, or the first item of its message, is counted: it meets the state from before the
-turn, which is visible from outside.
+Only the first event of a batch, or the first item of its message, is counted: it meets the state from before
+the batch, which is visible from outside.
 """
 
 from collections import Counter
 
-from nodes.bank import batch as bank_turn
+from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
 from nodes.core.models import Outcome, Payment, PaymentKey, TransactionKey, Vote, VoteKind
-from nodes.gateway import batch as gateway_turn
+from nodes.gateway import batch as gateway_batch
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
 
 COORDINATOR_ROWS = (
-    "begin: nothing known -> open",
-    "begin: nothing known, a bank is away",
+    "begin: nothing known -> in flight",
+    "begin: nothing known, bank unavailable",
     "begin: nothing known, no such bank",
-    "begin: nothing known, too many are open",
-    "begin: open, the same again -> joins",
-    "begin: open, another body -> refused",
+    "begin: nothing known, at capacity",
+    "begin: in flight, the same again -> joins",
+    "begin: in flight, different fields -> conflict",
     "begin: committed, the same again -> replayed",
-    "begin: committed, another body -> refused",
+    "begin: committed, different fields -> conflict",
     "begin: declined, the same again -> replayed",
-    "begin: declined, another body -> refused",
+    "begin: declined, different fields -> conflict",
     "vote: yes, others are out",
     "vote: yes, the last one -> committed",
     "vote: no -> declined",
     "vote: repeated, or not asked for",
-    "vote: nothing is open",
-    "vote: open, of an older epoch",
+    "vote: nothing in flight",
+    "vote: in flight, of an older epoch",
     "deadline -> declined",
     "inquiry: committed in that epoch -> commit",
     "inquiry: declined in that epoch -> abort",
     "inquiry: decided in another epoch -> abort",
-    "inquiry: open -> left out",
-    "inquiry: open, of an older epoch -> abort",
+    "inquiry: in flight -> omitted",
+    "inquiry: in flight, of an older epoch -> abort",
     "inquiry: nothing known -> abort",
     "connect: nothing in doubt",
     "connect: something in doubt",
@@ -66,10 +66,10 @@ class Coverage(Counter[str]):
 
     is_on = False
 
-    def look_at_gateway(
-        self, rules: Coordinator, store: GatewayStore, events: list[gateway_turn.Event], now_ms: int
+    def count_gateway_batch(
+        self, rules: Coordinator, store: GatewayStore, events: list[gateway_batch.Event], now_ms: int
     ) -> None:
-        """Count the row that the first event of a turn meets. Call this before the turn."""
+        """Count the row that the first event of a batch reaches. Call this before the batch."""
         if not self.is_on:
             return
         match events[0] if events else None:
@@ -77,65 +77,69 @@ class Coverage(Counter[str]):
                 deadline_ms = rules.next_deadline_ms()
                 if deadline_ms is not None and deadline_ms <= now_ms:
                     self["deadline -> declined"] += 1
-            case gateway_turn.Begin(payment, _):
+            case gateway_batch.Begin(payment, _):
                 self["begin: " + _describe_begin(rules, store, payment)] += 1
-            case gateway_turn.Voted(bank, [vote, *_], _):
+            case gateway_batch.Voted(bank, [vote, *_], _):
                 self["vote: " + _describe_vote(rules, bank, vote)] += 1
-            case gateway_turn.Inquiry(_, [transaction, *_], _):
+            case gateway_batch.Inquiry(_, [transaction, *_], _):
                 self["inquiry: " + _describe_inquiry(rules, store, transaction)] += 1
-            case gateway_turn.Connected(bank, in_doubt):
+            case gateway_batch.Connected(bank, in_doubt):
                 self[f"connect: {'something' if in_doubt else 'nothing'} in doubt"] += 1
                 if any(rules.awaits(bank, key) for key in rules.in_flight):
                     self["connect: a missing vote is asked for again"] += 1
-            case gateway_turn.Disconnected():
+            case gateway_batch.Disconnected():
                 self["disconnect"] += 1
 
-    def look_at_bank(self, ledger: Ledger, store: BankStore, events: list[bank_turn.Event]) -> None:
-        """Count the row that the first message of a turn meets. Call this before the turn."""
+    def count_bank_batch(self, ledger: Ledger, store: BankStore, events: list[bank_batch.Event]) -> None:
+        """Count the row that the first message of a batch reaches. Call this before the batch."""
         if not self.is_on:
             return
         match events[0]:
-            case bank_turn.Received(_, _, [decide, *_]):
-                known = _describe_known(ledger, store, decide[:2], decide.epoch)
-                self[f"{'commit' if decide.commit else 'abort'}: {known}"] += 1
-            case bank_turn.Received([prepare, *_], _):
+            case bank_batch.Received(_, _, [message, *_]):
+                known = _describe_known(ledger, store, message[:2], message.epoch)
+                self[f"{'commit' if message.commit else 'abort'}: {known}"] += 1
+            case bank_batch.Received([prepare, *_], _):
                 known = _describe_known(ledger, store, prepare[:2], prepare.epoch)
                 self[f"prepare: {known}"] += 1
 
 
 def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -> str:
     decision = store.load_decisions([payment.key]).get(payment.key)
-    opened = rules.in_flight.get(payment.key)
+    pending = rules.in_flight.get(payment.key)
     if decision is not None:
         outcome = decision.outcome.name.lower()
         is_same = decision.payment == payment
-        return f"{outcome}, the same again -> replayed" if is_same else f"{outcome}, another body -> refused"
-    if opened is not None:
-        return "open, the same again -> joins" if opened.payment == payment else "open, another body -> refused"
+        return f"{outcome}, the same again -> replayed" if is_same else f"{outcome}, different fields -> conflict"
+    if pending is not None:
+        return (
+            "in flight, the same again -> joins"
+            if pending.payment == payment
+            else "in flight, different fields -> conflict"
+        )
     connected = [rules.connected.get(bank) for bank in payment.banks]
     if None in connected:
         return "nothing known, no such bank"
     if not all(connected):
-        return "nothing known, a bank is away"
+        return "nothing known, bank unavailable"
     fullest = max(
-        sum(bank in opened.payment.banks for opened in rules.in_flight.values()) for bank in payment.banks
+        sum(bank in pending.payment.banks for pending in rules.in_flight.values()) for bank in payment.banks
     )
     is_full = len(rules.in_flight) >= rules._capacity or fullest >= rules._bank_capacity
-    return "nothing known, too many are open" if is_full else "nothing known -> open"
+    return "nothing known, at capacity" if is_full else "nothing known -> in flight"
 
 
 def _describe_vote(rules: Coordinator, bank: str, vote: Vote) -> str:
     key = vote[:2]
-    opened = rules.in_flight.get(key)
-    if opened is None:
-        return "nothing is open"
+    pending = rules.in_flight.get(key)
+    if pending is None:
+        return "nothing in flight"
     if vote.epoch != rules.epoch:
-        return "open, of an older epoch"
+        return "in flight, of an older epoch"
     if not rules.awaits(bank, key):
         return "repeated, or not asked for"
     if vote.kind is not VoteKind.YES:
         return "no -> declined"
-    are_others_out = any(other != bank and rules.awaits(other, key) for other in opened.payment.banks)
+    are_others_out = any(other != bank and rules.awaits(other, key) for other in pending.payment.banks)
     return "yes, others are out" if are_others_out else "yes, the last one -> committed"
 
 
@@ -145,10 +149,10 @@ def _describe_inquiry(rules: Coordinator, store: GatewayStore, transaction: Tran
     if decision is not None:
         if decision.epoch != epoch:
             return "decided in another epoch -> abort"
-        said = "commit" if decision.is_committed else "abort"
-        return f"{decision.outcome.name.lower()} in that epoch -> {said}"
+        verb = "commit" if decision.is_committed else "abort"
+        return f"{decision.outcome.name.lower()} in that epoch -> {verb}"
     if key in rules.in_flight:
-        return "open -> left out" if epoch == rules.epoch else "open, of an older epoch -> abort"
+        return "in flight -> omitted" if epoch == rules.epoch else "in flight, of an older epoch -> abort"
     return "nothing known -> abort"
 
 

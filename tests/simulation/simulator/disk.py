@@ -1,8 +1,8 @@
-"""A disk that outlives its process, and can make it die.
+"""A simulated disk, which outlives its process and can crash it.
 
 A disk is an in-memory SQLite database. The process that writes to it can be killed at any statement of a
-transaction (`arm`), COMMIT included. SQLite's own rollback then removes what was not committed. What a power cut
-leaves of a COMMIT needs a real file; tests/simulation/power_loss covers that.
+transaction (`arm`), including COMMIT. SQLite's rollback then removes what was not committed. The effect of a
+power loss during COMMIT is covered by tests/simulation/power_loss.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ _numbers = count()
 
 
 class Killed(Exception):
-    """Raised where the process dies."""
+    """Raised at the point where the process crashes."""
 
 
 def make_image(schema: str, fill: Callable[[apsw.Connection], None] = lambda _: None) -> bytes:
@@ -38,7 +38,7 @@ class Disk:
 
     def restore(self, image: bytes) -> None:
         """Replace all that is on the disk. The connection stays, so that it need not compile statements again."""
-        self.tear_off()
+        self.roll_back()
         assert self.connection.txn_state() == apsw.SQLITE_TXN_NONE
         self._file.xWrite(image, 0)
         self._file.xTruncate(len(image))
@@ -46,7 +46,7 @@ class Disk:
         self.connection.release_memory()
 
     def arm(self, statement: int) -> None:
-        """Let the process die at its n-th writing statement from now."""
+        """Crash the process at its n-th writing statement from now."""
         left = statement
 
         def count_down(_cursor: object, sql: str, _bindings: object) -> bool:
@@ -62,8 +62,8 @@ class Disk:
         """Cancel `arm`."""
         self.connection.exec_trace = None
 
-    def tear_off(self) -> None:
-        """Undo what a dead process has not committed."""
+    def roll_back(self) -> None:
+        """Roll back what a crashed process had not committed."""
         # Not at the moment of death: SQLite would still be executing the statement.
         self.disarm()
         if self.connection.in_transaction:

@@ -1,207 +1,232 @@
-"""Checks what the gateway decides and sends in a turn, and that it omits nothing.
+"""Checks each batch of the gateway: what it decides and sends, and that it omits nothing.
 
-Everybody retries, so they learn the outcome eventually. An omitted message therefore shows neither on the disks
-nor after the calm. It only holds up money for longer, or makes a payment fail in vain. So each turn is checked.
+All parties retry, so an omitted message shows neither on the disks nor at the end of the schedule. It only
+holds money for longer, or declines a payment needlessly. Each batch is therefore checked on its own.
 """
 
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from nodes.core import heuristic as resolution
+from nodes.core import heuristic
 from nodes.core.coordinator import Answer, BankUnavailable, BankUnknown, Decided, IdempotencyConflict, Overloaded
 from nodes.core.models import Decision, DecisionMessage, Payment, PaymentKey, Reason, TransactionKey
-from nodes.gateway import batch as gateway_turn
-from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Before, Call, Gateway
+from nodes.gateway import batch as gateway_batch
+from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore
 from tests.simulation.simulator.network import BANKS
-from tests.simulation.simulator.violation import demand
+from tests.simulation.simulator.oracle import require
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 
-class GatewayTurn(NamedTuple):
-    """A finished turn of the gateway, before it sends anything."""
+class GatewayBatchChecks(NamedTuple):
+    """The checks of a committed batch, before anything is sent."""
 
     gateway: Gateway
-    before: Before
-    events: list[gateway_turn.Event]
-    spoken: gateway_turn.BatchResult
+    before: StateBefore
+    events: list[gateway_batch.Event]
+    result: gateway_batch.BatchResult
     world: "World"
 
     def check(self) -> None:
         """Run all checks, and record the decisions."""
         self._check_callers()
-        self._check_lines()
-        self._check_open()
-        effects = self.spoken.effects
+        self._check_connections()
+        self._check_in_flight()
+        effects = self.result.effects
         if not self.events and not effects.decisions:
             return
-        self._check_begun()
-        self._check_decisions_told()
+        self._check_started()
+        self._check_decisions_sent()
         self._check_banks_answered()
-        demand(
-            not self.spoken.effects.contradictions,
+        require(
+            not self.result.effects.contradictions,
             "I2 no two records contradict each other",
-            self.spoken.effects.contradictions,
+            self.result.effects.contradictions,
         )
         for key, decision in effects.decisions.items():
             self._check_decision(key, decision)
-            self.world.witness.decided[key] = decision
-        told = [(inquiry.bank, decides) for inquiry, decides in self.spoken.inquiries]
-        for bank, decides in (*effects.decision_messages.items(), *told):
-            self._check_decides(bank, decides)
+            self.world.observer.decided[key] = decision
+        answered = [(inquiry.bank, decisions) for inquiry, decisions in self.result.inquiries]
+        for bank, decisions in (*effects.decision_messages.items(), *answered):
+            self._check_decision_messages(bank, decisions)
         for call, answer in effects.answers:
             self._check_answer(call, answer)
         answers = [(call.payment.key, answer) for call, answer in effects.answers if isinstance(answer, Decided)]
         new = {key for key, answer in answers if not answer.replayed}
-        demand(new == effects.decisions.keys(), "I6 only what had ended before is told as replayed", answers)
+        require(new == effects.decisions.keys(), "I6 only earlier decisions are marked as replayed", answers)
 
-    # -- the gateway's state after the turn -------------------------------------
+    # -- the gateway's state after the batch ------------------------------------
 
     def _check_callers(self) -> None:
-        asking, heard = self.before.asking, len(self.spoken.effects.answers) + self.gateway.count_waiting()
-        demand(heard == asking, "I10 who asks is answered, once, or waits for what is under way", (asking, heard))
+        callers_before, callers_after = (
+            self.before.callers_before,
+            len(self.result.effects.answers) + self.gateway.count_waiting(),
+        )
+        require(
+            callers_after == callers_before,
+            "I10 each caller is answered once, or waits for a payment in flight",
+            (callers_before, callers_after),
+        )
 
-    def _check_lines(self) -> None:
-        """Check which banks the gateway considers connected: only with those does it begin payments and cuts."""
+    def _check_connections(self) -> None:
+        """Check which banks the gateway considers connected, since payments and snapshots depend on that."""
         gateway, known = self.gateway, self.gateway.coordinator.connected
-        for bank, line in gateway.lines.items():
-            demand(known.get(bank) is line.is_connected, "I10 the gateway knows which banks are away", bank)
-        lost = gateway.is_cutting and [bank for bank in gateway.markers.pending_banks if not known[bank]]
-        demand(not lost, "I10 no cut waits for a bank that is away", lost)
-        is_heard = gateway.is_cutting or not gateway.inquiring
-        demand(is_heard, "I10 a bank that asks is answered, at the latest when a cut has ended", gateway.inquiring)
+        for bank, channel in gateway.channels.items():
+            require(
+                known.get(bank) is channel.is_connected, "I10 the gateway knows which banks are unavailable", bank
+            )
+        lost = gateway.is_snapshotting and [bank for bank in gateway.barrier.pending_banks if not known[bank]]
+        require(not lost, "I10 no snapshot waits for an unavailable bank", lost)
+        is_answered = gateway.is_snapshotting or not gateway.inquiring
+        require(is_answered, "I10 an inquiry is answered, at the latest when a snapshot ends", gateway.inquiring)
 
-    def _check_open(self) -> None:
-        """Check for how long payments have been open, and how many are."""
+    def _check_in_flight(self) -> None:
+        """Check the number and the age of the payments in flight."""
         coordinator, world = self.gateway.coordinator, self.world
         in_flight = coordinator.in_flight.values()
-        due_ms = min((opened.created_at_us // 1000 + TIMEOUT_MS for opened in in_flight), default=None)
+        due_ms = min((pending.created_at_us // 1000 + TIMEOUT_MS for pending in in_flight), default=None)
         is_in_time = due_ms is None or due_ms > world.now_ms
-        demand(is_in_time, "I10 nothing is open for longer than its timeout", due_ms)
+        require(is_in_time, "I10 nothing stays in flight past its timeout", due_ms)
         deadline_ms = coordinator.next_deadline_ms()
         is_known = deadline_ms == (due_ms and BOOTED_MS + due_ms)
-        demand(is_known, "I10 the gateway knows when the next timeout ends", (deadline_ms, due_ms))
+        require(is_known, "I10 the gateway knows its next deadline", (deadline_ms, due_ms))
         if len(in_flight) > 1:
             fullest = max(sum(coordinator.awaits(bank, key) for key in coordinator.in_flight) for bank in BANKS)
-            has_room = len(in_flight) <= world.capacity and fullest <= world.bank_capacity
-            demand(has_room, "I10 no more payments are open than may be", (len(in_flight), fullest))
+            is_within_capacity = len(in_flight) <= world.capacity and fullest <= world.bank_capacity
+            require(
+                is_within_capacity,
+                "I10 the payments in flight do not exceed the capacity",
+                (len(in_flight), fullest),
+            )
 
     # -- what must not be omitted -----------------------------------------------
 
-    def _check_begun(self) -> None:
-        if not self.before.away:
+    def _check_started(self) -> None:
+        if not self.before.unavailable:
             return
-        away = self.before.away.difference(self._list_banks(gateway_turn.Connected))
-        decisions, in_flight = self.spoken.effects.decisions.values(), self.gateway.coordinator.in_flight.values()
+        unavailable = self.before.unavailable.difference(self._list_banks(gateway_batch.Connected))
+        decisions, in_flight = self.result.effects.decisions.values(), self.gateway.coordinator.in_flight.values()
         for payment in [each.payment for each in (*decisions, *in_flight)]:
-            is_possible = payment.key in self.before.open or away.isdisjoint(payment.banks)
-            demand(is_possible, "I10 nothing is begun with a bank that is away", payment)
+            is_possible = payment.key in self.before.in_flight or unavailable.isdisjoint(payment.banks)
+            require(is_possible, "I10 no payment starts with an unavailable bank", payment)
 
-    def _check_decisions_told(self) -> None:
-        effects = self.spoken.effects
+    def _check_decisions_sent(self) -> None:
+        effects = self.result.effects
         for key, decision in effects.decisions.items():
             transaction = *key, decision.epoch
             for bank in decision.payment.banks:
-                if bank not in self._find_away() and (bank, transaction) not in self.world.witness.no:
-                    is_told = any(decide[:3] == transaction for decide in effects.decision_messages.get(bank, ()))
-                    demand(is_told, f"I10 {bank}, which is there, hears at once of a decision", decision)
+                if bank not in self._unavailable_banks() and (bank, transaction) not in self.world.observer.no:
+                    is_sent = any(
+                        message[:3] == transaction for message in effects.decision_messages.get(bank, ())
+                    )
+                    require(is_sent, f"I10 {bank} is sent each decision at once while it is connected", decision)
 
-    def _find_away(self) -> set[str]:
-        """Return the banks that were away at any time during this turn."""
-        return self.before.away.union(self._list_banks(gateway_turn.Disconnected))
+    def _unavailable_banks(self) -> set[str]:
+        """Return the banks that were unavailable at any time during this batch."""
+        return self.before.unavailable.union(self._list_banks(gateway_batch.Disconnected))
 
-    def _list_banks(self, kind: type[gateway_turn.Connected | gateway_turn.Disconnected]) -> list[str]:
+    def _list_banks(self, kind: type[gateway_batch.Connected | gateway_batch.Disconnected]) -> list[str]:
         return [event.bank for event in self.events if isinstance(event, kind)]
 
     def _check_banks_answered(self) -> None:
         """Check that a bank that inquires or reconnects gets all missing outcomes, and all pending prepares."""
-        inquiries = [event for event in self.events if isinstance(event, gateway_turn.Inquiry)]
-        answered = [inquiry for inquiry, _ in self.spoken.inquiries]
-        demand(answered == inquiries, "I10 a bank that inquires is answered", inquiries)
-        for inquiry, decides in self.spoken.inquiries:
-            self._check_doubts_ended(inquiry.transactions, decides)
-        coordinator, effects = self.gateway.coordinator, self.spoken.effects
+        inquiries = [event for event in self.events if isinstance(event, gateway_batch.Inquiry)]
+        answered = [inquiry for inquiry, _ in self.result.inquiries]
+        require(answered == inquiries, "I10 each inquiry is answered", inquiries)
+        for inquiry, decisions in self.result.inquiries:
+            self._check_in_doubt_answered(inquiry.transactions, decisions)
+        coordinator, effects = self.gateway.coordinator, self.result.effects
         for event in self.events:
-            if isinstance(event, gateway_turn.Connected):
-                self._check_doubts_ended(event.in_doubt, effects.decision_messages.get(event.bank, []))
+            if isinstance(event, gateway_batch.Connected):
+                self._check_in_doubt_answered(event.in_doubt, effects.decision_messages.get(event.bank, []))
                 prepared = {prepare[:2] for prepare in effects.prepares.get(event.bank, ())}
                 awaited = {key for key in coordinator.in_flight if coordinator.awaits(event.bank, key)}
-                demand(awaited <= prepared, f"I10 {event.bank}, which is back, is asked for every vote", awaited)
+                require(
+                    awaited <= prepared,
+                    f"I10 {event.bank} is sent every missing prepare when it reconnects",
+                    awaited,
+                )
 
-    def _check_doubts_ended(self, in_doubt: list[TransactionKey], decides: list[DecisionMessage]) -> None:
+    def _check_in_doubt_answered(self, in_doubt: list[TransactionKey], decisions: list[DecisionMessage]) -> None:
         coordinator = self.gateway.coordinator
-        in_flight = self.before.open | coordinator.in_flight.keys() | self.spoken.effects.decisions.keys()
-        for transaction in {*in_doubt}.difference(decide[:3] for decide in decides):
-            is_under_way = transaction[:2] in in_flight and transaction[2] == coordinator.epoch
-            demand(is_under_way, "I10 a bank hears at once of what is not under way any more", transaction)
+        in_flight = self.before.in_flight | coordinator.in_flight.keys() | self.result.effects.decisions.keys()
+        for transaction in {*in_doubt}.difference(message[:3] for message in decisions):
+            is_in_flight = transaction[:2] in in_flight and transaction[2] == coordinator.epoch
+            require(
+                is_in_flight, "I10 an inquiry is answered for every transaction that is not in flight", transaction
+            )
 
     # -- what may be decided and sent -------------------------------------------
 
     def _check_decision(self, key: PaymentKey, decision: Decision) -> None:
-        witness, banks, transaction = self.world.witness, decision.payment.banks, (*key, decision.epoch)
-        demand(key not in witness.decided, "I3 a payment is decided once", (witness.decided.get(key), decision))
-        demand(decision.payment in witness.wanted, "I7 what is decided on is what somebody asked for", decision)
+        observer, banks, transaction = self.world.observer, decision.payment.banks, (*key, decision.epoch)
+        require(key not in observer.decided, "I3 a payment is decided once", (observer.decided.get(key), decision))
+        require(decision.payment in observer.requested, "I7 only requested payments are decided", decision)
         is_dated = decision.decided_at_us == self.world.now_ms * 1000
-        demand(is_dated, "I9 the gateway has on record when it decided what", decision)
+        require(is_dated, "I9 each decision records its time", decision)
         if decision.is_committed:
-            have_agreed = all((bank, transaction) in witness.yes for bank in banks)
-            demand(have_agreed, "I2 all banks voted yes on what commits", decision)
+            have_agreed = all((bank, transaction) in observer.yes for bank in banks)
+            require(have_agreed, "I2 a commit has a yes vote from every bank", decision)
         elif decision.reason is Reason.BANK_UNAVAILABLE:
             waited_us = decision.decided_at_us - decision.created_at_us
-            demand(waited_us >= TIMEOUT_MS * 1000, "I10 votes are waited for until the deadline", decision)
-            is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.calm_since_ms
-            demand(not is_late, "I10 in calm each bank is asked, also again, and votes in time", decision)
+            require(waited_us >= TIMEOUT_MS * 1000, "I10 the gateway waits for votes until the deadline", decision)
+            is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
+            require(not is_late, "I10 no payment times out once the faults have stopped", decision)
         else:
-            is_refused = decision.reason in [witness.no.get((bank, transaction)) for bank in banks]
-            demand(is_refused, "I10 a bank has refused what is declined, for this reason", decision)
+            is_rejected = decision.reason in [observer.no.get((bank, transaction)) for bank in banks]
+            require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
 
-    def _check_decides(self, bank: str, decides: list[DecisionMessage]) -> None:
-        for decide in decides:
-            decision = self.world.witness.decided.get((decide.payment_id, decide.payer))
-            is_commit = decision is not None and decision.is_committed and decision.epoch == decide.epoch
-            demand(is_commit == decide.commit, f"I2 {bank} is told what was decided", (decide, decision))
-            is_party = decision is None or decision.epoch != decide.epoch or bank in decision.payment.banks
-            demand(is_party, f"I2 {bank} is told of its own payments only", (decide, decision))
-            judgment = self.gateway.coordinator.in_doubt_status(decide[:3], decision)
-            demand(judgment.commit is is_commit, "I8 an operator is told what a bank is", (decide, judgment))
-            for word in (True, False):
-                with suppress(resolution.ResolutionError):
-                    resolution.check_resolution(word, judgment, {}, decision)
-                    demand(False, "I3 no operator settles what a record settles", (decide, judgment))
+    def _check_decision_messages(self, bank: str, decisions: list[DecisionMessage]) -> None:
+        for message in decisions:
+            decision = self.world.observer.decided.get((message.payment_id, message.payer))
+            is_commit = decision is not None and decision.is_committed and decision.epoch == message.epoch
+            require(is_commit == message.commit, f"I2 {bank} is sent the recorded decision", (message, decision))
+            is_party = decision is None or decision.epoch != message.epoch or bank in decision.payment.banks
+            require(is_party, f"I2 {bank} is sent decisions on its own payments only", (message, decision))
+            status = self.gateway.coordinator.in_doubt_status(message[:3], decision)
+            require(
+                status.commit is is_commit, "I8 an operator sees the same decision as a bank", (message, status)
+            )
+            for commit in (True, False):
+                with suppress(heuristic.ResolutionError):
+                    heuristic.check_resolution(commit, status, {}, decision)
+                    require(False, "I3 an operator cannot resolve a decided transaction", (message, status))
 
     def _check_answer(self, call: Call, answer: Answer) -> None:
         asked, evidence = call.payment, (call, answer)
-        known = self.world.witness.decided.get(asked.key)
+        known = self.world.observer.decided.get(asked.key)
         if isinstance(answer, Decided):
-            demand(answer.decision == known, "I6 the recorded outcome is told", evidence)
-            demand(answer.decision.payment == asked, "I7 an outcome is told for the very same fields", evidence)
+            require(answer.decision == known, "I6 a client receives the recorded outcome", evidence)
+            require(
+                answer.decision.payment == asked, "I7 an outcome is returned only for identical fields", evidence
+            )
         elif isinstance(answer, IdempotencyConflict):
             used = known or self.gateway.coordinator.in_flight.get(asked.key)
-            is_other = used is not None and answer.field in _find_differing(used.payment, asked)
-            demand(is_other, "I7 only other fields are refused, by their name", evidence)
+            is_other = used is not None and answer.field in _differing_fields(used.payment, asked)
+            require(is_other, "I7 an idempotency conflict names a field that differs", evidence)
         else:
-            is_new = known is None and asked.key not in self.before.open
-            demand(is_new, "I6 nobody is told that nothing was begun of what was", evidence)
+            is_new = known is None and asked.key not in self.before.in_flight
+            require(is_new, "I6 a started payment is never reported as not started", evidence)
         if isinstance(answer, BankUnavailable):
-            is_away = answer.bank in self._find_away().intersection(asked.banks)
-            demand(is_away, "I10 a bank of this payment that is said to be away is", evidence)
+            is_unavailable = answer.bank in self._unavailable_banks().intersection(asked.banks)
+            require(is_unavailable, "I10 a bank that is reported as unavailable is unavailable", evidence)
         elif isinstance(answer, Overloaded):
-            demand(self._may_be_full(asked), "I10 nobody is refused where there is room", evidence)
+            require(self._may_be_full(asked), "I10 no payment is rejected below capacity", evidence)
         elif isinstance(answer, BankUnknown):
-            demand(answer.bank not in BANKS, "I10 a bank that is away is no bank that is unknown", evidence)
+            require(answer.bank not in BANKS, "I10 an unavailable bank is not reported as unknown", evidence)
             named = getattr(asked, answer.field.replace("account", "bank"))
-            demand(named == answer.bank, "I10 it is said whose bank is unknown", evidence)
+            require(named == answer.bank, "I10 the error names the account whose bank is unknown", evidence)
 
     def _may_be_full(self, asked: Payment) -> bool:
-        """Return whether the gateway, or a bank of this payment, may have had no room for it during this turn."""
-        in_flight = [opened.payment for opened in self.gateway.coordinator.in_flight.values()]
-        in_flight += [decision.payment for decision in self.spoken.effects.decisions.values()]
+        """Return whether the gateway, or a bank of this payment, may have been at capacity during this batch."""
+        in_flight = [pending.payment for pending in self.gateway.coordinator.in_flight.values()]
+        in_flight += [decision.payment for decision in self.result.effects.decisions.values()]
         fullest = max(sum(bank in payment.banks for payment in in_flight) for bank in asked.banks)
         return len(in_flight) >= self.world.capacity or fullest >= self.world.bank_capacity
 
 
-def _find_differing(known: Payment, asked: Payment) -> set[str]:
+def _differing_fields(known: Payment, asked: Payment) -> set[str]:
     """Return the names of the fields that differ, as clients know them."""
     pairs = zip(Payment._fields, known, asked, strict=True)
     differing = {name.removesuffix("_bank") for name, one, other in pairs if one != other}

@@ -1,30 +1,29 @@
-"""The invariants of the whole system, and those that are checked on the disks against the collected evidence.
+"""The invariants of the whole system, and the checks of the disks against the observer's evidence.
 
-Every check names its invariant first: ``grep '"I4 ' tests/simulation/simulator/*`` finds everything that
-checks I4.
+Every check starts with the number of its invariant: ``grep '"I4 ' tests/simulation/simulator/*`` finds all
+checks of I4.
 
-    I1   no money is made or lost, in any currency, at any consistent cut
-    I2   no payment commits at one bank and aborts at another
+    I1   money is conserved, in every currency, at every consistent snapshot
+    I2   atomicity: no payment commits at one bank and aborts at another
     I3   a decision is written once
     I4   a bank that has voted yes leaves that state only by a decision
     I5   no customer is overdrawn, and no balance exceeds the maximum
-    I6   a payment happens once, and a repeated request gets its recorded outcome
-    I7   the same id with other fields changes nothing, and is refused
-    I8   what anybody was told stays true, even if every process is killed
-    I9   double entry: accounts are the sum of the journal, which is append-only;
-         its chain is whole, and no old copy of it goes unnoticed
-    I10  once faults stop, everything finishes; nothing is open past its timeout,
-         and nothing is refused without a reason
+    I6   idempotency: a payment happens once, and a retry gets its recorded outcome
+    I7   the same id with different fields is rejected, and changes nothing
+    I8   durability: every reported outcome stays true, even if all processes are killed
+    I9   double entry: accounts are the sum of an append-only journal, whose hash chain is intact;
+         a stale copy of a database is detected
+    I10  liveness: once faults stop, everything finishes; nothing stays in flight past its timeout,
+         and nothing is declined without a reason
     I11  every hold belongs to a transaction in progress
-    I12  each payment in an outbox ends once, none vanishes, and they are sent in order
-    I13  a cut shows a single moment
-    I14  every change of state is backed by a login of the payer (also tests/integration/security)
-    I15  a node has one supervisor, and one process (tests/unit/orchestrator)
+    I12  each payment in an outbox ends once, none is lost, and they are sent in order
+    I13  a snapshot shows a single moment
+    I14  every hold is authorized by the payer (also tests/integration/security)
+    I15  a node has one supervisor and one process (tests/unit/orchestrator)
     I16  logs, status and command lines contain no secret (tests/integration/security)
 
-The functions here do not know how the records came about. Those in `SAFETY` hold at every moment, whatever is in
-progress, and those in `AFTER_CALM` once faults have stopped and everything is delivered. test_invariants.py shows
-that each of them can fail.
+The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
+delivered. test_invariants.py shows that each of them can fail.
 """
 
 from collections import Counter
@@ -36,20 +35,20 @@ from nodes.core.ledger import clearing_account, counterparty_bank
 from nodes.core.models import Decision, Outcome, PaymentKey
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY
-from tests.simulation.simulator.records import (
-    Books,
+from tests.simulation.simulator.observer import Observer
+from tests.simulation.simulator.oracle import (
+    LedgerRows,
     SavedPayment,
-    find_posted,
-    find_unsettled,
     fold,
-    leave_out_empty,
-    read_books,
+    posted_transactions,
     read_decisions,
+    read_ledger,
     read_outbox,
+    require,
+    unbalanced_pairs,
+    without_empty,
 )
 from tests.simulation.simulator.shell import OUTBOX
-from tests.simulation.simulator.violation import demand
-from tests.simulation.simulator.witness import Witness
 from tests.simulation.simulator.world import OPENING_MINOR, World
 
 
@@ -57,10 +56,10 @@ class Evidence(NamedTuple):
     """Everything that is on the disks now, and what was observed before."""
 
     decisions: dict[PaymentKey, Decision]
-    banks: dict[str, Books]
+    banks: dict[str, LedgerRows]
     outbox: dict[tuple[str, str], SavedPayment]
     balance_max: int
-    witness: Witness
+    observer: Observer
 
 
 def check_safety(world: World) -> None:
@@ -68,16 +67,16 @@ def check_safety(world: World) -> None:
     _check(world, SAFETY)
 
 
-def check_after_calm(world: World) -> None:
+def check_liveness(world: World) -> None:
     """Check all invariants at the end of a schedule."""
-    _check(world, (*SAFETY, *AFTER_CALM))
+    _check(world, (*SAFETY, *LIVENESS))
 
 
 def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
-    decisions = {made.payment.key: made for made in read_decisions(world.disks[GATEWAY])}
-    banks = {name: read_books(world.disks[name]) for name in BANKS}
+    decisions = {decision.payment.key: decision for decision in read_decisions(world.disks[GATEWAY])}
+    banks = {name: read_ledger(world.disks[name]) for name in BANKS}
     outbox = {saved[:2]: saved for saved in read_outbox(world.disks[OUTBOX])}
-    evidence = Evidence(decisions, banks, outbox, world.balance_max, world.witness)
+    evidence = Evidence(decisions, banks, outbox, world.balance_max, world.observer)
     for invariant in invariants:
         invariant(evidence)
 
@@ -85,114 +84,118 @@ def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
 # -- at every moment ------------------------------------------------------------
 
 
-def i1_money_is_neither_made_nor_lost(evidence: Evidence) -> None:
+def i1_money_is_conserved(evidence: Evidence) -> None:
     """Customers' balances, plus money that has left one bank and not reached the other, equal what was paid in."""
-    posted = {name: _find_posted(books) for name, books in evidence.banks.items()}
+    posted = {name: _posted_keys(ledger_rows) for name, ledger_rows in evidence.banks.items()}
     in_transit = Counter[str]()
-    for key, made in evidence.decisions.items():
-        if made.is_committed:
-            has_left, has_come = (
-                key in posted[bank] for bank in (made.payment.payer_bank, made.payment.payee_bank)
+    for key, decision in evidence.decisions.items():
+        if decision.is_committed:
+            has_left, was_received = (
+                key in posted[bank] for bank in (decision.payment.payer_bank, decision.payment.payee_bank)
             )
-            in_transit[made.payment.currency] += made.payment.amount_minor * (has_left - has_come)
+            in_transit[decision.payment.currency] += decision.payment.amount_minor * (has_left - was_received)
     for currency, (users, banks) in CURRENCIES.items():
         owned = sum(evidence.banks[bank].accounts[user][0] for bank in banks for user in users)
         paid_in = OPENING_MINOR * len(users) * len(banks)
         found = currency, owned, in_transit[currency], paid_in
-        demand(owned + in_transit[currency] == paid_in, "I1 no money is made or lost", found)
+        require(owned + in_transit[currency] == paid_in, "I1 money is conserved", found)
 
 
-def _find_posted(books: Books) -> set[PaymentKey]:
-    return {transaction[:2] for transaction in find_posted(books.journal)}
+def _posted_keys(ledger_rows: LedgerRows) -> set[PaymentKey]:
+    return {transaction[:2] for transaction in posted_transactions(ledger_rows.journal)}
 
 
-def i2_banks_carry_out_what_was_decided(evidence: Evidence) -> None:
+def i2_banks_apply_the_decisions(evidence: Evidence) -> None:
     """A bank posts only what was decided, in the same epoch, and aborts nothing that was committed."""
-    for name, books in evidence.banks.items():
-        for entry in books.journal:
+    for name, ledger_rows in evidence.banks.items():
+        for entry in ledger_rows.journal:
             if entry.payment_id is not None:
-                made = evidence.decisions.get(entry[:2])
-                is_commit = made is not None and made.is_committed and made.epoch == entry.epoch
+                decision = evidence.decisions.get(entry[:2])
+                is_commit = decision is not None and decision.is_committed and decision.epoch == entry.epoch
                 is_posted = entry.outcome == Outcome.COMMITTED
-                said = "posts only what was" if is_posted else "aborts nothing that was"
-                demand(is_posted == is_commit, f"I2 {name} {said} decided", (entry, made))
+                claim = "posts only what was" if is_posted else "aborts nothing that was"
+                require(is_posted == is_commit, f"I2 {name} {claim} decided", (entry, decision))
 
 
-def i3_decisions_stay(evidence: Evidence) -> None:
+def i3_decisions_are_immutable(evidence: Evidence) -> None:
     """Each decision that was ever durable is still there, unchanged."""
-    for key, made in evidence.witness.decided.items():
+    for key, decision in evidence.observer.decided.items():
         recorded = evidence.decisions.get(key)
-        demand(recorded == made, "I3 a decision is written once, before it is spoken of", (made, recorded))
-    sequences = [made.sequence for made in evidence.decisions.values()]
-    demand(sequences == list(range(1, len(sequences) + 1)), "I3 decisions count up without gaps", sequences)
+        require(recorded == decision, "I3 a decision is durable and immutable", (decision, recorded))
+    sequences = [decision.sequence for decision in evidence.decisions.values()]
+    require(sequences == list(range(1, len(sequences) + 1)), "I3 sequences have no gaps", sequences)
 
 
-def i4_promises_are_kept(evidence: Evidence) -> None:
+def i4_votes_are_durable(evidence: Evidence) -> None:
     """Each yes that left a bank is a hold there, or has ended. Each no, and each abort received, is recorded.
 
     A record of a newer epoch replaces the older one.
     """
     newest: dict[tuple[str, PaymentKey], int] = {}
-    for name, books in evidence.banks.items():
-        for record in (*books.journal, *books.holds):
+    for name, ledger_rows in evidence.banks.items():
+        for record in (*ledger_rows.journal, *ledger_rows.holds):
             key = name, record[:2]
             newest[key] = max(newest.get(key, 0), record.epoch)
-    witness = evidence.witness
-    for what, transactions in (("yes of", witness.yes), ("no of", witness.no), ("abort at", witness.aborted)):
+    observer = evidence.observer
+    for what, transactions in (("yes of", observer.yes), ("no of", observer.no), ("abort at", observer.aborted)):
         for bank, transaction in transactions:
             is_kept = newest.get((bank, transaction[:2]), 0) >= transaction[2]
-            demand(is_kept, f"I4 each {what} {bank} rests on its disk", transaction)
+            require(is_kept, f"I4 each {what} {bank} is on its disk", transaction)
 
 
 def i5_balances_stay_within_their_limits(evidence: Evidence) -> None:
-    """No customer is overdrawn, and no account can reach a balance beyond the maximum, held or owed.
+    """No customer is overdrawn, and no account can exceed the maximum balance in either direction.
 
-    SQL refuses the first as well, before this check could see it.
+    The schema rejects an overdraft too, before this check could see it.
     """
-    for name, books in evidence.banks.items():
-        for account, (posted, held, incoming) in books.accounts.items():
+    for name, ledger_rows in evidence.banks.items():
+        for account, (posted, held, incoming) in ledger_rows.accounts.items():
             if not account.startswith("@paid-in"):
                 floor = -evidence.balance_max if account.startswith("@") else 0
                 is_within = floor <= posted - held and posted + incoming <= evidence.balance_max
                 found = account, posted, held, incoming
-                demand(is_within, f"I5 balances at {name} stay within their limits", found)
+                require(is_within, f"I5 balances at {name} stay within their limits", found)
 
 
-def i8_what_was_told_is_on_disk(evidence: Evidence) -> None:
-    """What any client was told is true, even after every process has died."""
-    for asked, made in evidence.witness.told_decisions:
+def i8_reported_outcomes_are_durable(evidence: Evidence) -> None:
+    """Every outcome that a client received is on disk, so it survives the crash of every process."""
+    for asked, decision in evidence.observer.reported_decisions:
         recorded = evidence.decisions.get(asked.key)
-        demand(recorded == made, "I8 what a client was told is on the gateway's disk", (asked, made, recorded))
+        require(
+            recorded == decision, "I8 a reported outcome is on the gateway's disk", (asked, decision, recorded)
+        )
 
 
-def i9_accounts_are_what_the_journal_folds_to(evidence: Evidence) -> None:
+def i9_accounts_match_the_journal(evidence: Evidence) -> None:
     """Accounts are the sum of journal and holds."""
-    for name, books in evidence.banks.items():
-        accounts, folded = leave_out_empty(books.accounts), fold(books.journal, books.holds)
-        demand(accounts == folded, f"I9 the accounts of {name} are what its journal folds to", (accounts, folded))
+    for name, ledger_rows in evidence.banks.items():
+        accounts, folded = without_empty(ledger_rows.accounts), fold(ledger_rows.journal, ledger_rows.holds)
+        require(accounts == folded, f"I9 the accounts of {name} match its journal", (accounts, folded))
 
 
-def i9_journals_only_grow(evidence: Evidence) -> None:
+def i9_journals_are_append_only(evidence: Evidence) -> None:
     """No entry ever changes. SQL triggers forbid that as well, but do not fire when a row is replaced."""
-    for name, books in evidence.banks.items():
-        earlier = evidence.witness.journals.get(name, [])
-        demand(books.journal[: len(earlier)] == earlier, f"I9 the journal of {name} only grows", earlier)
-        evidence.witness.journals[name] = books.journal
-        times = [entry.at_us for entry in books.journal]
-        demand(times == sorted(times), f"I9 {name} has on record when it did what", times)
+    for name, ledger_rows in evidence.banks.items():
+        earlier = evidence.observer.journals.get(name, [])
+        require(
+            ledger_rows.journal[: len(earlier)] == earlier, f"I9 the journal of {name} is append-only", earlier
+        )
+        evidence.observer.journals[name] = ledger_rows.journal
+        times = [entry.at_us for entry in ledger_rows.journal]
+        require(times == sorted(times), f"I9 the journal of {name} is in time order", times)
 
 
 def i9_entries_name_both_sides(evidence: Evidence) -> None:
     """Each entry debits and credits the accounts that its payment names, or the other bank in their place."""
-    for name, books in evidence.banks.items():
-        for entry in books.journal:
+    for name, ledger_rows in evidence.banks.items():
+        for entry in ledger_rows.journal:
             if entry.payment_id is not None and entry.outcome == Outcome.COMMITTED:
                 paid = evidence.decisions[entry[:2]].payment
                 is_payer, is_payee = paid.payer_bank == name, paid.payee_bank == name
                 debit = paid.payer if is_payer else clearing_account(paid.payer_bank, paid.currency)
                 credit = paid.payee if is_payee else clearing_account(paid.payee_bank, paid.currency)
                 is_right = entry[5:9] == (debit, credit, paid.amount_minor, paid.currency)
-                demand(is_right, f"I9 {name} debits and credits whom it should", (entry, paid))
+                require(is_right, f"I9 {name} debits and credits the right accounts", (entry, paid))
 
 
 _OUTCOMES: dict[int, set[Outcome | None]] = {
@@ -205,72 +208,76 @@ _OUTCOMES: dict[int, set[Outcome | None]] = {
 """For each final state of a payment in an outbox, the possible outcomes on the gateway's record for it."""
 
 
-def i12_the_outbox_tells_the_truth(evidence: Evidence) -> None:
-    """No promised payment vanishes. A final state never changes, and matches the gateway's record."""
-    witness = evidence.witness
-    for payment in witness.promises:
+def i12_the_outbox_matches_the_gateway(evidence: Evidence) -> None:
+    """No saved payment is lost. A final state never changes, and matches the gateway's record."""
+    observer = evidence.observer
+    for payment in observer.saved_payments:
         item = payment.payer, format_payment_id(payment.payment_id)
-        demand(item in evidence.outbox, "I12 no payment vanishes from an outbox", payment)
+        require(item in evidence.outbox, "I12 no payment is lost from an outbox", payment)
         saved = evidence.outbox[item]
         state = saved.state
-        demand(witness.ended.get(item, state) == state, "I12 an end is final", (payment, saved))
+        require(observer.ended.get(item, state) == state, "I12 a final state never changes", (payment, saved))
         if not saved.is_final:
             continue
-        witness.ended[item] = state
-        made = evidence.decisions.get(payment.key)
-        outcome = made.outcome if made is not None and made.payment == payment else None
-        demand(outcome in _OUTCOMES[state], "I12 an end is what the gateway has on record", (payment, saved, made))
-        is_refused = state != OutboxState.REJECTED or payment in witness.told_refusals
-        demand(is_refused, "I12 nothing is given up that was not refused", payment)
-        is_wanted = state != OutboxState.CANCELLED or item in witness.cancelled
-        demand(is_wanted, "I12 nobody cancels what is another's", payment)
+        observer.ended[item] = state
+        decision = evidence.decisions.get(payment.key)
+        outcome = decision.outcome if decision is not None and decision.payment == payment else None
+        require(
+            outcome in _OUTCOMES[state],
+            "I12 a final state matches the gateway's record",
+            (payment, saved, decision),
+        )
+        is_rejected = state != OutboxState.REJECTED or payment in observer.reported_rejections
+        require(is_rejected, "I12 a payment is marked as rejected only if it was", payment)
+        is_wanted = state != OutboxState.CANCELLED or item in observer.cancelled
+        require(is_wanted, "I12 no user cancels another's payment", payment)
 
 
 # -- at the end -----------------------------------------------------------------
 
 
-def i10_everything_comes_to_an_end(evidence: Evidence) -> None:
+def i10_every_commit_is_posted(evidence: Evidence) -> None:
     """Every bank has posted its part of each committed payment, and banks agree on what they owe each other."""
     due_minor = {name: Counter[tuple[str, str]]() for name in evidence.banks}
-    for name, books in evidence.banks.items():
-        posted = _find_posted(books)
-        for key, made in evidence.decisions.items():
-            if made.is_committed and name in made.payment.banks:
-                demand(key in posted, f"I10 {name} has posted its part of each payment that committed", made)
-        for account, (posted_minor, *_) in books.accounts.items():
+    for name, ledger_rows in evidence.banks.items():
+        posted = _posted_keys(ledger_rows)
+        for key, decision in evidence.decisions.items():
+            if decision.is_committed and name in decision.payment.banks:
+                require(key in posted, f"I10 {name} has posted its part of each payment that committed", decision)
+        for account, (posted_minor, *_) in ledger_rows.accounts.items():
             if other := counterparty_bank(account):
                 due_minor[name][other, account.partition("/")[2]] += posted_minor
-    unsettled = find_unsettled(due_minor)
-    demand(not unsettled, "I10 two banks agree on what they owe each other", unsettled)
+    unsettled = unbalanced_pairs(due_minor)
+    require(not unsettled, "I10 two banks agree on what they owe each other", unsettled)
 
 
-def i11_nothing_is_held_for_ever(evidence: Evidence) -> None:
+def i11_no_hold_remains(evidence: Evidence) -> None:
     """No hold outlives its transaction. That tombstones stay is part of I9."""
-    for name, books in evidence.banks.items():
-        demand(not books.holds, f"I11 nothing is held at {name} in the end", books.holds)
+    for name, ledger_rows in evidence.banks.items():
+        require(not ledger_rows.holds, f"I11 {name} has no hold at the end", ledger_rows.holds)
 
 
 def i12_every_item_ends(evidence: Evidence) -> None:
-    """Each promised payment has reached a final state."""
+    """Each saved payment has reached a final state."""
     waiting = [saved for saved in evidence.outbox.values() if not saved.is_final]
-    demand(not waiting, "I12 every payment in an outbox comes to an end", waiting)
+    require(not waiting, "I12 every payment in an outbox reaches a final state", waiting)
 
 
 Invariant = Callable[[Evidence], Any]
 SAFETY: tuple[Invariant, ...] = (
-    i1_money_is_neither_made_nor_lost,
-    i2_banks_carry_out_what_was_decided,
-    i3_decisions_stay,
-    i4_promises_are_kept,
+    i1_money_is_conserved,
+    i2_banks_apply_the_decisions,
+    i3_decisions_are_immutable,
+    i4_votes_are_durable,
     i5_balances_stay_within_their_limits,
-    i8_what_was_told_is_on_disk,
-    i9_accounts_are_what_the_journal_folds_to,
-    i9_journals_only_grow,
+    i8_reported_outcomes_are_durable,
+    i9_accounts_match_the_journal,
+    i9_journals_are_append_only,
     i9_entries_name_both_sides,
-    i12_the_outbox_tells_the_truth,
+    i12_the_outbox_matches_the_gateway,
 )
-AFTER_CALM: tuple[Invariant, ...] = (
-    i10_everything_comes_to_an_end,
-    i11_nothing_is_held_for_ever,
+LIVENESS: tuple[Invariant, ...] = (
+    i10_every_commit_is_posted,
+    i11_no_hold_remains,
     i12_every_item_ends,
 )

@@ -1,90 +1,364 @@
-"""Applies deliberate bugs (`tests.simulation.simulator.bugs`) to the real code, to measure how good the simulator is.
+"""The mutants: deliberate bugs, one per line. In ``owner.function``, the text ``right`` becomes ``wrong``.
 
-A schedule that finds a violation catches the mutant. ``.venv/bin/python -m tests.simulation.simulator.mutants`` prints which
-schedule catches each, and the violation. Given the name of one mutant, it prints every event up to that point.
+A test names any mutant whose text is no longer there. Move it to where the rule is now, with an equivalent bug.
+Give a new mutant the seed 0, and run `make mutants OPTIONS="--update-seeds NAME"`.
+
+Some reproduce bugs of other systems: Seata#152 and #3220 (no tombstone), #4073 (an abort of an unknown
+transaction is not recorded), #3387 (off by one), #2848 (restores the earlier state); dtm#453 (a duplicate
+request gets a bare yes), dtm#559 (two transactions for one), dtm-php#17 (the transaction stays open), dtm-php#20
+(one id for all); Atomikos#239 (the deadline and the votes both decide), #153 (a deadline releases a prepared
+transaction); narayana-spring-boot#159 (the abort after a no is an error); MySQL#12161 (a prepared transaction
+ends with its connection); FoundationDB's record layer (an unknown commit is applied again).
 """
 
-import argparse
-import inspect
-import sys
-import textwrap
-from collections.abc import Iterator
-from contextlib import contextmanager
-from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
-from tests.simulation.simulator.bugs import MUTANTS, Mutant
-from tests.simulation.simulator.schedule import Result, run_schedule
-
-SCHEDULES_MAX = 10_000
-_COMMON = 20
-_RARE_FROM = 150
-"""Earlier schedules are soon reached anyway."""
-_RARE = (
-    165, 170, 182, 185, 213, 219, 224, 232, 234, 244, 265, 270, 335, 373, 401, 484, 504, 523, 676, 811, 993,
-    1034, 1201, 1211, 1222, 1320, 1632, 2038, 3598,
-)  # fmt: skip
-"""Schedules with rare coincidences. They catch most mutants that the first schedules miss, which saves minutes."""
+from interbank import Outbox, OutboxSender, PaymentView, outbox_sender
+from nodes.bank import batch as bank_batch
+from nodes.core import authorization, coordinator, hash_chain, heuristic, participant, settlement
+from nodes.core.coordinator import Coordinator
+from nodes.core.ledger import Ledger
+from nodes.core.participant import Participant
+from nodes.gateway import batch as gateway_batch
+from nodes.gateway.barrier import SnapshotBarrier
+from nodes.storage.sqlite import bank as bank_store
+from nodes.storage.sqlite import database
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.chain_table import ChainTable
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.history_index import HistoryIndex
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
 
-def catch(mutant: Mutant, *, is_in_order: bool = False) -> Result | None:
-    """Return the result of a schedule that finds the bug, the first one if ``is_in_order``; None if none does."""
-    with applied(mutant):
-        for seed in (*range(_COMMON), *(() if is_in_order else _RARE), *range(_COMMON, SCHEDULES_MAX)):
-            result = run_schedule(seed)
-            if result.violation:
-                return result
-    return None
+class Mutant(NamedTuple):
+    """One bug. ``function`` is a name in ``owner``, a class or a module. Schedule ``seed`` is known to catch it."""
+
+    seed: int
+    name: str
+    owner: Any
+    function: str
+    right: str
+    wrong: str
 
 
-def main() -> int:
-    """Print how each mutant, or the named one, is caught; return 1 if one is not."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation.simulator.mutants", description=__doc__)
-    parser.add_argument("name", nargs="*", help="the words of one mutant's name")
-    parser.add_argument("--in-order", action="store_true", help="try all schedules in order, which takes minutes")
-    flags = parser.parse_args()
-    name = " ".join(flags.name)
-    mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
-    print(f"{'SEED':>5}  {'MUTANT':<55}  CAUGHT BY")
-    seeds = []
-    for mutant in mutants:
-        caught = catch(mutant, is_in_order=flags.in_order)
-        _show(mutant, caught, with_events=bool(name))
-        seeds += [caught.seed] if caught else []
-    if flags.in_order:
-        print(f"_RARE = {tuple(sorted({seed for seed in seeds if seed >= _RARE_FROM}))}")
-    print(f"{len(seeds)} of {len(mutants)} caught")
-    return 0 if mutants and len(seeds) == len(mutants) else 1
-
-
-def _show(mutant: Mutant, caught: Result | None, *, with_events: bool) -> None:
-    seed, violation = (caught.seed, caught.violation) if caught else ("-", "NOTHING")
-    claim = violation.removeprefix("Violation: ").partition(": ")[0][:80]
-    print(f"{seed:>5}  {mutant.name:<55}  {claim}", flush=True)
-    if with_events and caught:
-        log: list[str] = []
-        with applied(mutant):
-            run_schedule(caught.seed, log)
-        print(*log, violation, sep="\n")
-
-
-@contextmanager
-def applied(mutant: Mutant) -> Iterator[None]:
-    """Apply a bug to the real code within this context."""
-    original = vars(mutant.owner)[mutant.function]
-    source = textwrap.dedent(inspect.getsource(original))
-    if source.count(mutant.right) != 1:
-        raise LookupError(f"the mutant {mutant.name!r} does not fit {mutant.function} any more: {mutant.right!r}")
-    module = mutant.owner if isinstance(mutant.owner, ModuleType) else inspect.getmodule(mutant.owner)
-    assert module is not None
-    made: dict[str, Any] = {}
-    exec(source.replace(mutant.right, mutant.wrong), vars(module), made)
-    setattr(mutant.owner, mutant.function, made[mutant.function])
-    try:
-        yield
-    finally:
-        setattr(mutant.owner, mutant.function, original)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+# fmt: off
+MUTANTS = [
+    # -- the coordinator
+    Mutant(0, "decides twice", Coordinator, "_decide", "self._remove(pending)", "outcome is Outcome.COMMITTED or self._remove(pending)"),
+    Mutant(0, "sends commit for a decline", Coordinator, "_decide", "outcome is _COMMITTED", "True"),
+    Mutant(0, "sends abort for a commit", Coordinator, "_decide", "outcome is _COMMITTED", "False"),
+    Mutant(0, "answers only the first waiter of a decline", Coordinator, "_decide", "pending.waiters:", "pending.waiters if outcome is Outcome.COMMITTED else pending.waiters[:1]:"),
+    Mutant(0, "skips a sequence on timeout", Coordinator, "_decide", "self.last_sequence += 1", "self.last_sequence += 1 + (reason is Reason.BANK_UNAVAILABLE)"),
+    Mutant(0, "answers only the last waiter", Coordinator, "_decide", "pending.waiters:", "pending.waiters[-1:]:"),
+    Mutant(0, "records the decision time as the request time", Coordinator, "_decide", "pending.created_at_us", "self._now_us"),
+    Mutant(0, "sends the decision to the payer's bank only", Coordinator, "_decide", "if bank != declined_by", "if bank == payment.payer_bank and bank != declined_by"),
+    Mutant(0, "sends no abort after a no vote", Coordinator, "_decide", "if bank != declined_by", "if not declined_by"),
+    Mutant(0, "sends no decision while any participant is unavailable", Coordinator, "_decide", "self.connected.get(bank):", "all(map(self.connected.get, pending.banks)):"),
+    Mutant(0, "sends every answer to the first waiter", Coordinator, "_decide", "append((reply, answer))", "append((pending.waiters[0], answer))"),
+    Mutant(0, "sends a decline to every bank", Coordinator, "_decide", "pending.banks:", "pending.banks if outcome is Outcome.COMMITTED else [*self.connected]:"),
+    Mutant(0, "marks a new decision as replayed", Coordinator, "_decide", "(decision, False)", "(decision, True)"),
+    Mutant(0, "dates a decision by the monotonic clock", Coordinator, "_decide", "self._now_us", "self._now_ms * 1000"),
+    Mutant(0, "commits on the first yes", Coordinator, "count_vote", "if not pending.votes_due:", "if True:"),
+    Mutant(0, "counts a no as a yes", Coordinator, "count_vote", "if kind is _YES:", "if kind is not VoteKind.COMMITTED:"),
+    Mutant(0, "counts votes of an older epoch", Coordinator, "count_vote", "if epoch != self.epoch:", "if False:"),
+    Mutant(0, "commits after a no vote", Coordinator, "count_vote", "self._decide(pending, Outcome.DECLINED,", "self._decide(pending, Outcome.COMMITTED,"),
+    Mutant(0, "does not free a bank's capacity after its vote", Coordinator, "count_vote", "self._awaited[bank].pop(key, None)", "self._awaited[bank].get(key)"),
+    Mutant(0, "counts a no of an older epoch", Coordinator, "count_vote", "if epoch != self.epoch:", "if epoch != self.epoch and kind is VoteKind.YES:"),
+    Mutant(0, "loses the reason of a no vote", Coordinator, "count_vote", "reason or Reason.ABORTED_BY_BANK", "Reason.ABORTED_BY_BANK"),
+    Mutant(0, "awaits only the payer's vote", Coordinator, "begin", "self._awaited[bank][key] = pending", "self._awaited[payment.payer_bank][key], pending.votes_due = pending, 1"),
+    Mutant(0, "ignores the decisions of this batch", Coordinator, "begin", "recorded or self._effects.decisions.get(key)", "recorded"),
+    Mutant(0, "does not replay declines", Coordinator, "begin", "if recorded is not None:", "if recorded is not None and recorded.is_committed:"),
+    Mutant(0, "skips the idempotency check for a decided payment", Coordinator, "begin", "_check_idempotency(recorded.payment, payment) or Decided", "Decided"),
+    Mutant(0, "skips the idempotency check for a payment in flight", Coordinator, "begin", "conflict = _check_idempotency(pending.payment, payment)", "conflict = None"),
+    Mutant(0, "rejects a retry of a decided payment", Coordinator, "begin", "if recorded is not None:", "if recorded is not None and self._check_admission(payment, key) is None:"),
+    Mutant(0, "rejects a retry of a payment in flight", Coordinator, "begin", "pending.waiters.append(reply)", "self._answer(reply, Overloaded())"),
+    Mutant(0, "replays every outcome as a success", Coordinator, "begin", "Decided(recorded, replayed=True)", "Decided(recorded._replace(outcome=Outcome.COMMITTED), replayed=True)"),
+    Mutant(0, "waits ten times too long", Coordinator, "begin", "self._now_ms + self._timeout_ms", "self._now_ms + 10 * self._timeout_ms"),
+    Mutant(0, "marks a replay as new", Coordinator, "begin", "replayed=True", "replayed=False"),
+    Mutant(0, "sets deadlines by the wall clock", Coordinator, "begin", "self._now_ms + self._timeout_ms", "self._now_us // 1000 + self._timeout_ms"),
+    Mutant(0, "reports an unavailable bank for a decided payment", Coordinator, "begin", "if recorded is not None:", "if recorded is not None and not self._check_admission(payment, key):"),
+    Mutant(0, "reports an unavailable bank for a payment in flight", Coordinator, "begin", "if pending is not None:", "if pending is not None and not self._check_admission(payment, key):"),
+    Mutant(0, "confuses two users' payments in flight", Coordinator, "begin", "self.in_flight.get(key)", "next((pending for original, pending in self.in_flight.items() if original[0] == key[0]), None)"),
+    Mutant(0, "commits at the deadline", Coordinator, "expire", "Outcome.DECLINED", "Outcome.COMMITTED"),
+    Mutant(0, "expires by the newest deadline", Coordinator, "expire", "self.in_flight.values()", "reversed(self.in_flight.values())"),
+    Mutant(0, "never expires a payment", Coordinator, "expire", "self.in_flight.values()", "()"),
+    Mutant(0, "expires one payment per batch", Coordinator, "expire", "self.in_flight.values()))", "self.in_flight.values()))[:1]"),
+    Mutant(0, "presumes commit", Coordinator, "answer_inquiry", "commit=False", "commit=True"),
+    Mutant(0, "answers with the decision of another epoch", Coordinator, "answer_inquiry", "and decision.epoch == epoch", ""),
+    Mutant(0, "aborts a payment in flight on inquiry", Coordinator, "answer_inquiry", "elif epoch < self.epoch or key not in self.in_flight:", "else:"),
+    Mutant(0, "ignores this batch's decisions on inquiry", Coordinator, "answer_inquiry", "or self._effects.decisions.get(key)", ""),
+    Mutant(0, "omits recorded decisions from its answers", Coordinator, "answer_inquiry", "answers.append(DecisionMessage(payment_id, payer, epoch, decision.is_committed))", "pass"),
+    Mutant(0, "sends a commit for another epoch", Coordinator, "answer_inquiry", "DecisionMessage(payment_id, payer, epoch, decision.is_committed)", "DecisionMessage(payment_id, payer, decision.epoch - 1, decision.is_committed)"),
+    Mutant(0, "leaves an older attempt in doubt during the next", Coordinator, "answer_inquiry", "elif epoch < self.epoch or key not in self.in_flight:", "elif key not in self.in_flight:"),
+    Mutant(0, "stops answering an inquiry at the first abort", Coordinator, "answer_inquiry", "answers.append(DecisionMessage(payment_id, payer, epoch, commit=False))", "answers.append(DecisionMessage(payment_id, payer, epoch, commit=False)); break"),
+    Mutant(0, "answers with the decision of two epochs earlier", Coordinator, "answer_inquiry", "and decision.epoch == epoch", "and (decision.epoch - epoch) % 2 == 0"),
+    Mutant(0, "presumes abort for a commit three epochs old", Coordinator, "answer_inquiry", "and decision.epoch == epoch", "and decision.epoch == epoch > self.epoch - 3"),
+    Mutant(0, "does not free a bank's capacity after a decision", Coordinator, "_remove", "if pending.votes_due:", "if False:"),
+    Mutant(0, "resends prepares to an uninvolved bank", Coordinator, "connect", "self._awaited[bank].values()", "self.in_flight.values()"),
+    Mutant(0, "resends no prepares on reconnect", Coordinator, "connect", "self._awaited[bank].values()", "()"),
+    Mutant(0, "drops queued decisions on reconnect", Coordinator, "connect", "self._effects.decision_messages[bank] += answers", "self._effects.decision_messages[bank] = answers"),
+    Mutant(0, "resends only one prepare on reconnect", Coordinator, "connect", "self._awaited[bank].values()", "list(self._awaited[bank].values())[:1]"),
+    Mutant(0, "answers only one in-doubt transaction on reconnect", Coordinator, "connect", "self.answer_inquiry(bank, in_doubt, recorded)", "self.answer_inquiry(bank, list(in_doubt)[:1], recorded)"),
+    Mutant(0, "resends no prepares if new ones are queued", Coordinator, "connect", "self._effects.prepares[bank] = [", "self._effects.prepares[bank] = self._effects.prepares.get(bank) or ["),
+    Mutant(0, "treats an unavailable bank as unknown", Coordinator, "disconnect", "self.connected[bank] = False", "self.connected.pop(bank, None)"),
+    Mutant(0, "ignores a disconnect", Coordinator, "disconnect", "self.connected[bank] = False", "pass"),
+    Mutant(0, "exceeds its capacity by one", Coordinator, "_check_admission", "len(self.in_flight) >= self._capacity", "len(self.in_flight) > self._capacity"),
+    Mutant(0, "exceeds a bank's capacity by one", Coordinator, "_check_admission", "[payee_bank]) >= self._bank_capacity", "[payee_bank]) > self._bank_capacity"),
+    Mutant(0, "starts a payment while the payee's bank is unavailable", Coordinator, "_check_admission", "self.connected.get(payee_bank)", "payee_bank in self.connected"),
+    Mutant(0, "reports overload as an unavailable bank", Coordinator, "_check_admission", "return Overloaded() if is_full", "return BankUnavailable(payment.payer_bank) if is_full"),
+    Mutant(0, "lets one full bank block all others", Coordinator, "_check_admission", "len(self._awaited[payer_bank])", "max(map(len, self._awaited.values()))"),
+    Mutant(0, "starts nothing while any bank is unavailable", Coordinator, "_check_admission", "return self._missing_bank(payment)", "return self._missing_bank(payment)\n    if not all(self.connected.values()):\n        return BankUnavailable(min(self.connected, key=self.connected.get))"),
+    Mutant(0, "names the wrong bank as unavailable", Coordinator, "_missing_bank", "return BankUnavailable(bank)", "return BankUnavailable(payment.payer_bank)"),
+    Mutant(0, "names the wrong account for an unknown bank", Coordinator, "_missing_bank", "return BankUnknown(bank, account)", 'return BankUnknown(bank, "payer_account")'),
+    Mutant(0, "compares only the amounts of a retry", coordinator, "_check_idempotency", "if original == retry:", "if original.amount_minor == retry.amount_minor:"),
+    Mutant(0, "compares only the banks of a retry", coordinator, "_check_idempotency", "if original == retry:", "if original.banks == retry.banks:"),
+    Mutant(0, "ignores a changed memo", coordinator, "_check_idempotency", "if original == retry:", "if original[:-1] == retry[:-1]:"),
+    Mutant(0, "ignores a changed payee", coordinator, "_check_idempotency", "if original == retry:", "if original == retry._replace(payee=original.payee):"),
+    Mutant(0, "ignores a changed currency", coordinator, "_check_idempotency", "if original == retry:", "if original == retry._replace(currency=original.currency):"),
+    Mutant(0, "names an equal field in a conflict", coordinator, "_check_idempotency", "getattr(original, name) != getattr(retry, name)", "getattr(original, name) == getattr(retry, name)"),
+    Mutant(0, "names an internal field in a conflict", coordinator, "_check_idempotency", "_REQUEST_FIELDS.get(name, name)", "name"),
+    Mutant(0, "sends the same id in every prepare", coordinator, "_prepare", "fields = payment_id,", "fields = bytes(16),"),
+    Mutant(0, "sends prepares without the authorization", coordinator, "_prepare", "currency, authorization", "currency, None"),
+    Mutant(0, "prepares more than was ordered", coordinator, "_prepare", "amount_minor, currency, authorization", "amount_minor + 1, currency, authorization"),
+    Mutant(0, "shows an operator the decision of another epoch", coordinator, "in_doubt_status", "and recorded.epoch == epoch", ""),
+    Mutant(0, "lets an operator commit an aborted transaction", heuristic, "check_resolution", "if status.commit is not None:", "if status.commit:"),
+    # -- the gateway's batch
+    Mutant(0, "sends before it commits", gateway_batch, "_commit", "if effects.decisions or effects.contradictions or effects.resolutions:", "if len(effects.decisions) > 1:"),
+    Mutant(0, "ignores stored decisions", gateway_batch, "process_batch", "recorded = _load(store, events)", "recorded = {}"),
+    Mutant(0, "loads no decisions for inquiries", gateway_batch, "_load", "keys += [(payment_id, payer) for payment_id, payer, _ in transactions]", "pass"),
+    Mutant(0, "loads no decisions on reconnect", gateway_batch, "_load", "case Inquiry(_, transactions) | Connected(_, transactions):", "case Inquiry(_, transactions):"),
+    Mutant(0, "loads only three in-doubt transactions", gateway_batch, "_load", "_ in transactions]", "_ in transactions[:3]]"),
+    Mutant(0, "answers no inquiry", gateway_batch, "_apply", "inquiries.append((event, coordinator.answer_inquiry(bank, transactions, recorded)))", "pass"),
+    Mutant(0, "counts only the first vote of a message", gateway_batch, "_apply", "for vote in votes:", "for vote in votes[:1]:"),
+    Mutant(0, "expires payments only in empty batches", gateway_batch, "_apply", "coordinator.expire()", "events or coordinator.expire()"),
+    # -- the participant
+    Mutant(0, "votes yes after an abort", Participant, "prepare", "if entry.epoch >= prepare.epoch:", "if entry.epoch > prepare.epoch:"),
+    Mutant(0, "prepares a recorded transaction again", Participant, "prepare", "if entry is not None:", "if False:"),
+    Mutant(0, "lets an older epoch take over a hold", Participant, "prepare", "if hold.epoch > prepare.epoch:", "if False:"),
+    Mutant(0, "keeps the old epoch's hold beside the new", Participant, "prepare", "self.ledger.release(hold)", "pass"),
+    Mutant(0, "answers a newer epoch with the older hold", Participant, "prepare", "if hold.epoch == prepare.epoch:", "if True:"),
+    Mutant(0, "answers a duplicate prepare with yes", Participant, "prepare", "VoteKind.NO if entry.reason else VoteKind.ABORTED", "VoteKind.YES"),
+    Mutant(0, "keeps declining after an older epoch's no", Participant, "prepare", "if entry.epoch >= prepare.epoch:", "if entry.epoch >= prepare.epoch or entry.reason:"),
+    Mutant(0, "does not repeat a yes vote", Participant, "prepare", "return self._vote_again(prepare, hold)", "return None"),
+    Mutant(0, "votes under the wrong epoch", Participant, "prepare", "return _vote(prepare, VoteKind.NO if", "return _vote(prepare._replace(epoch=entry.epoch), VoteKind.NO if"),
+    Mutant(0, "votes yes on a posted payment", Participant, "prepare", "_vote(prepare, VoteKind.COMMITTED)", "_vote(prepare, VoteKind.YES)"),
+    Mutant(0, "votes on an attempt that is older than an abort", Participant, "prepare", "if entry.epoch >= prepare.epoch:", "if entry.epoch == prepare.epoch:"),
+    Mutant(0, "reuses the amount of an older attempt", Participant, "prepare", "self.ledger.release(hold)", "self.ledger.release(hold); prepare = prepare._replace(amount_minor=hold.amount_minor)"),
+    Mutant(0, "restores an older hold after a no vote", Participant, "prepare", "return self._vote_first(prepare, is_authorized)", "vote = self._vote_first(prepare, is_authorized)\n    if hold is not None and vote.reason:\n        self.ledger.place_hold(hold, *[self.ledger.payment_account(name, hold.currency) for name in hold[3:5]])\n    return vote"),
+    Mutant(0, "lets an attempt two epochs old take over a hold", Participant, "prepare", "if hold.epoch > prepare.epoch:", "if hold.epoch == prepare.epoch + 1:"),
+    Mutant(0, "ignores the authorization", Participant, "_vote_first", "if not is_authorized:", "if False:"),
+    Mutant(0, "reveals the funds to an unauthorized caller", Participant, "_vote_first", "if not is_authorized:", "if not is_authorized and not _decline_reason(*[self.ledger.payment_account(name, prepare.currency) for name in self._hold_for(prepare)[3:5]], *prepare[6:8]):"),
+    Mutant(0, "counts only the largest hold of an account", Participant, "_vote_first", "_decline_reason(debit, credit,", "_decline_reason(debit and Account(debit.name, debit.currency, debit.posted, max([h.amount_minor for h in ledger.holds.values() if h.debit_account == debit_name], default=0)), credit,"),
+    Mutant(0, "leaves no tombstone", Participant, "decide", "self._record_abort(message)", "pass"),
+    Mutant(0, "confuses the holds of two users", Participant, "decide", "key = message[:2]", "key = next((k for k in self.ledger.holds if k[0] == message.payment_id), (message.payment_id, message.payer))"),
+    Mutant(0, "leaves no tombstone for a released hold", Participant, "_decide_held", "self._record_abort(message)", "pass"),
+    Mutant(0, "keeps the hold after an abort", Participant, "_decide_held", "self.ledger.release(hold)", "pass"),
+    Mutant(0, "releases the hold on commit", Participant, "_decide_held", "self.ledger.post(hold)", "self.ledger.release(hold)"),
+    Mutant(0, "lets an older abort release a newer hold", Participant, "_decide_held", "elif message.epoch >= hold.epoch:", "else:"),
+    Mutant(0, "records an abort that is older than its hold", Participant, "_decide_held", "elif message.epoch >= hold.epoch:\n        self.ledger.release(hold)", "else:\n        if message.epoch >= hold.epoch: self.ledger.release(hold)"),
+    Mutant(0, "keeps a hold that a newer epoch aborted", Participant, "_decide_held", "elif message.epoch >= hold.epoch:", "elif message.epoch == hold.epoch:"),
+    Mutant(0, "records an abort under the epoch of the hold", Participant, "_decide_held", "self._record_abort(message)", "self._record_abort(message._replace(epoch=hold.epoch))"),
+    Mutant(0, "dates an entry by its hold", Participant, "_decide_held", "self._now_us", "hold.at_us"),
+    Mutant(0, "names the wrong clearing account", Participant, "_hold_for", "clearing_account(payer_bank, currency)", "clearing_account('SBI', currency)"),
+    Mutant(0, "credits its own payee to a clearing account", Participant, "_hold_for", "payee if payee_bank == bank", "payee if payer_bank != bank"),
+    Mutant(0, "dates holds in the future", Participant, "_hold_for", "currency, self._now_us)", "currency, self._now_us * 1000)"),
+    Mutant(0, "does not date its holds", Participant, "_hold_for", "currency, self._now_us)", "currency, 0)"),
+    Mutant(0, "uses one currency for all clearing accounts", Participant, "_hold_for", "clearing_account(payee_bank, currency)", "clearing_account(payee_bank, 'INR')"),
+    Mutant(0, "reports nothing in doubt", Participant, "in_doubt", "self.ledger.holds.values()", "()"),
+    Mutant(0, "lists in-doubt transactions newest first", Participant, "in_doubt", "self.ledger.holds.values()", "reversed(self.ledger.holds.values())"),
+    Mutant(0, "records an abort again", Participant, "_decide_again", "if message.epoch > entry.epoch:", "if message.epoch >= entry.epoch:"),
+    Mutant(0, "does not record a newer abort", Participant, "_decide_again", "if message.epoch > entry.epoch:", "if False:"),
+    Mutant(0, "reports a duplicate abort as a contradiction", Participant, "_decide_again", "    if message.commit:", "    if True:"),
+    Mutant(0, "aborts a committed transaction", Participant, "_decide_again", "if entry.outcome is Outcome.COMMITTED:", "if False:"),
+    Mutant(0, "reports an abort two epochs old as a contradiction", Participant, "_decide_again", "message.epoch < entry.epoch", "message.epoch == entry.epoch - 1"),
+    Mutant(0, "forgets the entries of this batch", Participant, "_record", "self._recorded[entry[:2]] = entry", "pass"),
+    Mutant(0, "does not record a no vote", Participant, "_vote_no", "self._record(Entry(", "(Entry("),
+    Mutant(0, "does not check the funds", participant, "_decline_reason", "< floor", "< floor - 10**6"),
+    Mutant(0, "ignores holds when checking the funds", participant, "_decline_reason", "debit.available", "debit.posted"),
+    Mutant(0, "declines a payment of the whole balance", participant, "_decline_reason", "< floor", "<= floor"),
+    Mutant(0, "lets no bank owe another", participant, "_decline_reason", "-BALANCE_MAX", "0"),
+    Mutant(0, "ignores incoming in the balance limit", participant, "_decline_reason", "credit.posted + credit.incoming", "credit.posted"),
+    Mutant(0, "declines a payment that reaches the balance limit", participant, "_decline_reason", "amount_minor > BALANCE_MAX", "amount_minor >= BALANCE_MAX"),
+    Mutant(0, "assumes that every payer has an account", participant, "_decline_reason", "    if debit is None:\n        return Reason.PAYER_ACCOUNT_NOT_FOUND\n", ""),
+    Mutant(0, "debits an account in another currency", participant, "_decline_reason", "debit.currency != currency or ", ""),
+    Mutant(0, "credits an account in another currency", participant, "_decline_reason", " or credit.currency != currency", ""),
+    Mutant(0, "lets incoming money be spent", participant, "_decline_reason", "debit.available", "debit.available + debit.incoming"),
+    Mutant(0, "records a posting as an abort", participant, "_posted_entry", "_COMMITTED", "Outcome.DECLINED"),
+    Mutant(0, "records the wrong currency in the journal", participant, "_posted_entry", "currency, now_us", "'USD', now_us"),
+    # -- the ledger and settlement
+    Mutant(0, "debits and does not credit", Ledger, "_end_hold", "credit.posted += posted_minor", "pass"),
+    Mutant(0, "does not reduce incoming", Ledger, "_end_hold", "credit.incoming -= amount_minor", "pass"),
+    Mutant(0, "debits one unit too little", Ledger, "_end_hold", "debit.posted -= posted_minor", "debit.posted -= posted_minor and posted_minor - 1"),
+    Mutant(0, "resets held to zero", Ledger, "_end_hold", "debit.held -= amount_minor", "debit.held = 0"),
+    Mutant(0, "reduces incoming in memory only", Ledger, "_end_hold", "self._changed[credit_name] = credit", "pass"),
+    Mutant(0, "credits one unit too much", Ledger, "_end_hold", "credit.posted += posted_minor", "credit.posted += posted_minor and posted_minor + 1"),
+    Mutant(0, "places a hold without reserving the money", Ledger, "place_hold", "debit.held += amount_minor", "pass"),
+    Mutant(0, "releases the same holds in every batch", Ledger, "take_changes", "self._changed, self._placed, self._released, self._entries = {}, {}, [], []", "self._changed, self._placed, self._entries = {}, {}, []"),
+    Mutant(0, "evicts accounts in the middle of a batch", Ledger, "account", "account = self._accounts.get(name) or self._changed.get(name)", "self._accounts = self._accounts if len(self._accounts) <= self._CACHED_ACCOUNTS_MAX else {}; account = self._accounts.get(name)"),
+    Mutant(0, "misses a negative imbalance", settlement, "check_positions", "        if gap\n", "        if gap > 0\n"),
+    Mutant(0, "sums the paid-in money of one bank only", settlement, "sum_paid_in", "paid_in.get(currency, 0) + ", ""),
+    # -- a bank's batch
+    Mutant(0, "votes before the hold is durable", bank_batch, "_commit", "if any(changes):", "if changes.entries:"),
+    Mutant(0, "posts in memory only", bank_batch, "_commit", "if any(changes):", "if changes.holds:"),
+    Mutant(0, "takes checkpoints only with decisions", bank_batch, "_commit", "and event.head:", "and event.head and event.decisions:"),
+    Mutant(0, "loads no journal entries", bank_batch, "_load", "recorded = store.load_entries(keys)", "recorded = {}"),
+    Mutant(0, "loads entries for the first prepares only", bank_batch, "_load", "keys += [prepare[:2] for prepare in event.prepares]", "keys += [prepare[:2] for prepare in event.prepares if not keys]"),
+    Mutant(0, "loads no entries for decisions without a hold", bank_batch, "_load", "keys += not_held", "pass"),
+    Mutant(0, "applies prepares before decisions", bank_batch, "_apply", "contradictions = [found for found in map(participant.decide, event.decisions) if found is not None]", "votes = [participant.prepare(each, is_authorized=flag) for each, flag in zip(event.prepares, event.authorized)]; contradictions = [found for found in map(participant.decide, event.decisions) if found is not None]; return Response(event.stream, event.number, [vote for vote in votes if vote], contradictions, [])"),
+    Mutant(0, "loses its holds with the stream", bank_batch, "_apply", "participant.in_doubt()", "participant.ledger.holds.clear() or []"),
+    Mutant(0, "lists only one in-doubt transaction", bank_batch, "_apply", "participant.in_doubt()[:IN_DOUBT_MAX]", "participant.in_doubt()[-1:]"),
+    Mutant(0, "aborts a hold unilaterally", bank_batch, "process_batch", "responses: list[Response] = []", "responses = []; [participant.ledger.release(h) for h in list(participant.ledger.holds.values()) if now_us - h.at_us > 2_000_000]"),
+    Mutant(0, "commits a hold unilaterally", bank_batch, "process_batch", "responses: list[Response] = []", "responses = []; participant.start_batch({}, now_us); [participant.decide(DecisionMessage(*h[:3], commit=True)) for h in list(participant.ledger.holds.values()) if now_us - h.at_us > 2_000_000]"),
+    Mutant(0, "applies later messages before a barrier", bank_batch, "process_batch", "in _split_at_barriers(events):", "in reversed(list(_split_at_barriers(events))):"),
+    Mutant(0, "answers a barrier before earlier messages", bank_batch, "_split_at_barriers", "yield events[start:end]", "yield [event._replace(prepares=[], authorized=[], decisions=[])]; yield [*events[start:end - 1], event._replace(snapshot_number=0)]"),
+    Mutant(0, "ignores a barrier in the middle of a batch", bank_batch, "_split_at_barriers", "if isinstance(event, Received) and event.snapshot_number:", "if False:"),
+    Mutant(0, "omits holds from a snapshot", bank_batch, "_take_snapshot", "holds if accounts else []", "[]"),
+    Mutant(0, "reports an older chain head at a snapshot", bank_batch, "_take_snapshot", "store.chain.head,", "store.chain.head_at(store.chain.head.number - 1) or store.chain.head,"),
+    Mutant(0, "reports no holds without retained state", bank_batch, "_take_snapshot", "len(holds)", "len(holds) if accounts else 0"),
+    Mutant(0, "vouches for a commit with another epoch's hold", bank_batch, "knows_committed", "return hold.epoch == epoch", "return True"),
+    Mutant(0, "vouches for a commit with an abort", bank_batch, "knows_committed", "entry is not None and entry.outcome is Outcome.COMMITTED", "entry is not None"),
+    Mutant(0, "vouches for a commit without a record", bank_batch, "knows_committed", "entry is not None and entry.outcome is Outcome.COMMITTED", "True"),
+    # -- payer authorization
+    Mutant(0, "ignores the fingerprint", authorization, "is_authorized", "and authorization.fingerprint == fingerprint(fields)", ""),
+    Mutant(0, "accepts a token that is not yet valid", authorization, "is_authorized", "claims.not_before_us <= ", ""),
+    Mutant(0, "accepts an expired token", authorization, "is_authorized", " <= claims.expires_at_us", ""),
+    Mutant(0, "omits the payee from the fingerprint", authorization, "fingerprint", r"{payee}\n", ""),
+    Mutant(0, "omits the payer's bank from the fingerprint", authorization, "fingerprint", r"{payer_bank}\n", ""),
+    Mutant(0, "omits the payee's bank from the fingerprint", authorization, "fingerprint", r"{payee_bank}\n", ""),
+    Mutant(0, "omits the currency from the fingerprint", authorization, "fingerprint", r"\n{currency}", ""),
+    Mutant(0, "omits the payment id from the fingerprint", authorization, "fingerprint", "crc32(text.encode(), crc32(payment_id))", "crc32(text.encode())"),
+    # -- snapshots
+    Mutant(0, "answers an inquiry during a snapshot", SnapshotBarrier, "answer_inquiry", "if self._on_done is None:", "if True:"),
+    Mutant(0, "answers an inquiry while one barrier is pending", SnapshotBarrier, "answer_inquiry", "if self._on_done is None:", "if self._on_done is None or len(self.pending_banks) == 1:"),
+    Mutant(0, "defers only two inquiries", SnapshotBarrier, "answer_inquiry", "if self._on_done is None:", "if self._on_done is None or len(self._deferred) >= 2:"),
+    Mutant(0, "accepts the response to an older barrier", SnapshotBarrier, "acknowledge", "snapshot.number != self.number or ", ""),
+    Mutant(0, "finishes a snapshot without all banks", SnapshotBarrier, "acknowledge", "if all(", "if any("),
+    Mutant(0, "accepts the response to the barrier before last", SnapshotBarrier, "acknowledge", "snapshot.number != self.number", "(snapshot.number - self.number) % 2"),
+    Mutant(0, "sends the barrier again with each batch", SnapshotBarrier, "send_barrier", "if self._on_done is None or self._responses:", "if self._on_done is None:"),
+    Mutant(0, "reports the chain head of an earlier snapshot", SnapshotBarrier, "send_barrier", "self.head = self._chain.head", "pass"),
+    Mutant(0, "fails every snapshot", SnapshotBarrier, "send_barrier", "if missing or not self._connections:", "if True:"),
+    Mutant(0, "lets a snapshot wait for a disconnected bank", SnapshotBarrier, "bank_disconnected", "if bank in self.pending_banks:", "if False:"),
+    Mutant(0, "drops deferred inquiries when a snapshot fails", SnapshotBarrier, "_finish", "for send_answer in deferred:", "for send_answer in deferred if not error else ():"),
+    Mutant(0, "never asks the banks to retain their state", SnapshotBarrier, "start", "= retain_state, pause_checkpoints", "= False, pause_checkpoints"),
+    Mutant(0, "overwrites a preserved account", AccountsSnapshot, "preserve", "[name for name in names if name not in self._preserved]", "list(names)"),
+    Mutant(0, "expires a snapshot at once", AccountsSnapshot, "__init__", "clock() + _IDLE_TIMEOUT_S", "clock()"),
+    # -- the gateway's store
+    Mutant(0, "does not increment its epoch", GatewayStore, "begin_epoch", "number + 1", "max(number, 1)"),
+    Mutant(0, "increments its epoch in memory only", GatewayStore, "begin_epoch", "UPDATE epoch SET number = number + 1 RETURNING number", "SELECT number + 1 FROM epoch"),
+    Mutant(0, "derives its epoch from its decisions", GatewayStore, "begin_epoch", "number = number + 1", "number = 1 + coalesce((SELECT max(epoch) FROM decision), 0)"),
+    Mutant(0, "treats the newest stored id as new", GatewayStore, "load_decisions", "key[0] <= self._newest_id", "key[0] < self._newest_id"),
+    Mutant(0, "mixes up two users' ids", GatewayStore, "load_decisions", "if key in wanted:", "for key in [k for k in wanted if k[0] == row[2]]:"),
+    Mutant(0, "restarts the sequence at startup", GatewayStore, "last_sequence", "coalesce(max(sequence), 0)", "0 * coalesce(max(sequence), 0)"),
+    Mutant(0, "commits a decision and the counters separately", GatewayStore, "commit", "self.chain.append(rows, now_us)", "self.chain.append(rows, now_us); self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')"),
+    Mutant(0, "leaves a decision out of the chain", GatewayStore, "commit", "self.chain.append(rows, now_us)", "pass"),
+    Mutant(0, "leaves its transaction open", GatewayStore, "commit", 'self._execute("COMMIT")', "pass"),
+    Mutant(0, "tracks the newest id of the last batch only", GatewayStore, "commit", "max(self._newest_id, *map(", "max(b'', *map("),
+    Mutant(0, "swaps the counters", GatewayStore, "commit", "(committed, len(decisions) - committed),", "(len(decisions) - committed, committed),"),
+    Mutant(0, "treats the id decided last as the newest", GatewayStore, "__init__", "max(payment_id) FROM decision", "payment_id FROM decision ORDER BY sequence DESC LIMIT 1"),
+    Mutant(0, "challenges only payees' banks with the newest commit", GatewayStore, "newest_committed", "_NEWEST_COMMITTED", '_NEWEST_COMMITTED.replace("payer_bank, ", "")'),
+    Mutant(0, "confirms every commit that a bank claims", GatewayStore, "has_committed", "return any(each.commit and each.transaction == transaction for _, each in self.resolutions())", "return True"),
+    Mutant(0, "forgets a bank that only received payments", GatewayStore, "forget_banks", "? IN (payer_bank, payee_bank)", "? = payer_bank"),
+    Mutant(0, "keeps a bank's old address", GatewayStore, "save_bank", "UPDATE SET address = excluded.address", "NOTHING"),
+    Mutant(0, "loses the buffered history at startup", HistoryIndex, "__init__", "self._add_to_buffer(connection.execute(query, (indexed,)))", "pass"),
+    Mutant(0, "shows declined payments to the payee", HistoryIndex, "_add_to_buffer", "outcome == committed and ", ""),
+    Mutant(0, "marks a partial history merge as complete", HistoryIndex, "_merge", "if not self._merging:", "if True:"),
+    Mutant(0, "cannot resume a partial history merge", HistoryIndex, "_merge", "INSERT OR IGNORE", "INSERT"),
+    Mutant(0, "marks rows buffered during a merge as stored", HistoryIndex, "_merge", "(self._merging_until,)", "(self._last_sequence,)"),
+    Mutant(0, "repeats a history row on the next page", HistoryIndex, "sequences", "sequence < ? ORDER", "sequence <= ? ORDER"),
+    Mutant(0, "returns the oldest history rows on each page", HistoryIndex, "sequences", "sequences[max(0, end - limit) : end]", "sequences[:end][:limit]"),
+    Mutant(0, "drops the rest of a long history in a merge", HistoryIndex, "_take_slice", "if sequences:", "if False:"),
+    Mutant(0, "loses every fifth row of a batch", database, "_split", "start += size", "start += size + (size == 4)"),
+    # -- a bank's store
+    Mutant(0, "treats the newest id in the journal as new", BankStore, "load_entries", "key[0] <= self._newest_id", "key[0] < self._newest_id"),
+    Mutant(0, "loads the oldest entry", BankStore, "load_entries", "found[key].epoch < row[3]", "found[key].epoch > row[3]"),
+    Mutant(0, "leaves released holds on disk", BankStore, "commit", "if changes.released:", "if False:"),
+    Mutant(0, "commits entries and accounts separately", BankStore, "commit", "    if changes.accounts:", "    self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')\n    if changes.accounts:"),
+    Mutant(0, "commits a released and a new hold separately", BankStore, "commit", "    if changes.holds:\n        self._add", "    self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')\n    if changes.holds:\n        self._add"),
+    Mutant(0, "tracks the newest journal id of the last batch only", BankStore, "commit", "max(self._newest_id, *", "max(b'', *"),
+    Mutant(0, "forgets its holds at startup", BankStore, "holds", "ORDER BY at_us", "WHERE false"),
+    Mutant(0, "loads its holds newest first", BankStore, "holds", "ORDER BY at_us", "ORDER BY number DESC"),
+    Mutant(0, "does not preserve accounts for a snapshot", BankStore, "_write_accounts", "self._preserve_for_snapshots([row[0] for row in rows])", "pass"),
+    Mutant(0, "adds a balance to itself", BankStore, "_write_accounts", "posted = excluded.posted", "posted = posted + excluded.posted"),
+    Mutant(0, "leaves an entry out of the chain", BankStore, "_add_entries", "self.chain.append(entries, now_us)", "pass"),
+    Mutant(0, "numbers holds by their count at startup", BankStore, "__init__", "max(self._hold_numbers.values(), default=0)", "len(self._hold_numbers)"),
+    Mutant(0, "treats the newest committed id as the newest", BankStore, "__init__", "max(payment_id) FROM journal", "max(payment_id) FROM journal WHERE outcome = 2"),
+    Mutant(0, "numbers new holds by their count", BankStore, "_add_holds", "self._last_hold_number += len(holds)", "self._last_hold_number = len(self._hold_numbers)"),
+    Mutant(0, "keeps the number of a released hold", BankStore, "_remove_holds", "known.pop(key, None)", "known.get(key)"),
+    Mutant(0, "opens its accounts again at startup", BankStore, "open_accounts", "self.missing_accounts(opening_minor)", "opening_minor"),
+    Mutant(0, "fails to start with a long journal", BankStore, "check_tampering", "if is_small else None", "if is_small else {}"),
+    Mutant(0, "reports its oldest posting as the newest", BankStore, "newest_posted", "_NEWEST_POSTED", '_NEWEST_POSTED.replace("DESC", "ASC")'),
+    Mutant(0, "sums positions across currencies", BankStore, "clearing", "positions.get(currency) or", "positions.get('INR') or"),
+    Mutant(0, "reports paid-in money with the wrong sign", BankStore, "clearing", "paid_in - posted", "paid_in + posted"),
+    Mutant(0, "preserves accounts for the newest snapshot only", BankStore, "_preserve_for_snapshots", "for snapshot in self._snapshots:", "for snapshot in self._snapshots[-1:]:"),
+    Mutant(0, "opens an emptied account again", BankStore, "missing_accounts", "WHERE name = key", "WHERE name = key AND posted > 0"),
+    Mutant(0, "does not delete the last hold of a range", bank_store, "_consecutive_runs", "yield numbers[first], number", "yield numbers[first], max(numbers[first], number - 1)"),
+    Mutant(0, "deletes a hold between two released ones", bank_store, "_consecutive_runs", "numbers[end] != number + 1", "numbers[end] > number + 2"),
+    Mutant(0, "starts the next range of holds too early", bank_store, "_consecutive_runs", "first = end", "first += 1"),
+    # -- the hash chain
+    Mutant(0, "omits the previous hash from a chain entry", hash_chain, "_hash_link", "sha256(head.hash)", "sha256()"),
+    Mutant(0, "omits checkpoints from a chain entry", hash_chain, "_hash_link", 'digest.update(f"{node}', 'str(f"{node}'),
+    Mutant(0, "omits numbers from a chain entry", hash_chain, "_encode", 'return pack(f"<{len(column)}q", *column)', 'return b""'),
+    Mutant(0, "omits ids from a chain entry", hash_chain, "_encode", 'return b"".join(column)', 'return b""'),
+    Mutant(0, "stores the wrong checkpoint number", ChainTable, "add_checkpoint", "PeerCheckpoint(node, head.number, head.hash)", "PeerCheckpoint(node, head.number + 1, head.hash)"),
+    Mutant(0, "buffers the oldest checkpoint", ChainTable, "add_checkpoint", "self._unstored[node] = PeerCheckpoint(node, head.number, head.hash)", "self._unstored.setdefault(node, PeerCheckpoint(node, head.number, head.hash))"),
+    Mutant(0, "stores only one checkpoint per peer", ChainTable, "_is_due", "stored_at_us is None or not 0 <= now_us - stored_at_us < _CHECKPOINT_INTERVAL_US", "stored_at_us is None"),
+    Mutant(0, "drops checkpoints that are not yet due", ChainTable, "_take_due_checkpoints", "return [self._unstored.pop(node) for node in due]", "heads, self._unstored = self._unstored, {}; return [heads[node] for node in due]"),
+    Mutant(0, "returns the oldest stored checkpoint", ChainTable, "last_checkpoint", 'f"{_NEWEST_CHECKPOINTS} LIMIT 1"', 'f"{_NEWEST_CHECKPOINTS} LIMIT 1".replace("DESC", "ASC")'),
+    Mutant(0, "loses recent checkpoints at shutdown", ChainTable, "flush_checkpoints", "self._stored_at_us.clear()", "pass"),
+    # -- the client's outbox
+    Mutant(0, "does not record the time of a send", Outbox, "mark_sent", "self._uptime()", "None"),
+    Mutant(0, "expires a payment that was sent", Outbox, "is_expired", "item.state is OutboxState.NEVER_SENT and", ""),
+    Mutant(0, "expires payments after an hour", Outbox, "is_expired", "> EXPIRES_AFTER_S", "> EXPIRES_AFTER_S / 24"),
+    Mutant(0, "cancels a payment that was sent", Outbox, "cancel", "AND state = ?", "AND state <= 1 + ?"),
+    Mutant(0, "cancels nothing", Outbox, "cancel", "AND state = ?", "AND state < ?"),
+    Mutant(0, "cancels other users' payments with the same id", Outbox, "cancel", "WHERE user = ? AND payment_id", "WHERE ? <> '' AND payment_id"),
+    Mutant(0, "confirms the cancellation of a finished payment", Outbox, "cancel", "if not is_done:", "if not is_done and not item.state.is_final:"),
+    Mutant(0, "denies a successful cancellation", Outbox, "cancel", "if not is_done:", "if True:"),
+    Mutant(0, "lets a rejected attempt extend an unanswered one", Outbox, "unmark_sent", "min(earlier.sent_at, self._uptime())", "self._uptime()"),
+    Mutant(0, "forgets an unanswered attempt after a rejected one", Outbox, "unmark_sent", "earlier.state", "OutboxState.NEVER_SENT"),
+    Mutant(0, "forgets the send time after a rejected attempt", Outbox, "unmark_sent", 'earlier.state, "", sent_at', 'earlier.state, "", None'),
+    Mutant(0, "sends in the order of ids", Outbox, "waiting", "ORDER BY number", "ORDER BY payment_id"),
+    Mutant(0, "sends other users' payments", Outbox, "waiting", "WHERE user = ? AND", "WHERE ? <> '' AND"),
+    Mutant(0, "changes a final state", Outbox, "_set", "AND state <= 2", ""),
+    Mutant(0, "sends a payment that expired during an attempt", Outbox, "_set", "if state is OutboxState.UNKNOWN and", "if False and"),
+    Mutant(0, "expires a sent payment during an attempt", Outbox, "_set", "replace(item, state=earlier.state)", "item"),
+    Mutant(0, "updates other users' payments with the same id", Outbox, "_set", '" WHERE user = ? AND payment_id = ? AND state <= 2"', "\" WHERE ? <> '' AND payment_id = ? AND state <= 2\""),
+    Mutant(0, "keeps the time of the first send", Outbox, "_set", "sent_at = ?", "sent_at = iif(?3 IS NULL, NULL, coalesce(sent_at, ?3))"),
+    Mutant(0, "saves a different payment under a used id", Outbox, "save", "if known.request != request:", "if False:"),
+    Mutant(0, "reports a finished payment as waiting", Outbox, "save", "return known", "return item"),
+    Mutant(0, "treats another user's id as used", Outbox, "save", "_ONE, (user, request.payment_id)", "'WHERE payment_id = ?', (request.payment_id,)"),
+    Mutant(0, "does not record when a payment was saved", Outbox, "save", '"", self._clock())', '"", 0.0)'),
+    Mutant(0, "assumes after 30 s that a call is lost", Outbox, "may_be_in_flight", "< IN_FLIGHT_MAX_S", "< IN_FLIGHT_MAX_S / 10"),
+    Mutant(0, "does not store the reason of a final state", Outbox, "settle", "self._set(item, state, reason, None)", 'self._set(item, state, "", None)'),
+    # -- the client's sender
+    Mutant(0, "sends before marking as sent", OutboxSender, "_attempt", "self._outbox.mark_sent(item)", "PriorState(item.state, None)"),
+    Mutant(0, "sends a cancelled payment", OutboxSender, "_attempt", "if earlier.state.is_final:", "if False:"),
+    Mutant(0, "skips the lookup after a rejection", OutboxSender, "_attempt", "if state is OutboxState.REJECTED and earlier.state is OutboxState.UNKNOWN:", "if False:"),
+    Mutant(0, "retries under another id", OutboxSender, "_attempt", "self._client.pay(item.request,", "self._client.pay(item.request if earlier.state is OutboxState.NEVER_SENT else type(item.request)(item.request.payment_id[:-1] + 'f', *[getattr(item.request, name) for name in item.request.__slots__[1:]]),"),
+    Mutant(0, "counts a payment that was not started as sent", OutboxSender, "_attempt", "isinstance(answer, _NOT_STARTED)", "False"),
+    Mutant(0, "counts an unauthenticated call as sent", OutboxSender, "_attempt", "isinstance(answer, _NOT_STARTED)", "isinstance(answer, NotStarted | TlsError)"),
+    Mutant(0, "counts a broken call as not sent", OutboxSender, "_attempt", "isinstance(answer, _NOT_STARTED)", "isinstance(answer, (*_NOT_STARTED, Unavailable))"),
+    Mutant(0, "reports an unknown payment as never sent", OutboxSender, "_attempt", "current = earlier.state", "current = OutboxState.NEVER_SENT"),
+    Mutant(0, "assumes that no earlier attempt is in flight", OutboxSender, "_check_prior_attempt", "self._outbox.may_be_in_flight(earlier)", "False"),
+    Mutant(0, "accepts another payment as its own", OutboxSender, "_check_prior_attempt", "if not view.fulfills(item.request):", "if False:"),
+    Mutant(0, "treats a denied lookup as a rejection", OutboxSender, "_check_prior_attempt", "if not isinstance(error, PermissionDenied)", "if True"),
+    Mutant(0, "treats a failed lookup as a rejection", OutboxSender, "_check_prior_attempt", "return classify(error) if not isinstance(error, PermissionDenied) else Disposition(None, str(error))", "return Disposition(OutboxState.REJECTED, str(error))"),
+    Mutant(0, "treats a pending payment as declined", OutboxSender, "_check_prior_attempt", "view.payment_id, view.outcome,", "view.payment_id, view.outcome if view.outcome != 'pending' else 'declined',"),
+    Mutant(0, "treats another pending payment as a rejection", OutboxSender, "_check_prior_attempt", 'None if view.outcome == "pending" else OutboxState.REJECTED', "OutboxState.REJECTED"),
+    Mutant(0, "reports a decline as a rejection", OutboxSender, "_check_prior_attempt", "if not view.fulfills(item.request):", 'if view.outcome == "declined" or not view.fulfills(item.request):'),
+    Mutant(0, "measures time in flight from the save", OutboxSender, "_check_prior_attempt", "may_be_in_flight(earlier)", "may_be_in_flight(earlier._replace(sent_at=item.saved_at))"),
+    Mutant(0, "checks too late whether a call is in flight", OutboxSender, "_check_prior_attempt", "if may_arrive:", "if self._outbox.may_be_in_flight(earlier):"),
+    Mutant(0, "assumes that an overdue call is lost", OutboxSender, "_check_prior_attempt", "may_be_in_flight(earlier)", "may_be_in_flight(earlier) and not self._outbox.is_overdue(item)"),
+    Mutant(0, "continues past an unknown outcome", OutboxSender, "deliver_all", "break", "continue"),
+    Mutant(0, "continues past an unknown outcome after a final one", OutboxSender, "deliver_all", "if settled is None:", "if settled is None and ended:\n                continue\n            if settled is None:"),
+    Mutant(0, "reports a cancelled payment as expired", OutboxSender, "_settle", "if earlier is not None and earlier.state.is_final:", "if False:"),
+    Mutant(0, "treats an unknown outcome as declined", outbox_sender, "classify", "Disposition(None, str(answer))", "Disposition(OutboxState.DECLINED, str(answer))"),
+    Mutant(0, "treats an unknown outcome as rejected", outbox_sender, "classify", "Disposition(None, str(answer))", "Disposition(OutboxState.REJECTED, str(answer))"),
+    Mutant(0, "treats every outcome as committed", outbox_sender, "classify", 'PaymentResult(outcome="committed")', "PaymentResult(outcome=\"committed\" | \"declined\")"),
+    Mutant(0, "gives up on an unavailable bank", outbox_sender, "classify", "Rejected():", "Rejected() | Unavailable():"),
+    Mutant(0, "gives up when a call breaks", outbox_sender, "classify", "        case PaymentResult() | Unavailable()", "        case Unavailable() if not isinstance(answer, NotStarted):\n            return Disposition(OutboxState.REJECTED, str(answer))\n        case PaymentResult() | Unavailable()"),
+    Mutant(0, "gives up on a TLS error", outbox_sender, "classify", "Rejected():", "Rejected() | TlsError():"),
+    Mutant(0, "omits the reason of a decline", outbox_sender, "classify", "Disposition(OutboxState.DECLINED, reason)", 'Disposition(OutboxState.DECLINED, "")'),
+    Mutant(0, "accepts a payment with another memo as its own", PaymentView, "fulfills", "fields(request)", "fields(request)[:-1]"),
+]
+# fmt: on

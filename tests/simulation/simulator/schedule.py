@@ -1,17 +1,29 @@
-"""One schedule: a safety phase full of faults, then a liveness phase in which everything must finish."""
+"""One schedule: a safety phase full of faults, then a liveness phase in which everything must finish.
+
+Each schedule picks a profile, and its own rate for each event (swarm testing). That also finds bugs that show
+only when an event hardly ever happens, or happens all the time.
+
+Most events are single faults. A *scenario* chains several, where chance alone would need thousands of
+schedules. Each of its steps can fail like any other event, and it checks nothing itself.
+
+Source: Groce et al., Swarm Testing (ISSTA 2012).
+"""
 
 import time
 from collections import Counter
 from typing import NamedTuple
 
-from tests.simulation.simulator.bad_day import BadDay
-from tests.simulation.simulator.calm import Calm
-from tests.simulation.simulator.invariants import check_after_calm, check_safety
-from tests.simulation.simulator.stores import check_stores
+from tests.simulation.simulator.events import BaseEvents, Event
+from tests.simulation.simulator.invariants import check_liveness, check_safety
+from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
+from tests.simulation.simulator.node_faults import NodeFaults
+from tests.simulation.simulator.oracle import Violation, require
+from tests.simulation.simulator.shell_faults import ShellFaults
+from tests.simulation.simulator.store_checks import check_stores
 from tests.simulation.simulator.world import World, make_readable
 
 _COPIED_EVERY = 8
-"""One schedule in this many checks and copies the disks in the middle of the bad day."""
+"""One schedule in this many checks and copies the disks in the middle of the safety phase."""
 
 
 class Result(NamedTuple):
@@ -23,9 +35,9 @@ class Result(NamedTuple):
     violation: str
     reached: Counter[str]
     noticed: int
-    """How many old copies of disks were noticed, of those that any node could know about."""
-    cuts: int
-    """How many cuts were taken and checked."""
+    """How many stale copies of disks were detected, of those that any node could know about."""
+    snapshots: int
+    """How many snapshots were taken and checked."""
     cpu_s: float
 
 
@@ -35,15 +47,15 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     If ``is_observed``, the result has the hash of all events and the number of times that each row of the state
     tables was reached, which takes a sixth of the time.
     """
-    began_s = time.process_time()
+    started_s = time.process_time()
     world = World(seed, log, is_observed=is_observed)
     violation, noticed = "", 0
     world.is_copied = seed % _COPIED_EVERY == 0
     try:
-        BadDay(world).pass_by()
+        SafetyPhase(world).run()
         check_safety(world)
-        Calm(world).come_to_an_end()
-        check_after_calm(world)
+        LivenessPhase(world).run()
+        check_liveness(world)
         noticed = check_stores(world)
     except Exception as error:  # any exception from the real code is a finding
         violation = make_readable(f"{type(error).__name__}: {error}")
@@ -55,6 +67,190 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         violation,
         world.coverage,
         noticed,
-        world.witness.cuts.taken,
-        time.process_time() - began_s,
+        world.observer.snapshots.taken,
+        time.process_time() - started_s,
     )
+
+
+class Profile(NamedTuple):
+    """The shape of a safety phase: its steps, the weights of node and shell faults, and the number of shells."""
+
+    steps: int
+    nodes: float
+    shells: float
+    users: int
+
+
+_PROFILES = (
+    *[Profile(steps=40, nodes=1, shells=0, users=0)] * 14,
+    *[Profile(steps=50, nodes=0.1, shells=6, users=1)] * 6,
+    Profile(steps=100, nodes=1, shells=1.5, users=3),
+    Profile(steps=200, nodes=1, shells=0.7, users=3),
+)
+"""Most schedules are short and focused, because a rare bug needs several faults to hit the same payment."""
+
+
+class SafetyPhase:
+    """The phase in which anything may fail and no invariant may break. Without a ``profile``, it picks one."""
+
+    def __init__(self, world: World, profile: Profile | None = None) -> None:
+        self._world = world
+        rng = world.rng
+        profile = self._profile = profile or rng.choice(_PROFILES)
+        world.network.loss_rate = rng.choice([0, 0.02, 0.2])
+        world.network.duplication_rate = rng.choice([0, 0.05, 0.2, 0.5])
+        world.network.reordering = rng.choice([1, 1, 3])
+        world.crash_rate = rng.choice([0, 0.01, 0.05])
+        world.phase = self
+        base = BaseEvents(world)
+        nodes, shells = (
+            NodeFaults(world, base),
+            ShellFaults(world, base, USERS[: profile.users], self._schedule_next),
+        )
+        tables = (
+            (1, base.weighted_events()),
+            (profile.nodes, nodes.weighted_events()),
+            (profile.nodes * world.network.is_fifo, nodes.snapshot_events()),
+            (profile.shells, shells.weighted_events()),
+        )
+        weighted = [
+            (event, share * weight * rng.choice(factors))
+            for share, weighted_events in tables
+            if share
+            for weight, factors, event in weighted_events
+        ]
+        self._first = shells.save_some if profile.users else world.callers.request
+        self._upcoming = rng.choices(*zip(*weighted, strict=True), k=profile.steps)
+
+    def run(self) -> None:
+        """Run all events. The phase starts with a payment, usually with all banks connected."""
+        world = self._world
+        assert world.gateway is not None
+        is_connected = world.rng.random() < 0.8
+        for bank in BANKS:
+            if is_connected:
+                world.gateway.connect(bank, in_doubt=[])
+            else:
+                world.open_stream(bank)
+        self._first()
+        while self._upcoming:
+            self.step()
+        world.crash_rate = 0.0
+
+    def _schedule_next(self, *events: Event) -> None:
+        """Replace the next events by these."""
+        self._upcoming[-len(events) :] = reversed(events)
+
+    # -- the interface for those that wait (`Phase`) -----------------------------
+
+    def step(self) -> None:
+        """Let the next event happen."""
+        if not self._upcoming:
+            return
+        # Remove it first: the event may be a call, within which the schedule goes on.
+        event = self._upcoming.pop()
+        if self._world.is_copied and len(self._upcoming) == self._profile.steps // 2:
+            # More checks would find little else: an error on a disk usually stays until the end.
+            check_safety(self._world)
+            self._world.copy_disks()
+        event()
+
+    def is_over(self) -> bool:
+        """Return whether nothing more will happen."""
+        return not self._upcoming
+
+
+_STEPS = 3000
+_PAUSE_MS = 10_000
+"""A rejected shell retries after each pause, for the five minutes in which an earlier call may still arrive."""
+
+
+class LivenessPhase:
+    """Stops all faults, starts the nodes that are down, and goes on until nothing is left to do."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._steps_left = _STEPS
+        world.phase = self
+        world.faults_end_ms = world.now_ms
+        world.trace("faults stop")
+        world.network.heal()
+        world.paused.clear()
+        world.suspended.clear()
+
+    def run(self) -> None:
+        """Run until every client has an answer and nothing is in doubt. Raises `Violation` after too long."""
+        world = self._world
+        self._reconnect()
+        while True:
+            for shell in world.shells.values():
+                shell.deliver()
+            is_waiting = world.callers.retry_unanswered()
+            while world.network.in_transit:
+                self.step()
+            if not is_waiting and not any(bank and bank.ledger.holds for bank in world.banks.values()):
+                self._take_last_snapshot()
+                return
+            self.step()
+
+    def _reconnect(self) -> None:
+        """Start the nodes that are down, and open the streams that are gone or may have lost a prepare or vote.
+
+        If the disks were copied, open all streams, which repeats the divergence check.
+        """
+        world, gateway = self._world, self._world.gateway
+        opens_all = gateway is not None and (world.is_copied or bool(gateway.coordinator.in_flight))
+        for bank in BANKS:
+            if world.process(bank) is None:
+                world.start(bank)
+            elif gateway is not None and (opens_all or not gateway.channels[bank].is_connected):
+                world.open_stream(bank)
+        if gateway is None:
+            world.start(GATEWAY)
+
+    def _take_last_snapshot(self) -> None:
+        gateway = self._world.gateway
+        if gateway is None or not self._world.network.is_fifo:
+            return
+        snapshots = self._world.observer.snapshots
+        taken = snapshots.taken
+        gateway.start_snapshot(retain_state=True)
+        self._world.process_batch(GATEWAY)
+        while self._world.network.in_transit:
+            self.step()
+        require(
+            snapshots.taken > taken, "I10 a snapshot succeeds when nothing fails", gateway.barrier.pending_banks
+        )
+
+    def step(self) -> None:
+        """Deliver everything in transit. If there is nothing, let time pass and banks inquire."""
+        world = self._world
+        self._steps_left -= 1
+        if not self._steps_left:
+            raise Violation(f"I10 everything finishes: not within {_STEPS} steps, {self._waiting()}")
+        messages = world.network.take_all()
+        if messages:
+            for message in messages:
+                world.deliver(message)
+            for node in NODES:
+                if (process := world.process(node)) is not None and process.inbox:
+                    world.process_batch(node)
+            return
+        for bank in world.banks.values():
+            if bank is not None:
+                bank.ask()
+        world.now_ms += _PAUSE_MS
+        world.process_batch(GATEWAY)
+
+    def _waiting(self) -> dict[str, list]:
+        """Return what each party is still waiting for."""
+        world = self._world
+        return {
+            "callers": world.callers.list_waiting(),
+            "shells": [user for user, shell in world.shells.items() if shell.is_delivering],
+            "banks": [(name, *key) for name, bank in world.banks.items() if bank for key in bank.ledger.holds],
+        }
+
+    def is_over(self) -> bool:
+        """Return False: in this phase every client waits until it has an answer."""
+        return False

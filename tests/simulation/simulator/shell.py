@@ -1,4 +1,4 @@
-"""A user's shell as a simulated process: the real outbox and the real delivery, on an in-memory disk.
+"""A user's shell as a simulated process: the real outbox and the real sender, on an in-memory disk.
 
 `OutboxSender` blocks on its client. Here the schedule continues during that call. The call returns when its
 answer has arrived, when it has timed out, or when the shell is killed.
@@ -43,7 +43,7 @@ from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import GATEWAY, Message
-from tests.simulation.simulator.witness import read_request
+from tests.simulation.simulator.observer import payment_from_request
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -51,14 +51,14 @@ if TYPE_CHECKING:
 OUTBOX = "outbox"
 """The name of the disk that all shells share, as on one machine."""
 OUTBOX_IMAGE = make_image(client_outbox._SCHEMA)
-_A_FILE_THAT_IS_THERE = Path(__file__)
+_EXISTING_FILE = Path(__file__)
 
 
 class DiskOutbox(Outbox):
     """The real outbox, on a simulated disk."""
 
     def __init__(self, disk: Disk, world: "World") -> None:
-        super().__init__(_A_FILE_THAT_IS_THERE, *[lambda: world.now_ms / 1000] * 2)
+        super().__init__(_EXISTING_FILE, *[lambda: world.now_ms / 1000] * 2)
         self._disk = disk
 
     @contextmanager
@@ -66,15 +66,15 @@ class DiskOutbox(Outbox):
         yield self._disk.connection
 
 
-class LoneDelivery(OutboxSender):
-    """The real delivery, without the lock between processes, since each user has only one shell here."""
+class UnlockedSender(OutboxSender):
+    """The real sender, without the lock between processes, since each user has only one shell here."""
 
     @contextmanager
     def _sender_lock(self, until: Event, patience_s: float | None) -> Iterator[bool]:
         yield True
 
 
-class Patience(Event):
+class RetryBudget(Event):
     """Decides how long a shell keeps trying, as the schedule wants it."""
 
     def __init__(self, world: "World") -> None:
@@ -87,14 +87,14 @@ class Patience(Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Pause between two attempts, while the schedule continues."""
-        self._world.phase.play_on()
+        self._world.phase.step()
         if self._world.happens(0.05):
-            self._world.let_time_pass(2 * EXPIRES_AFTER_S * 1000)  # over a weekend
+            self._world.advance_clock(2 * EXPIRES_AFTER_S * 1000)  # over a weekend
         return False
 
 
 class Shell(Client):
-    """One user's shell, and the client that its delivery uses."""
+    """One user's shell, and the client that its sender uses."""
 
     def __init__(self, user: str, world: "World") -> None:
         # No connection to a gateway is opened: only the methods below are called.
@@ -105,8 +105,8 @@ class Shell(Client):
         self._has_saved = False
         self.outbox = DiskOutbox(world.disks[user], world)
         self._world = world
-        self._delivery = LoneDelivery(self.outbox, self, user, world.witness.reported)
-        self._patience = Patience(world)
+        self._sender = UnlockedSender(self.outbox, self, user, world.observer.reported)
+        self._retry_budget = RetryBudget(world)
         self._calls = 0
         self._awaited = 0
         self._answer: Any = None
@@ -114,57 +114,57 @@ class Shell(Client):
     # -- what the user does -----------------------------------------------------
 
     def save(self, request: PaymentRequest) -> None:
-        """Save a payment and promise the user to send it; or tell them that its id is already used."""
+        """Save a payment in the outbox, unless its id is already used."""
         self._has_saved = True
-        with self._in_danger():
+        with self._may_crash():
             is_new = self.outbox.find(self.user, request.payment_id) is None
             try:
-                self._world.witness.saved(self.outbox.save(self.user, request), is_new=is_new)
+                self._world.observer.saved(self.outbox.save(self.user, request), is_new=is_new)
             except IdempotencyConflict:
-                self._world.witness.cannot_save(request, self.outbox.find(self.user, request.payment_id))
+                self._world.observer.cannot_save(request, self.outbox.find(self.user, request.payment_id))
             else:
-                self._world.witness.promises.append(read_request(request))
+                self._world.observer.saved_payments.append(payment_from_request(request))
 
     def cancel(self, payment: Payment) -> None:
         """Cancel a payment if that is still possible."""
         payment_id = format_payment_id(payment.payment_id)
-        self._world.witness.cancelled.add((self.user, payment_id))
-        with self._in_danger():
+        self._world.observer.cancelled.add((self.user, payment_id))
+        with self._may_crash():
             earlier = self.outbox.find(self.user, payment_id)
             try:
-                self._world.witness.shown(self.outbox.cancel(self.user, payment_id), OutboxState.CANCELLED)
+                self._world.observer.shown(self.outbox.cancel(self.user, payment_id), OutboxState.CANCELLED)
             except CannotCancel:
-                self._world.witness.cannot_cancel(payment, earlier)
+                self._world.observer.cannot_cancel(payment, earlier)
 
     def deliver(self) -> None:
         """Send the waiting payments in order, until all have ended or the user gives up."""
         if self.is_delivering or not self._has_saved:
             return
         self.is_delivering = True
-        with self._in_danger(), suppress(DeliveryError):
-            for item in self._delivery.deliver_all(until=self._patience):
-                self._world.witness.shown(item)
+        with self._may_crash(), suppress(DeliveryError):
+            for item in self._sender.deliver_all(until=self._retry_budget):
+                self._world.observer.shown(item)
         self.is_delivering = self.is_killed = False
 
     @contextmanager
-    def _in_danger(self) -> Iterator[None]:
+    def _may_crash(self) -> Iterator[None]:
         disk = self._world.disks[self.user]
-        self._world.endanger(self.user)
+        self._world.maybe_arm_crash(self.user)
         try:
             yield
         except Killed:
-            self._world.note("dead", self.user)
-            self._world.witness.shell_died(self.user)
-            disk.tear_off()
+            self._world.trace("down", self.user)
+            self._world.observer.shell_crashed(self.user)
+            disk.roll_back()
         disk.disarm()
 
-    # -- what its delivery calls ------------------------------------------------
+    # -- what its sender calls ------------------------------------------------
 
     def pay(self, request: PaymentRequest, *, as_user: str = "") -> PaymentResult:
         """Request a payment, and wait."""
-        assert as_user == self.user, "a delivery says whose item it sends"
-        payment = read_request(request)
-        with self._world.witness.sending(self.user, payment):
+        assert as_user == self.user, "the sender names the user of the item"
+        payment = payment_from_request(request)
+        with self._world.observer.sending(self.user, payment):
             answer = self._ask("pay", payment)
             if not isinstance(answer, Decided):
                 raise answer if isinstance(answer, ClientError) else _explain(answer)
@@ -175,26 +175,26 @@ class Shell(Client):
     def payment(self, payment_id: str, user: str = "", payer: str = "") -> PaymentView:
         """Look up the state of a payment, and wait."""
         item = self.outbox.find(self.user, payment_id)
-        assert item is not None, "who looks back has sent it"
-        answer = self._ask("look", read_request(item.request))
+        assert item is not None, "only saved payments are looked up"
+        answer = self._ask("look_up", payment_from_request(item.request))
         if isinstance(answer, ClientError):
             raise answer
         assert isinstance(answer, PaymentView)
         return answer
 
     def answer(self, message: Message) -> None:
-        """Receive an answer; ignore it if nobody waits for it any more."""
+        """Receive an answer. Ignore it if its call has ended."""
         call, answer = message.body
         if call.number == self._awaited:
             self._answer = answer
 
     def _ask(self, kind: str, payment: Payment) -> Any:
         world = self._world
-        world.may_die(self.user, "before sending")
+        world.maybe_crash(self.user, "before sending")
         if world.happens(0.1):
-            raise world.dice.choice([Unauthenticated, TlsError])("the login, or the certificate, is over")
+            raise world.rng.choice([Unauthenticated, TlsError])("the session or the certificate has expired")
         if world.gateway is None:
-            raise NotStarted("nobody listens")
+            raise NotStarted("connection refused")
         self._calls += 1
         self._awaited, self._answer = self._calls, None
         self.is_call_broken = False
@@ -202,8 +202,10 @@ class Shell(Client):
         while self._answer is None and not self.is_killed:
             if self.is_call_broken or world.phase.is_over() or world.happens(0.03):
                 self._awaited = 0
-                raise world.dice.choice([OutcomeUnknown, Unavailable])("no answer in time, or the line broke")
-            world.phase.play_on()
+                raise world.rng.choice([OutcomeUnknown, Unavailable])(
+                    "the call timed out, or the connection broke"
+                )
+            world.phase.step()
         if self.is_killed:
             raise Killed
         return self._answer
@@ -217,10 +219,10 @@ def _explain(answer: Answer) -> ClientError:
         case BankUnknown(bank, _):
             return NotFound(f"there is no bank {bank}")
         case BankUnavailable(bank):
-            return NotStarted(f"{bank} is away")
+            return NotStarted(f"{bank} is unavailable")
         case GatewayOverloaded():
             return Overloaded("too many payments are in flight")
         case RecordConflict(bank):
-            return InternalError(f"{bank} has it otherwise")
+            return InternalError(f"{bank} has a conflicting record")
         case _:
             raise AssertionError(answer)

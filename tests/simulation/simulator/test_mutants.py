@@ -1,36 +1,38 @@
-"""Each deliberate bug is found by some schedule: the simulator would have told."""
+"""Every deliberate bug makes some schedule fail."""
 
 import re
 import sys
 
 import pytest
 
-from tests.simulation.simulator.mutants import MUTANTS, SCHEDULES_MAX, Mutant, applied, catch, main
+from tests.simulation.simulator.mutants import MUTANTS
+from tests.simulation.simulator.mutation import SCHEDULES_MAX, applied, catch, main
 from tests.simulation.simulator.schedule import run_schedule
 
-pytestmark = pytest.mark.timeout(600)  # most take a second; of one core, which others may want as well
+# A mutant takes milliseconds with its known seed, and up to a minute if that seed is out of date.
+pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_each_deliberate_bug_is_caught(mutant):
-    caught = catch(mutant)
-    assert caught is not None, f"not within {SCHEDULES_MAX} schedules"
-    assert not re.match("NameError|AttributeError: (?!'NoneType')", caught.violation), "it names what is gone"
-    assert not run_schedule(caught.seed).violation, "the bug is gone afterwards, and so is the violation"
+def test_each_mutant_is_caught(mutant):
+    result = catch(mutant)
+    assert result is not None, f"not within {SCHEDULES_MAX} schedules"
+    is_stale = re.match("NameError|TypeError|AttributeError: (?!'NoneType')", result.violation)
+    assert not is_stale, "the mutant uses a name or a signature that has changed"
+    assert not run_schedule(result.seed).violation, "the same schedule passes without the bug"
 
 
 def test_a_mutant_that_no_longer_fits_the_source_is_reported():
-    misfit = Mutant("is out of date", MUTANTS[0].owner, MUTANTS[0].function, "no such text", "")
-    with pytest.raises(LookupError, match="does not fit"), applied(misfit):
+    with pytest.raises(LookupError, match="does not fit"), applied(MUTANTS[0]._replace(right="no such text")):
         pass
 
 
 def test_a_named_mutant_is_shown_with_the_schedule_that_catches_it(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["mutants", "commits on the first yes"])
+    monkeypatch.setattr(sys, "argv", ["mutation", "commits on the first yes"])
     assert main() == 0
-    *_, last_turn, violation, _ = capsys.readouterr().out.splitlines()
-    assert "turn gateway" in last_turn
-    assert violation.startswith("Violation: I2 all banks voted yes on what commits: Decision(")
+    *_, last_event, violation, _ = capsys.readouterr().out.splitlines()
+    assert "batch gateway" in last_event
+    assert violation.startswith("Violation: I2 a commit has a yes vote from every bank: Decision(")
 
 
 def test_mutant_names_are_unique():

@@ -1,4 +1,4 @@
-"""The invariants hold on many bad days, schedules are reproducible, and the days are bad enough."""
+"""The invariants hold in many schedules, schedules are reproducible, and they reach every intended fault."""
 
 import os
 import signal
@@ -56,7 +56,7 @@ def test_the_same_seed_gives_the_same_events_in_other_processes(results):
     assert len({result.digest for result in results}) == _SCHEDULES
 
 
-def test_an_interrupted_run_says_where_to_go_on():
+def test_an_interrupted_run_prints_the_seed_to_continue_from():
     command = [sys.executable, "-m", "tests.simulation.simulator", "--schedules", "1000000", "--digests"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as run:
@@ -72,14 +72,14 @@ def test_an_interrupted_run_says_where_to_go_on():
     assert last == f"interrupted; go on from --seed {len(digests)}"
 
 
-def test_old_copies_of_disks_come_back_and_are_noticed(results):
-    """Each schedule itself checks that none goes unnoticed."""
+def test_stale_copies_of_disks_are_detected(results):
+    """Each schedule itself checks that none goes undetected."""
     assert sum(result.noticed for result in results) > 300
 
 
-def test_cuts_are_taken_on_bad_days(results):
-    """Each schedule itself checks what its cuts show."""
-    assert sum(result.cuts > 1 for result in results) > 150, "the last is taken in calm"
+def test_snapshots_are_taken_during_faults(results):
+    """Each schedule checks the contents of its own snapshots."""
+    assert sum(result.snapshots > 1 for result in results) > 150, "the last one is taken in the liveness phase"
 
 
 def test_a_log_does_not_change_the_schedule(results):
@@ -89,33 +89,33 @@ def test_a_log_does_not_change_the_schedule(results):
 
 
 def test_schedules_reach_all_intended_situations():
-    lines: list[str] = []
+    channels: list[str] = []
     for seed in range(1000):
-        run_schedule(seed, lines)
-    text = "\n".join(lines)
+        run_schedule(seed, channels)
+    text = "\n".join(channels)
     for needed in (
-        "in danger gateway",
-        "in danger alice",
-        "dies gateway before answering a client",
-        "dies gateway before telling a bank",
-        "dies gateway before answering an inquiry",
-        "dies HDFC before answering",
+        "arm crash gateway",
+        "arm crash alice",
+        "crash gateway before answering a client",
+        "crash gateway before sending to a bank",
+        "crash gateway before answering an inquiry",
+        "crash HDFC before answering",
         "before sending",
-        "dead gateway",
+        "down gateway",
         "pause or resume gateway",
-        "cut off or heal",
+        "partition or heal",
         "break",
         "suspend",
-        "take id",
+        "reuse id",
         "cancel",
         "VoteKind.NO",
         "commit=True",
         "commit=False",
-        "want a cut True",
+        "request snapshot True",
         "taken",
         "is unavailable",
         "disconnected",
         "the snapshot was aborted",
-        "ask past markers",
+        "inquire during snapshot",
     ):
         assert needed in text, needed

@@ -1,4 +1,4 @@
-"""Everything in a schedule: disks, processes, the network, the clock, and the dice that decide all events."""
+"""The state of one schedule: disks, processes, the network, the clock, and the random number generator."""
 
 import hashlib
 import re
@@ -23,8 +23,8 @@ from tests.simulation.simulator.coverage import Coverage
 from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import Gateway
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, GATEWAY, NODES, USERS, Message, Network
+from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
-from tests.simulation.simulator.witness import Witness
 
 OPENING_MINOR = 300
 _OPENING_MINOR = dict.fromkeys(USERS, OPENING_MINOR)
@@ -47,15 +47,15 @@ _IMAGES = {GATEWAY: make_image(gateway_store.SCHEMA)}
 _IMAGES |= {name: _make_bank_image(name) for name in BANKS}
 _IMAGES[OUTBOX] = OUTBOX_IMAGE
 SPARE_DISKS = {node: Disk(_IMAGES[node]) for node in NODES}
-"""For whoever examines a copy of a node's disk."""
+"""For checks that examine a copy of a node's disk."""
 _unused: list[dict[str, Disk]] = []
 """Disks of finished worlds, for reuse."""
 
 
 class Phase(Protocol):
-    """The current phase, which continues while somebody waits: the bad day, or the calm after it."""
+    """The current phase of the schedule, which continues while a client waits for a call."""
 
-    def play_on(self) -> None:
+    def step(self) -> None:
         """Let something happen.
 
         This may be a call by a shell, which waits by calling this method again. So calls are nested, and a shell
@@ -70,19 +70,19 @@ class World:
     """The cluster and its clients."""
 
     def __init__(self, seed: int, log: list[str] | None = None, *, is_observed: bool = False) -> None:
-        self.dice = Random(seed)
+        self.rng = Random(seed)
         self.phase: Phase
         self.now_ms = 0
-        self.calm_since_ms: float = inf
+        self.faults_end_ms: float = inf
         self._calls_since_ms = 0
         """When calls were last lost. None in transit is older."""
 
         # Limits of the real code, which are tiny in some worlds.
-        self.capacity = self.dice.choice([100_000, 100_000, 1])
-        """How many payments the gateway may have open, in total; ``bank_capacity`` is the limit for each bank."""
-        self.bank_capacity = self.dice.choice([100_000, 100_000, 1])
-        self.cached_accounts = self.dice.choice([100_000, 100_000, 1])
-        """How many accounts a bank caches between turns."""
+        self.capacity = self.rng.choice([100_000, 100_000, 1])
+        """The gateway's limit of payments in flight. ``bank_capacity`` is the limit for each bank."""
+        self.bank_capacity = self.rng.choice([100_000, 100_000, 1])
+        self.cached_accounts = self.rng.choice([100_000, 100_000, 1])
+        """How many accounts a bank caches between batches."""
         self._constants: list[tuple[ModuleType, str, float]] = []
         """The original values of changed constants, to restore at the end."""
         self.balance_max = self._vary(participant, "BALANCE_MAX", _LOW_BALANCE_MAX)
@@ -95,12 +95,12 @@ class World:
         self._replace(accounts_at_cut, "_LINGER_S", inf)
 
         self.crash_rate = 0.0
-        """The probability that a process dies, in each turn and before each message that it sends."""
+        """The probability that a process crashes, in each batch and before each send."""
         self.paused: set[str] = set()
         """Nodes that receive messages but do nothing."""
         self.suspended: set[str] = set()
         """Users who may not pay."""
-        self.network = Network(self.dice)
+        self.network = Network(self.rng)
 
         self.digest = hashlib.blake2b(digest_size=16)
         self.events = 0
@@ -108,13 +108,13 @@ class World:
         self.coverage = Coverage()
         self.coverage.is_on = is_observed
         self._is_observed = is_observed or log is not None
-        self.witness = Witness(self)
+        self.observer = Observer(self)
 
         self.disks = _unused.pop() if _unused else {name: Disk(image) for name, image in _IMAGES.items()}
         self.disks |= dict.fromkeys(USERS, self.disks[OUTBOX])
         self.is_copied = False
         self.copies: dict[str, bytes] = {}
-        """The nodes' disks in the middle of the bad day, if ``is_copied``."""
+        """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
         self.gateway: Gateway | None = Gateway(self)
         self.banks: dict[str, Bank | None] = {name: Bank(name, self) for name in BANKS}
         self.shells = {user: Shell(user, self) for user in USERS}
@@ -132,7 +132,7 @@ class World:
     def _vary(self, module: ModuleType, name: str, other: int) -> int:
         """Set a constant of the real code to ``other`` in one world out of three; return its value in this one."""
         usual = getattr(module, name)
-        chosen = self.dice.choice([usual, usual, other])
+        chosen = self.rng.choice([usual, usual, other])
         self._replace(module, name, chosen)
         return chosen
 
@@ -144,7 +144,7 @@ class World:
         """Save a copy of the nodes' disks."""
         self.copies = {node: self.disks[node].connection.serialize("main") for node in NODES}
 
-    def note(self, *event: object) -> None:
+    def trace(self, *event: object) -> None:
         """Record an event: in the digest if this world is observed, and in the log if there is one."""
         self.events += 1
         if not self._is_observed:
@@ -154,32 +154,32 @@ class World:
         if self.log is not None:
             self.log.append(f"{self.now_ms:6} {make_readable(line)}")
 
-    def let_time_pass(self, step_ms: int) -> None:
-        """Advance the clock. The gateway takes a turn then."""
+    def advance_clock(self, step_ms: int) -> None:
+        """Advance the clock, and have the gateway process a batch."""
         self.now_ms += step_ms
         if self.now_ms - self._calls_since_ms >= IN_FLIGHT_MAX_S * 1000:
             self.network.lose_calls()
             self._calls_since_ms = self.now_ms
-        self.note("time")
-        self.turn(GATEWAY)
+        self.trace("time")
+        self.process_batch(GATEWAY)
 
-    # -- dice -------------------------------------------------------------------
+    # -- random faults ----------------------------------------------------------
 
     def happens(self, chance: float) -> bool:
-        """Return whether a fault with this probability happens now; never during the calm."""
-        return self.now_ms < self.calm_since_ms and self.dice.random() < chance
+        """Return whether a fault with this probability happens now. None does in the liveness phase."""
+        return self.now_ms < self.faults_end_ms and self.rng.random() < chance
 
-    def may_die(self, name: str, where: str) -> None:
-        """Let a process die here, now and then."""
-        if self.crash_rate and self.dice.random() < self.crash_rate:
-            self.note("dies", name, where)
+    def maybe_crash(self, name: str, where: str) -> None:
+        """Crash a process here, with probability ``crash_rate``."""
+        if self.crash_rate and self.rng.random() < self.crash_rate:
+            self.trace("crash", name, where)
             raise Killed
 
-    def endanger(self, name: str) -> None:
-        """Now and then, let a process die at some statement of its next transaction."""
-        if self.crash_rate and self.dice.random() < self.crash_rate:
-            statement = self.dice.randrange(9)
-            self.note("in danger", name, statement)
+    def maybe_arm_crash(self, name: str) -> None:
+        """With probability ``crash_rate``, crash a process at some statement of its next transaction."""
+        if self.crash_rate and self.rng.random() < self.crash_rate:
+            statement = self.rng.randrange(9)
+            self.trace("arm crash", name, statement)
             self.disks[name].arm(statement)
 
     # -- processes --------------------------------------------------------------
@@ -188,52 +188,52 @@ class World:
         """Return a node's process, if it is running."""
         return self.gateway if node == GATEWAY else self.banks[node]
 
-    def turn(self, node: str) -> None:
-        """Let a node take a turn over the messages that it has received. It may die in it."""
+    def process_batch(self, node: str) -> None:
+        """Have a node process its queued messages. It may crash while it does."""
         process = self.process(node)
         if process is None or node in self.paused or not (process.inbox or node == GATEWAY):
             return
-        self.note("turn", node, len(process.inbox))
-        self.endanger(node)
+        self.trace("batch", node, len(process.inbox))
+        self.maybe_arm_crash(node)
         try:
-            process.turn()
+            process.process_batch()
             self.disks[node].disarm()
         except Killed:
             self.kill(node)
 
     def kill(self, node: str) -> None:
         """End a process. Everything that was not on its disk is lost."""
-        self.note("dead", node)
-        self.disks[node].tear_off()
+        self.trace("down", node)
+        self.disks[node].roll_back()
         self.paused.discard(node)
         if node == GATEWAY:
             self.gateway = None
         else:
             self.banks[node] = None
-            if self.network.is_orderly:
+            if self.network.is_fifo:
                 self.break_stream(node)
 
     def break_stream(self, bank: str) -> None:
         """Lose everything in transit on a bank's stream. The gateway notices."""
         self.network.drop(GATEWAY, bank)
         process = self.banks[bank]
-        if process is not None and self.network.is_orderly:
+        if process is not None and self.network.is_fifo:
             process.lose_stream()
         if self.gateway is not None:
             self.gateway.lose_stream(bank)
 
     def start(self, node: str) -> None:
-        """Start a process from its disk. It may die before it serves."""
-        self.note("start", node)
-        self.endanger(node)
+        """Start a process from its disk. It may crash before it serves."""
+        self.trace("start", node)
+        self.maybe_arm_crash(node)
         try:
             if node == GATEWAY:
                 self.gateway = Gateway(self)
-                self.witness.gateway_started(self.gateway)
+                self.observer.gateway_started(self.gateway)
             else:
                 bank = self.banks[node] = Bank(node, self)
                 bank.store.open_accounts(_OPENING_MINOR, "INR", self.now_ms * 1000)  # all are there already
-                self.witness.bank_started(bank)
+                self.observer.bank_started(bank)
             self.disks[node].disarm()
         except Killed:
             self.kill(node)
@@ -242,17 +242,17 @@ class World:
             self.open_stream(bank_name)
 
     def open_stream(self, bank: str) -> None:
-        """Let the gateway open its stream to a bank, and ask what the bank knows of its books."""
+        """Have the gateway open its stream to a bank, with a challenge for the divergence check."""
         if self.gateway is not None:
-            body = self.gateway.coordinator.epoch, self.gateway.heads.challenge(bank)
+            body = self.gateway.coordinator.epoch, self.gateway.divergence.challenge(bank)
             self.network.send(GATEWAY, bank, "open", body)
 
     def deliver(self, message: Message) -> None:
         """Hand a message to its receiver. If that is a node that is down, the message is lost."""
-        self.note("deliver", *message)
+        self.trace("deliver", *message)
         receiver = self._clients.get(message.to) or self.process(message.to)
         if message.kind == "answer":
-            self.witness.told(*message.body)
+            self.observer.client_received(*message.body)
         if receiver is not None:
             getattr(receiver, message.kind)(message)
 

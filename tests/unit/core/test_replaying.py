@@ -28,7 +28,9 @@ class Bank:
         self.participant = Participant("HDFC", self.ledger)
         self.participant.start_batch({}, 7)
         for each in messages:
-            (self.participant.prepare if isinstance(each, Prepare) else self.participant.decide)(each)
+            self.participant.prepare(each, is_authorized=True) if isinstance(
+                each, Prepare
+            ) else self.participant.decide(each)
         self.recorded = next(reversed(self.ledger.take_changes().entries), None)
 
     def replay(self, decision):

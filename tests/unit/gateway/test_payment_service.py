@@ -121,8 +121,8 @@ async def test_a_contradicted_payment_is_not_reported_as_missing(service):
 
 async def test_a_payment_is_not_reported_as_missing_while_the_records_may_be_an_old_copy(service):
     """The user would take that as permission to pay again."""
-    heads, request = service._loop.heads, pb.GetPaymentRequest(payment_id=str(UUID(int=7)))
-    service._loop.expect(["AXIS"])
+    heads, request = service._loop.divergence, pb.GetPaymentRequest(payment_id=str(UUID(int=7)))
+    service._loop.allow_banks(["AXIS"])
     assert await code_of(service.GetPayment(request, None)) is CODE.UNAVAILABLE
     accuses = bank_pb2.CompareHeadsResponse(peer_checkpoint=bank_pb2.ChainHead(number=9, hash=b"h" * 32))
     for answer, code in ((accuses, CODE.UNAVAILABLE), (bank_pb2.CompareHeadsResponse(), CODE.NOT_FOUND)):
@@ -131,7 +131,7 @@ async def test_a_payment_is_not_reported_as_missing_while_the_records_may_be_an_
 
 
 async def test_a_bank_that_has_not_registered_yet_is_away_rather_than_unknown(service):
-    service._loop.expect(["AXIS"])
+    service._loop.allow_banks(["AXIS"])
     assert (await service.GetBalance(pb.GetBalanceRequest(), None)).unavailable_banks == ["AXIS"]
     assert await code_of(service.GetBalance(pb.GetBalanceRequest(bank="AXIS"), None)) is CODE.UNAVAILABLE
     assert await code_of(service.GetBalance(pb.GetBalanceRequest(bank="YES"), None)) is CODE.NOT_FOUND

@@ -29,7 +29,7 @@ class Gateway:
         self.dialled = []
         self.service = RegistryService(self, self, self, lambda *bank: self.dialled.append(bank))
 
-    def expects(self, bank):
+    def is_allowed(self, bank):
         return bank in ("HDFC", "ICICI", "SBI")
 
     def banks(self):

@@ -1,4 +1,4 @@
-"""Reads the disks row by row without any store, so that no check relies on the code that it checks."""
+"""The basis of all checks: `require`, and readers of the disks that do not use the stores under test."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
@@ -10,13 +10,24 @@ from nodes.core.models import Decision, Outcome, Payment, Reason, TransactionKey
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import USERS
 
+
+class Violation(AssertionError):
+    """An invariant does not hold."""
+
+
+def require(holds: object, claim: str, evidence: object) -> None:
+    """Raise `Violation` unless ``holds`` is true."""
+    if not holds:
+        raise Violation(f"{claim}: {evidence}")
+
+
 _ENTRY, _HOLD = ", ".join(Entry._fields), ", ".join(Hold._fields)
 
 Sums = tuple[int, int, int]
 """The sums of an account: (posted, held, incoming)."""
 
 
-class Books(NamedTuple):
+class LedgerRows(NamedTuple):
     """A bank's records."""
 
     journal: list[Entry]
@@ -53,11 +64,11 @@ def read_journal(disk: Disk) -> list[Entry]:
     return [make(Entry, row) for row in disk.rows(f"SELECT {_ENTRY} FROM journal ORDER BY sequence")]
 
 
-def read_books(disk: Disk) -> Books:
+def read_ledger(disk: Disk) -> LedgerRows:
     """Return a bank's records."""
     holds = [make(Hold, row) for row in disk.rows(f"SELECT {_HOLD} FROM hold")]
     accounts = disk.rows("SELECT name, posted, held, incoming FROM account")
-    return Books(read_journal(disk), holds, {account[0]: account[1:] for account in accounts})
+    return LedgerRows(read_journal(disk), holds, {account[0]: account[1:] for account in accounts})
 
 
 def read_outbox(disk: Disk, users: Iterable[str] = USERS) -> list[SavedPayment]:
@@ -66,8 +77,8 @@ def read_outbox(disk: Disk, users: Iterable[str] = USERS) -> list[SavedPayment]:
     return [make(SavedPayment, row) for row in rows if row[0] in users]
 
 
-def read_heard(disk: Disk) -> dict[str, tuple[int, bytes]]:
-    """Return what a node has recorded of each other node's chain: the newest link that it heard of."""
+def read_checkpoints(disk: Disk) -> dict[str, tuple[int, bytes]]:
+    """Return the newest stored checkpoint of each peer, as (number, hash)."""
     return {
         node: (number, hash_)
         for node, number, hash_ in disk.rows("SELECT node, number, hash FROM peer_checkpoint ORDER BY link")
@@ -77,15 +88,17 @@ def read_heard(disk: Disk) -> dict[str, tuple[int, bytes]]:
 # -- derived from the records ---------------------------------------------------
 
 
-def find_posted(journal: Iterable[Entry]) -> list[TransactionKey]:
+def posted_transactions(journal: Iterable[Entry]) -> list[TransactionKey]:
     """Return the payments that moved money at a bank, oldest first."""
     return [entry[:3] for entry in journal if entry.outcome == Outcome.COMMITTED and entry.payment_id is not None]
 
 
-def find_committed(decisions: Iterable[Decision], bank: str) -> list[TransactionKey]:
+def committed_transactions(decisions: Iterable[Decision], bank: str) -> list[TransactionKey]:
     """Return the payments that must move money at a bank, oldest first."""
     return [
-        (*made.payment.key, made.epoch) for made in decisions if made.is_committed and bank in made.payment.banks
+        (*decision.payment.key, decision.epoch)
+        for decision in decisions
+        if decision.is_committed and bank in decision.payment.banks
     ]
 
 
@@ -99,15 +112,15 @@ def fold(journal: Iterable[Entry], holds: Iterable[Hold]) -> dict[str, Sums]:
     for hold in holds:
         folded[hold.debit_account][1] += hold.amount_minor
         folded[hold.credit_account][2] += hold.amount_minor
-    return leave_out_empty({name: (posted, held, incoming) for name, (posted, held, incoming) in folded.items()})
+    return without_empty({name: (posted, held, incoming) for name, (posted, held, incoming) in folded.items()})
 
 
-def leave_out_empty(accounts: Mapping[str, Sums]) -> dict[str, Sums]:
+def without_empty(accounts: Mapping[str, Sums]) -> dict[str, Sums]:
     """Return the accounts with any balance, hold or incoming money."""
     return {name: sums for name, sums in accounts.items() if any(sums)}
 
 
-def find_unsettled(due_minor: Mapping[str, Mapping[tuple[str, str], int]]) -> dict[tuple[str, ...], int]:
+def unbalanced_pairs(due_minor: Mapping[str, Mapping[tuple[str, str], int]]) -> dict[tuple[str, ...], int]:
     """Return the pairs of banks that disagree on what they owe each other in a currency.
 
     ``due_minor`` has what each bank owes, by (other bank, currency).

@@ -6,25 +6,25 @@ from tests.simulation.model.nodes import BankState, GatewayState, Message
 OPENING_MINOR = 200
 
 
-def find_fault(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
+def check_state(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     """Return what is violated; empty if nothing is."""
     return (
-        _find_untold(gateway)
-        or _find_split(gateway, banks)
-        or _find_lost_money(gateway, banks)
-        or next(filter(None, map(_find_wrong_sums, banks)), "")
+        _check_reported(gateway)
+        or _check_atomicity(gateway, banks)
+        or _check_money(gateway, banks)
+        or next(filter(None, map(_check_sums, banks)), "")
     )
 
 
-def find_broken_promise(bank: BankState, said: list[Message]) -> str:
+def check_votes(bank: BankState, sent: list[Message]) -> str:
     """Return a yes vote that was sent but is not on the bank's disk, not even for a newer epoch; empty if none."""
     known = [(entry.payment_id, entry.payer, entry.epoch) for entry in (*bank.disk.holds, *bank.disk.journal)]
-    for message in said:
+    for message in sent:
         vote = message.content
         if message.sender == bank.name and isinstance(vote, Vote) and vote.kind is VoteKind.YES:
             epochs = [epoch for *key, epoch in known if tuple(key) == vote[:2]]
             if max(epochs, default=0) < vote.epoch:
-                return f"I4 {bank.name} said yes in epoch {vote.epoch} and has forgotten it"
+                return f"I4 {bank.name} voted yes in epoch {vote.epoch} and has forgotten it"
     return ""
 
 
@@ -34,12 +34,12 @@ def is_at_rest(gateway: GatewayState, banks: tuple[BankState, ...], payments: tu
     return decided == set(payments) and not any(bank.disk.holds for bank in banks)
 
 
-def _find_untold(gateway: GatewayState) -> str:
+def _check_reported(gateway: GatewayState) -> str:
     recorded = {(decision.payment, decision.outcome) for decision in gateway.disk.decisions}
-    return "I8 what a client was told is not on the gateway's disk" if gateway.told - recorded else ""
+    return "I8 a reported outcome is not on the gateway's disk" if gateway.reported - recorded else ""
 
 
-def _find_split(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
+def _check_atomicity(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     committed = {
         (*decision.payment.key, decision.epoch) for decision in gateway.disk.decisions if decision.is_committed
     }
@@ -55,7 +55,7 @@ def _find_split(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     return ""
 
 
-def _find_lost_money(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
+def _check_money(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     owned = sum(row[2] for bank in banks for row in bank.disk.accounts if not row[0].startswith("@"))
     posted = {
         (bank.name, *entry[:2])
@@ -70,10 +70,10 @@ def _find_lost_money(gateway: GatewayState, banks: tuple[BankState, ...]) -> str
                 (bank, *payment.key) in posted for bank in (payment.payer_bank, payment.payee_bank)
             )
             owned += payment.amount_minor * (has_left - has_come)
-    return "" if owned == OPENING_MINOR else f"I1 money was made or lost: {owned}"
+    return "" if owned == OPENING_MINOR else f"I1 money is not conserved: {owned}"
 
 
-def _find_wrong_sums(bank: BankState) -> str:
+def _check_sums(bank: BankState) -> str:
     folded: dict[str, list[int]] = {row[0]: [0, 0, 0] for row in bank.disk.accounts}
     for row in bank.disk.accounts:
         if not row[0].startswith("@"):
@@ -87,4 +87,4 @@ def _find_wrong_sums(bank: BankState) -> str:
         folded[hold.debit_account][1] += hold.amount_minor
         folded[hold.credit_account][2] += hold.amount_minor
     is_right = all(list(row[2:]) == folded[row[0]] for row in bank.disk.accounts)
-    return "" if is_right else f"I9 the accounts of {bank.name} are not what its journal folds to"
+    return "" if is_right else f"I9 the accounts of {bank.name} do not match its journal"

@@ -1,0 +1,98 @@
+"""Mutation testing: applies each deliberate bug of mutants.py to the real code, and finds a schedule that fails.
+
+With the name of one mutant, it also prints every event of that schedule.
+"""
+
+import argparse
+import inspect
+import re
+import sys
+import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from tests.simulation.simulator import mutants as mutants_module
+from tests.simulation.simulator.mutants import MUTANTS, Mutant
+from tests.simulation.simulator.schedule import Result, run_schedule
+
+SCHEDULES_MAX = 10_000
+
+
+@contextmanager
+def applied(mutant: Mutant) -> Iterator[None]:
+    """Apply a bug to the real code within this context. Raises LookupError if its text is not there once."""
+    original = vars(mutant.owner)[mutant.function]
+    source = textwrap.dedent(inspect.getsource(original))
+    if source.count(mutant.right) != 1:
+        raise LookupError(f"the mutant {mutant.name!r} does not fit {mutant.function} any more: {mutant.right!r}")
+    module = mutant.owner if isinstance(mutant.owner, ModuleType) else inspect.getmodule(mutant.owner)
+    assert module is not None
+    namespace: dict[str, Any] = {}
+    exec(source.replace(mutant.right, mutant.wrong), vars(module), namespace)
+    setattr(mutant.owner, mutant.function, namespace[mutant.function])
+    try:
+        yield
+    finally:
+        setattr(mutant.owner, mutant.function, original)
+
+
+def catch(mutant: Mutant, *, use_known_seed: bool = True) -> Result | None:
+    """Return the result of a schedule that fails with the bug, or None if none of `SCHEDULES_MAX` does."""
+    with applied(mutant):
+        for seed in (*([mutant.seed] if use_known_seed else []), *range(SCHEDULES_MAX)):
+            result = run_schedule(seed)
+            if result.violation:
+                return result
+    return None
+
+
+def main() -> int:
+    """Print how each mutant, or the named one, is caught. Return 1 if one survives."""
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.simulator.mutation", description=__doc__)
+    parser.add_argument("name", nargs="*", help="the words of one mutant's name")
+    parser.add_argument(
+        "--update-seeds",
+        action="store_true",
+        help="search all schedules in order, which takes minutes, and save the first failing seed in mutants.py",
+    )
+    options = parser.parse_args()
+    name = " ".join(options.name)
+    mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
+    print(f"{'SEED':>5}  {'MUTANT':<58}  CAUGHT BY")
+    seeds: dict[str, int] = {}
+    for mutant in mutants:
+        result = catch(mutant, use_known_seed=not options.update_seeds)
+        _print_result(mutant, result, with_events=bool(name))
+        if result:
+            seeds[mutant.name] = result.seed
+    if options.update_seeds:
+        _save_seeds(seeds)
+    print(f"{len(seeds)} of {len(mutants)} caught")
+    return 0 if mutants and len(seeds) == len(mutants) else 1
+
+
+def _print_result(mutant: Mutant, result: Result | None, *, with_events: bool) -> None:
+    seed, violation = (result.seed, result.violation) if result else ("-", "NOTHING")
+    claim = violation.removeprefix("Violation: ").partition(": ")[0][:80]
+    print(f"{seed:>5}  {mutant.name:<58}  {claim}", flush=True)
+    if with_events and result:
+        log: list[str] = []
+        with applied(mutant):
+            run_schedule(result.seed, log)
+        print(*log, violation, sep="\n")
+
+
+def _save_seeds(seeds: dict[str, int]) -> None:
+    def replace(match: re.Match[str]) -> str:
+        seed, name = match.groups()
+        return f'Mutant({seeds.get(name, seed)}, "{name}"'
+
+    path = Path(mutants_module.__file__)
+    path.write_text(re.sub(r'Mutant\((\d+), "([^"]*)"', replace, path.read_text()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

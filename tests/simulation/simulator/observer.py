@@ -1,0 +1,224 @@
+"""Observes what every process does and sends, and runs the checks that are cheap enough for every step.
+
+It also keeps the evidence that invariants.py compares with the disks.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthenticated
+from interbank.models import PaymentRequest
+from interbank.outbox import EXPIRES_AFTER_S, OutboxItem, OutboxState
+from nodes.bank import batch as bank_batch
+from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
+from nodes.core.hash_chain import ChainHead
+from nodes.core.ledger import Entry, Hold
+from nodes.core.models import Decision, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.validation import format_payment_id, parse_payment
+from nodes.gateway import batch as gateway_batch
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.gateway import GatewayStore
+from tests.simulation.simulator.bank import Bank
+from tests.simulation.simulator.bank_checks import BankBatchChecks
+from tests.simulation.simulator.gateway import Call, Gateway, StateBefore
+from tests.simulation.simulator.gateway_checks import GatewayBatchChecks
+from tests.simulation.simulator.network import GATEWAY
+from tests.simulation.simulator.oracle import (
+    SavedPayment,
+    Violation,
+    read_checkpoints,
+    read_ledger,
+    read_outbox,
+    require,
+)
+from tests.simulation.simulator.snapshot_checks import SnapshotChecks
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator.world import World
+
+
+class Observer:
+    """What was observed so far."""
+
+    def __init__(self, world: "World") -> None:
+        self.requested: set[Payment] = set()
+        """All requested payments."""
+        self.decided: dict[PaymentKey, Decision] = {}
+        """All durable decisions, recorded in the batch that made them."""
+        self.reported_decisions: set[tuple[Payment, Decision]] = set()
+        """The payment that a client asked for, and the decision that it received."""
+        self.reported_rejections: set[Payment] = set()
+        """Payments whose clients received a permanent rejection."""
+        self.yes: set[tuple[str, TransactionKey]] = set()
+        """Yes votes that left a bank."""
+        self.no: dict[tuple[str, TransactionKey], Reason] = {}
+        """The reason of each no vote."""
+        self.aborted: set[tuple[str, TransactionKey]] = set()
+        """Transactions that a bank knows are aborted."""
+        self.unauthorized: set[TransactionKey] = set()
+        """Transactions that a bank was asked for although no payer ordered them."""
+        self.last_checkpoint: dict[tuple[str, str], tuple[int, bytes]] = {}
+        """By (peer, node): the newest checkpoint (number, hash) that the peer has of the node's chain."""
+        self.snapshots = SnapshotChecks(world)
+        self.saved_payments: list[Payment] = []
+        """Payments that a shell has confirmed as saved."""
+        self.cancelled: set[tuple[str, str]] = set()
+        """By (user, id), payments that their user has tried to cancel."""
+        self.ended: dict[tuple[str, str], int] = {}
+        """By (user, id), the final state of saved payments when last checked."""
+        self.journals: dict[str, list[Entry]] = {}
+        """Each bank's journal when last checked."""
+        self._sent: set[Payment] = set()
+        """Payments that shells have sent, if anything may have come of it."""
+        self._sent_last: dict[str, Payment] = {}
+        self._world = world
+
+    # -- nodes ------------------------------------------------------------------
+
+    def gateway_started(self, gateway: Gateway) -> None:
+        """Check what the gateway finds on its disk, which may include a decision committed just before a crash."""
+        self._check_startup(GATEWAY, gateway.store)
+        for decision in gateway.store.decisions_since(0):
+            known = self.decided.setdefault(decision.payment.key, decision)
+            require(known == decision, "I3 a decision never changes", (known, decision))
+
+    def bank_started(self, bank: Bank) -> None:
+        """Check what a bank knows when it starts."""
+        self._check_startup(bank.name, bank.store)
+        kept, known = read_ledger(self._world.disks[bank.name]).holds, [*bank.ledger.holds.values()]
+        require(sorted(kept) == sorted(known), f"I4 {bank.name} restarts with all its holds", (kept, known))
+        since = [hold.at_us for hold in known]
+        require(since == sorted(since), f"I11 {bank.name} inquires about its oldest holds first", since)
+
+    def _check_startup(self, node: str, store: GatewayStore | BankStore) -> None:
+        altered = store.check_tampering()
+        require(not altered, f"I9 {node} passes its tamper check at startup", altered)
+        # After a start it only knows what is on its disk about other chains.
+        self.last_checkpoint = {
+            pair: checkpoint for pair, checkpoint in self.last_checkpoint.items() if pair[0] != node
+        }
+        self.last_checkpoint |= {
+            (node, other): checkpoint for other, checkpoint in read_checkpoints(self._world.disks[node]).items()
+        }
+
+    def gateway_processed(
+        self,
+        gateway: Gateway,
+        before: StateBefore,
+        events: list[gateway_batch.Event],
+        result: gateway_batch.BatchResult,
+    ) -> None:
+        """Check what the gateway has decided and is about to send."""
+        GatewayBatchChecks(gateway, before, events, result, self._world).check()
+
+    def bank_processed(
+        self,
+        bank: Bank,
+        held: Mapping[PaymentKey, Hold],
+        events: list[bank_batch.Event],
+        answers: list[bank_batch.Response],
+    ) -> None:
+        """Check what a bank has done and is about to send. ``held`` has its holds from before the batch."""
+        for event in events:
+            if isinstance(event, bank_batch.Received) and event.head:
+                self.head_received(bank.name, GATEWAY, event.head)
+        for response in answers:
+            if response.snapshot is not None and response.stream is not None:
+                self.snapshots.answer(bank.name, response.stream, response.snapshot)
+                is_known = response is not answers[-1] or response.snapshot.in_doubt == len(bank.ledger.holds)
+                require(is_known, f"I13 {bank.name} reports its number of holds at a snapshot", response.snapshot)
+        BankBatchChecks(bank, held, events, answers, self._world).check()
+
+    def head_received(self, peer: str, node: str, head: ChainHead) -> None:
+        """Record a chain head that a node has received."""
+        self.last_checkpoint[peer, node] = head.number, head.hash
+
+    def handshake_completed(self, difference: str) -> None:
+        """Check that the handshake finds no divergence, since no disk was lost or replaced."""
+        require(not difference, "I9 the gateway and the banks never diverge", difference)
+
+    # -- clients ----------------------------------------------------------------
+
+    def client_received(self, call: Call, answer: Any) -> None:
+        """Record an answer that a client receives."""
+        if isinstance(answer, Decided):
+            self.reported_decisions.add((call.payment, answer.decision))
+        elif isinstance(answer, IdempotencyConflict | BankUnknown | PermissionDenied):
+            self.reported_rejections.add(call.payment)
+
+    @contextmanager
+    def sending(self, user: str, payment: Payment) -> Iterator[None]:
+        """Check what a shell is about to send, and record whether anything may come of it."""
+        self.requested.add(payment)
+        self._check_sent(user, payment)
+        had_left = payment in self._sent
+        self._sent.add(payment)
+        self._sent_last[user] = payment
+        try:
+            yield
+        except (NotStarted, Unauthenticated, TlsError):
+            if not had_left:
+                self._sent.remove(payment)
+            raise
+
+    def _check_sent(self, user: str, payment: Payment) -> None:
+        payment_id = format_payment_id(payment.payment_id)
+        for saved in read_outbox(self._world.disks[user], [user]):
+            if saved.payment_id == payment_id:
+                is_marked = saved.state == OutboxState.UNKNOWN
+                require(is_marked, "I12 a payment is marked as sent before it is sent", (user, payment, saved))
+                is_in_time = payment in self._sent or self._waited_s(saved.saved_at) <= EXPIRES_AFTER_S
+                require(is_in_time, "I12 an expired payment is never sent for the first time", payment)
+                return
+            require(saved.is_final, f"I12 {user}'s payments are sent in order", (payment, saved))
+        raise Violation(f"I12 only saved payments are sent: {payment}")
+
+    def _waited_s(self, saved_at: float) -> float:
+        return self._world.now_ms / 1000 - saved_at
+
+    def shell_crashed(self, user: str) -> None:
+        """Record that it is no longer known whether the shell's last message was sent."""
+        if user in self._sent_last:
+            self._sent.add(self._sent_last[user])
+
+    def reported(self, item: OutboxItem, _: str) -> None:
+        """Check what a shell reports to its user about a payment."""
+        is_due = item.state is not OutboxState.EXPIRED or self._waited_s(item.saved_at) > EXPIRES_AFTER_S
+        require(is_due, "I12 nothing expires early", item)
+        saved = self.shown(item)
+        is_kept = not item.state.is_final or saved.reason == item.reason
+        require(is_kept, "I12 the outbox records why a payment ended", (item, saved))
+
+    def saved(self, item: OutboxItem, *, is_new: bool) -> None:
+        """Check a payment that a shell has confirmed as saved."""
+        self.shown(item)
+        is_in_time = not is_new or self._waited_s(item.saved_at) == 0
+        require(is_in_time, "I12 the outbox records when a payment was saved", item)
+
+    def shown(self, item: OutboxItem, expected: OutboxState | None = None) -> SavedPayment:
+        """Check the state that a shell shows for a payment, which should be ``expected``; return its record."""
+        require(expected in (None, item.state), "I12 a confirmed cancellation has taken effect", item)
+        rows = read_outbox(self._world.disks[item.user], [item.user])
+        saved = next(row for row in rows if row.payment_id == item.request.payment_id)
+        require(saved.state == item.state, "I12 a user sees the state that is in the outbox", (item, saved))
+        if item.state is OutboxState.DECLINED:
+            error = self.decided[payment_from_request(item.request).key].reason.name.lower()
+            require(item.reason == error, "I12 a user sees why a payment was declined", (item, error))
+        return saved
+
+    def cannot_save(self, request: PaymentRequest, item: OutboxItem | None) -> None:
+        """Check that a shell rejects a payment only if its user has saved another one under that id."""
+        is_used = item is not None and item.request != request
+        require(is_used, "I7 only an id that the same user has used is rejected", (request, item))
+
+    def cannot_cancel(self, payment: Payment, earlier: OutboxItem | None) -> None:
+        """Check that a cancellation fails only if the payment had ended or may have been sent."""
+        was_over = earlier is None or earlier.state.is_final
+        require(was_over or payment in self._sent, "I12 an unsent payment can be cancelled", earlier)
+
+
+def payment_from_request(request: PaymentRequest) -> Payment:
+    """Return the requested payment as the gateway reads it."""
+    accounts = request.payer_account, request.payee_account
+    return parse_payment(request.payment_id, accounts, request.amount_minor, request.currency, request.memo)

@@ -1,0 +1,205 @@
+"""Checks consistent snapshots, knowing only what was decided before their barriers were sent.
+
+Each bank's ledger must contain all of those decisions and no later one, payment by payment and in total, so
+money is conserved across the banks. These checks know nothing about how a snapshot is taken.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from interbank.v1 import bank_pb2 as pb
+from nodes.bank import batch as bank_batch
+from nodes.core import settlement
+from nodes.core.hash_chain import ChainHead
+from nodes.core.ledger import Entry
+from nodes.core.models import Decision, PaymentKey
+from nodes.core.settlement import Clearing
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
+from nodes.wire.codec import clearing_from_proto
+from tests.simulation.simulator.network import BANKS
+from tests.simulation.simulator.oracle import (
+    Sums,
+    committed_transactions,
+    fold,
+    posted_transactions,
+    read_journal,
+    require,
+    unbalanced_pairs,
+    without_empty,
+)
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator.world import World
+
+SnapshotId = tuple[int, int]
+"""(the gateway's epoch, the number of the snapshot in that epoch)."""
+
+
+class BankAtBarrier(NamedTuple):
+    """A bank at a snapshot: ``kept`` as it recorded it, ``response`` as it sent it, and its journal up to then.
+
+    ``accounts`` is what an auditor reads afterwards. It is None if the bank did not retain it, or has crashed.
+    """
+
+    kept: bank_batch.LedgerSnapshot
+    accounts: dict[str, Sums] | None
+    response: pb.BankSnapshot
+    journal: list[Entry]
+
+
+class SnapshotChecks:
+    """Records barriers and responses, and checks each finished snapshot. ``taken`` counts those."""
+
+    def __init__(self, world: "World") -> None:
+        self.taken = 0
+        self._decided: dict[SnapshotId, int] = {}
+        """The number of decisions when each barrier was sent."""
+        self._answers: dict[tuple[SnapshotId, str], bank_batch.LedgerSnapshot] = {}
+        self._shown: dict[str, tuple[AccountsSnapshot | None, dict[str, Sums]]] = {}
+        """What an auditor last saw of each bank."""
+        self._world = world
+
+    def record_barrier(self, number: SnapshotId, head: ChainHead) -> None:
+        """Record the number of decisions when a barrier is sent."""
+        self._decided[number] = len(self._world.observer.decided)
+        require(head.last_sequence == self._decided[number], "I13 a snapshot names its last decision", head)
+
+    def answer(self, bank: str, epoch: int, snapshot: bank_batch.LedgerSnapshot) -> None:
+        """Record the state of a bank's ledger at a barrier."""
+        self._answers[(epoch, snapshot.number), bank] = snapshot
+
+    def finish(
+        self, number: SnapshotId, head: ChainHead, response: list[pb.BankSnapshot], *, retain_state: bool
+    ) -> None:
+        """Check a finished snapshot. With ``retain_state``, as for an audit, the banks must have retained it."""
+        self.taken += 1
+        require(number in self._decided, "I13 a snapshot consists of the responses to its own barrier", number)
+        decisions = self._world.observer.decided
+        before = {
+            key: decision for key, decision in decisions.items() if decision.sequence <= self._decided[number]
+        }
+        require(head.last_sequence == len(before), "I13 a snapshot names its last decision", head)
+        require(
+            [snapshot.bank for snapshot in response] == sorted(BANKS),
+            "I13 a snapshot includes every bank",
+            response,
+        )
+        banks = {snapshot.bank: self._bank_at_barrier(number, snapshot) for snapshot in response}
+        unsettled = unbalanced_pairs({name: _due_minor(bank) for name, bank in banks.items()})
+        require(not unsettled, "I1 money is conserved at a snapshot: banks agree on what they owe", unsettled)
+        positions = {name: clearing_from_proto(bank.response) for name, bank in banks.items()}
+        _check_settlement(positions)
+        _check_paid_in(positions, [entry for bank in banks.values() for entry in bank.journal])
+        for name, bank in banks.items():
+            is_kept = bank.kept.accounts is not None
+            require(is_kept == retain_state, f"I13 {name} retains its state for an audit", bank.kept)
+            _check_payments(name, bank, before)
+            _check_dues(name, bank, before)
+            _check_accounts(name, bank)
+            _check_holds(name, bank, before)
+            self._check_shown(name, bank)
+
+    def _check_shown(self, name: str, bank: BankAtBarrier) -> None:
+        """Check that the previous snapshot still reads the same, since an auditor may read it late."""
+        if name in self._shown:
+            kept, accounts = self._shown[name]
+            found = self._read_accounts(name, kept)
+            require(found in (None, accounts), f"I13 a snapshot of {name} is unchanged by the next one", found)
+        if bank.accounts is not None:
+            self._shown[name] = bank.kept.accounts, bank.accounts
+
+    def _bank_at_barrier(self, number: SnapshotId, snapshot: pb.BankSnapshot) -> BankAtBarrier:
+        kept = self._answers.get((number, snapshot.bank))
+        is_of_this = kept is not None and snapshot.number == number[1]
+        require(is_of_this, "I13 a snapshot consists of the responses to its own barrier", (number, snapshot))
+        assert kept is not None
+        journal = read_journal(self._world.disks[snapshot.bank])[: kept.head.last_sequence]
+        return BankAtBarrier(kept, self._read_accounts(snapshot.bank, kept.accounts), snapshot, journal)
+
+    def _read_accounts(self, bank: str, kept: AccountsSnapshot | None) -> dict[str, Sums] | None:
+        """Read the accounts page by page as an auditor would, after whatever has happened since the snapshot."""
+        process = self._world.banks[bank]
+        require(kept is None or not kept.is_expired, f"I13 {bank} retains a snapshot until it is read", kept)
+        if kept is None or process is None or kept not in process.store._snapshots:
+            return None
+        accounts: dict[str, Sums] = {}
+        has_more = True
+        while has_more:
+            page, has_more = kept.page(len(accounts), 2)
+            accounts |= {account.name: (account.posted, account.held, account.incoming) for account in page}
+        return accounts
+
+
+def _due_minor(bank: BankAtBarrier) -> Counter[tuple[str, str]]:
+    """Return what a bank reports that it owes, by (other bank, currency)."""
+    return Counter(
+        {
+            (other, totals.currency): amount_minor
+            for totals in bank.response.totals
+            for other, amount_minor in totals.due_to_minor.items()
+        }
+    )
+
+
+def _check_settlement(positions: dict[str, dict[str, Clearing]]) -> None:
+    """Check that balanced positions are accepted, and that a difference of one unit is found."""
+    found = settlement.check_positions(positions)
+    require(not found, "I13 balanced positions pass the settlement check", found)
+    for bank, currencies in positions.items():
+        for currency, clearing in currencies.items():
+            for other, due_minor in clearing.due_to.items():
+                for wrong in (due_minor + 1, due_minor - 1):
+                    altered = clearing._replace(due_to={**clearing.due_to, other: wrong})
+                    found = settlement.check_positions(positions | {bank: currencies | {currency: altered}})
+                    require(found, "I13 unbalanced positions fail the settlement check", (bank, other))
+
+
+def _check_paid_in(positions: dict[str, dict[str, Clearing]], journals: list[Entry]) -> None:
+    found, expected = settlement.sum_paid_in(positions), Counter[str]()
+    for entry in journals:
+        if entry.payment_id is None:
+            expected[entry.currency] += entry.amount_minor
+    require(found == expected, "I13 a snapshot reports the money paid in", (found, expected))
+
+
+def _check_payments(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:
+    found, expected = {*posted_transactions(bank.journal)}, {*committed_transactions(before.values(), name)}
+    require(found <= expected, f"I13 the snapshot of {name} has no later commit", found - expected)
+    require(found >= expected, f"I13 the snapshot of {name} has every earlier commit", expected - found)
+
+
+def _check_dues(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:
+    expected = Counter[tuple[str, str]]()
+    for decision in before.values():
+        payment = decision.payment
+        if decision.is_committed and name == payment.payer_bank:
+            expected[payment.payee_bank, payment.currency] += payment.amount_minor
+        if decision.is_committed and name == payment.payee_bank:
+            expected[payment.payer_bank, payment.currency] -= payment.amount_minor
+    found = _due_minor(bank)
+    require(found == expected, f"I13 the positions of {name} match the earlier commits", (found, expected))
+
+
+def _check_accounts(name: str, bank: BankAtBarrier) -> None:
+    """Check that the accounts kept for an audit match the journal and holds of that moment."""
+    if bank.accounts is not None:
+        kept, folded = without_empty(bank.accounts), fold(bank.journal, bank.kept.holds)
+        require(
+            kept == folded, f"I1 the accounts of {name} at a snapshot match its journal and holds", (kept, folded)
+        )
+
+
+def _check_holds(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:
+    if bank.kept.accounts is None:
+        return
+    holds = bank.kept.holds
+    require(
+        bank.response.in_doubt == len(holds),
+        f"I13 {name} reports its number of holds at a snapshot",
+        bank.response,
+    )
+    for hold in holds:
+        decision = before.get(hold.key)
+        is_over = decision is not None and decision.epoch == hold.epoch
+        require(not is_over, f"I13 the snapshot of {name} has no hold that was decided earlier", (hold, decision))
