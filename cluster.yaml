@@ -8,19 +8,18 @@ name: payments.local
 # The currency of all accounts (ISO 4217), and of the opening balances in users.json.
 # currency: INR
 
-# standard or test. Only a test cluster can be broken from inside, by crash points and by faults
-# on the links between its nodes.
+# standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
 # profile: standard
 
 gateway:
   # host:port that clients and banks connect to. On a machine with many outgoing connections, use ports below 32768
-  # for all nodes: the system lends higher ones to such connections, and no node can listen there meanwhile.
+  # for all nodes: the kernel assigns higher ones as ephemeral ports, which a node cannot bind meanwhile.
   address: localhost:50052
   # A payment is declined if its banks have not voted within this time.
   # payment_timeout: 2s
 
-# Any number of banks, each with its own books in state/. A name has 2 to 16 characters from A-Z and 0-9, and starts
-# with a letter.
+# Any number of banks, each with its own database in state/. A name has 2 to 16 characters from A-Z and 0-9, and
+# starts with a letter.
 banks:
   HDFC:
     address: localhost:60051
@@ -28,14 +27,14 @@ banks:
     address: localhost:60052
   SBI:
     address: localhost:60053
-  # A bank on another host: `cluster up` does not start it, and `cluster export AXIS` writes the files to copy
-  # there. That host must be able to reach gateway.address.
+  # A remote bank: `cluster up` does not start it, and `cluster export AXIS` writes the files to copy to its
+  # host. That host must be able to reach gateway.address.
   # AXIS:
   #   address: axis.example.org:60053
   #   runs: elsewhere
 
-# Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` makes a certificate for each: copy
-# certs/client/till.crt and till.key to where the program runs. To cut a program off, use `cluster certs revoke till`;
+# Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` issues a certificate for each: copy
+# certs/client/till.crt and till.key to where the program runs. To lock one out, run `cluster certs revoke till`;
 # removing it here is not enough.
 # clients: []
 
@@ -48,7 +47,7 @@ banks:
 #   max_backoff: 5s
 #   give_up_after: 5 starts in 10s # then the node is FATAL until the next `cluster up`
 
-# How the supervisor detects nodes that hang.
+# How the supervisor detects hung nodes.
 # liveness:
 #   interval: 500ms                # how often each node's health is checked
-#   hung_after: 5s                 # an idle node that does not answer for this long is killed and restarted
+#   hung_after: 5s                 # an idle node that is unresponsive for this long is killed and restarted

@@ -1,8 +1,7 @@
-"""The orchestrator: one command that creates a cluster, keeps it running, and breaks it on purpose.
+"""The orchestrator: the `cluster` command, which creates a cluster, keeps it running, and injects faults.
 
-`cli` finds the requested command in `commands`. `layout` describes what a cluster consists of and `identity`
-issues its certificates; `lifecycle` turns both into a plan and hands it to `supervision`, which keeps the
-nodes running in the background. `inspection` reports on the nodes, `shell` is for users. `links` and `chaos`
-break things on purpose. `benchmark`, `campaign` and `matrix` put load and faults on clusters of their own and
-judge the outcome. The allowed imports between packages are a contract in pyproject.toml.
+`cli` has the commands. `config` reads cluster.yaml, `pki` issues certificates, and `supervisor` runs the nodes.
+`ops` monitors, audits and backs up a cluster, `shell` is for its users, and `deploy` exports files for other
+hosts. `chaos` and `proxy` inject faults and generate load. `output` has what all commands print with.
+pyproject.toml defines which package may import which.
 """

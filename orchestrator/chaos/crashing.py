@@ -10,10 +10,16 @@ from uuid import uuid4
 
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
 from orchestrator.chaos.crash_registry import POINTS, Point
-from orchestrator.config.config import ClusterConfig, require_test_profile
+from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, ask_nodes, ask_supervisor
-from orchestrator.supervisor.starting import wait_for
+from orchestrator.supervisor.control import (
+    Node,
+    Nodes,
+    SupervisorNotRunning,
+    fetch_nodes,
+    fetch_supervisor,
+    wait_for_nodes,
+)
 
 _PROGRAMS = {"client": "shell", "supervisor": "supervisor", "up": "up", "down": "down"}
 """The program to crash for points of these processes; all other points belong to nodes."""
@@ -115,7 +121,7 @@ class Crashing:
     @contextmanager
     def ordered(self, crash: Crash, within_s: float) -> Iterator[Path]:
         """Keep the order in place while the context lasts."""
-        path = self._config.folder.crash_order(crash.process)
+        path = self._config.folder.failpoint_file(crash.process)
         arm_failpoint(path, crash.order(within_s))
         try:
             yield path
@@ -150,13 +156,13 @@ class Crashing:
         def is_settled(nodes: Nodes) -> bool:
             return any(node["name"] == name and is_so(node) for node in nodes)
 
-        return is_settled(wait_for(self._config.folder.control_socket, is_settled, within_s=within_s))
+        return is_settled(wait_for_nodes(self._config.folder.control_socket, is_settled, timeout_s=within_s))
 
     def _is_node(self, process: str) -> bool:
         return process == "gateway" or process in self._config.banks
 
     def _find_node(self, name: str) -> Node:
-        nodes = ask_nodes(self._config.folder.control_socket)
+        nodes = fetch_nodes(self._config.folder.control_socket)
         found = next((node for node in nodes if node["name"] == name), None)
         if found is None:
             raise CommandError(
@@ -166,6 +172,6 @@ class Crashing:
 
     def _is_running_as_another_profile(self) -> bool:
         try:
-            return not ask_supervisor(self._config.folder.control_socket)["is_test"]
+            return not fetch_supervisor(self._config.folder.control_socket)["is_test"]
         except SupervisorNotRunning:
             return False

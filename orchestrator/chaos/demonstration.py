@@ -18,13 +18,13 @@ from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauth
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
 from nodes.security.users import Role
 from nodes.wire.codec import clearing_from_proto
-from orchestrator.config.accounts import read_users
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_money
 from orchestrator.shell.session import connect
-from orchestrator.supervisor.control import ask, follow
+from orchestrator.supervisor.control import send_command, stream_command
 
 _AMOUNT_MINOR = 10_000
 _DEADLINE_S = 15.0
@@ -59,7 +59,7 @@ def find_cast(config: ClusterConfig) -> Cast:
 
     Raises `CommandError`, and `ConfigError` if users.json cannot be used.
     """
-    banks = [name for name in config.banks if name not in config.elsewhere]
+    banks = [name for name in config.banks if name not in config.remote_banks]
     if len(banks) < 2:
         raise CommandError(f"the demo needs two banks on this host, and cluster.yaml has only {', '.join(banks)}")
     payer_bank, payee_bank, *_ = banks
@@ -119,7 +119,7 @@ class Demonstration:
             raise DemonstrationFailed(f"{cast.payer} has only {has} at {cast.payer_bank}, and needs {amount}")
         freeze = {"do": "pause", "node": cast.payee_bank, "for_s": _DEADLINE_S}
         # The bank thaws at the end of this connection, even if this process is killed.
-        with closing(follow(self._config.folder.control_socket, freeze)) as frozen:
+        with closing(stream_command(self._config.folder.control_socket, freeze)) as frozen:
             next(frozen, None)
             self._step(f"{cast.payee_bank} is frozen: its vote has to wait")
             payment_id = new_payment_id()
@@ -130,7 +130,7 @@ class Demonstration:
             self._step(f"{cast.payer} pays {cast.payee_account} {amount} from {cast.payer_bank}: {payment_id}")
             with connect_bank(self._config, cast.payer_bank) as bank:
                 self._wait(lambda: bank.is_prepared(payment_id), f"{cast.payer_bank} voted yes")
-            ask(self._config.folder.control_socket, {"do": "kill", "node": cast.payer_bank})
+            send_command(self._config.folder.control_socket, {"do": "kill", "node": cast.payer_bank})
             self._step(
                 f"{cast.payer_bank} is killed with -9: it has promised the money, but does not know the decision"
             )

@@ -1,1 +1,1 @@
-"""The commands, one file each; `orchestrator.cli.main` imports only the one that is called."""
+"""The `cluster` command. `main` imports the module of a subcommand only when that is called."""

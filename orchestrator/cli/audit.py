@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from orchestrator.cli.options import books_option, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import AUDIT_FAILED, FAILED
 from orchestrator.output.formats import pluralize
 
@@ -93,18 +93,18 @@ def _look(folder: ClusterFolder, outbox: Path | None, books: Mapping[str, Path] 
     If it fails because cluster.yaml has changed since `up`, or the cluster is down, notes on the error say so.
     """
     from interbank import ClientError
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import audit_files, audit_running, bank_databases, read_receipts
     from orchestrator.ops.cluster_state import describe_nodes
     from orchestrator.ops.drift import find_changes
     from orchestrator.ops.status import is_down
-    from orchestrator.supervisor.lock import undisturbed
+    from orchestrator.supervisor.lock import cluster_read_lock
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     outbox = outbox or folder.outbox
     if books is not None:
         # Held while the files are open: a node started now could not open its file and would be given up.
-        with undisturbed(folder.state):
+        with cluster_read_lock(folder.state):
             return audit_files(folder, bank_databases(config, books), read_receipts(outbox))
     try:
         return audit_running(config, outbox)

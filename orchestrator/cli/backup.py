@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from orchestrator.cli.options import folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
 
@@ -30,11 +30,11 @@ def backup(*, into: Path | None, output: str, folder: ClusterFolder) -> None:
       cluster backup
       cluster backup /mnt/backup/monday
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import describe_money
     from orchestrator.ops.backup import find_users, take_backup
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     into = (into or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
     report = take_backup(config, into)
     lines = [

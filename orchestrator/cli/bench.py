@@ -28,7 +28,7 @@ _DEFAULT = Sizes()
 @click.option(
     "--for",
     "for_s",
-    type=Duration(least_s=0.1),
+    type=Duration(minimum_s=0.1),
     default="10s",
     show_default=True,
     help="How long to measure each load.",

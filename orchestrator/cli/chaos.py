@@ -10,9 +10,9 @@ from orchestrator.cli.chaos_crash import crash, points
 from orchestrator.cli.chaos_matrix import matrix
 from orchestrator.cli.chaos_run import run
 from orchestrator.cli.options import DURATION, Group, complete_node, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
-from orchestrator.supervisor.control import ask, follow
+from orchestrator.supervisor.control import send_command, stream_command
 
 _SILENT_AFTER_S = 5.0
 
@@ -44,7 +44,7 @@ def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster chaos kill HDFC
     """
-    ask(folder.control_socket, {"do": "kill", "node": node})
+    send_command(folder.control_socket, {"do": "kill", "node": node})
     print_result(output, f"{node} was killed; see it come back with `cluster status -w`", node=node, done="killed")
 
 
@@ -68,7 +68,7 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
     if for_s is not None:
         _pause_for(node, for_s, output, folder)
         return
-    ask(folder.control_socket, {"do": "pause", "node": node, "hold": hold})
+    send_command(folder.control_socket, {"do": "pause", "node": node, "hold": hold})
     end = (
         f"`cluster chaos resume {node}` thaws it" if hold else "it will count as hung, and be killed and restarted"
     )
@@ -86,7 +86,7 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster chaos resume SBI
     """
-    if ask(folder.control_socket, {"do": "resume", "node": node})["done"]:
+    if send_command(folder.control_socket, {"do": "resume", "node": node})["done"]:
         print_result(output, f"{node} continues", node=node, done="resumed")
     else:
         print_result(output, f"{node} was not frozen", node=node, done="nothing")
@@ -94,8 +94,8 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
 
 def _pause_for(node: str, for_s: float, output: str, folder: ClusterFolder) -> None:
     is_told = False
-    for _ in follow(
-        folder.control_socket, {"do": "pause", "node": node, "for_s": for_s}, within_s=_SILENT_AFTER_S
+    for _ in stream_command(
+        folder.control_socket, {"do": "pause", "node": node, "for_s": for_s}, timeout_s=_SILENT_AFTER_S
     ):
         if not is_told:
             said = f"{node} is frozen for {for_s:g} s; Ctrl-C thaws it"

@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 import click
 
 from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import FAILED
 
@@ -59,9 +59,9 @@ def crash(
       cluster chaos crash SBI --at bank.vote.before-send --action sleep --sleep 5s --hit 3
     """
     from orchestrator.chaos.crashing import Crash, Crashing, find_point
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     wanted = Crash(node, find_point(point), action, hit, sleep_s)
     crashing = Crashing(config)
     crashing.demand(wanted)

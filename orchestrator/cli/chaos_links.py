@@ -12,10 +12,10 @@ from typing import Any
 import click
 
 from orchestrator.cli.options import DURATION, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.proxy.faults import FaultKind
-from orchestrator.supervisor.control import SupervisorNotRunning, ask, ask_nodes, follow
+from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes, send_command, stream_command
 
 _SILENT_AFTER_S = 5.0
 _DEFAULT_FOR = "30s"
@@ -128,7 +128,7 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
       cluster chaos ls
       cluster chaos ls -o json
     """
-    nodes = ask_nodes(folder.control_socket)
+    nodes = fetch_nodes(folder.control_socket)
     faults = list({fault["id"]: fault for node in nodes for fault in node["faults"]}.values())
     paused = {node["name"]: node["reason"] for node in nodes if node["reason"].startswith("paused")}
     if output == "json":
@@ -163,7 +163,7 @@ def heal(*, fault_id: str | None, is_all: bool, output: str, folder: ClusterFold
     """
     if (fault_id is not None) == is_all:
         raise click.UsageError("name one fault (see `cluster chaos ls`), or give --all")
-    healed = ask(folder.control_socket, {"do": "heal", "id": fault_id or "*"})["healed"]
+    healed = send_command(folder.control_socket, {"do": "heal", "id": fault_id or "*"})["healed"]
     if fault_id is not None and not healed:
         raise click.ClickException(f"there is no fault {fault_id!r}; see `cluster chaos ls`")
     print_result(output, f"healed: {', '.join(healed) or 'no fault was active'}", healed=healed)
@@ -183,7 +183,7 @@ def _hold(
     owner = f"chaos {kind}, process {os.getpid()}"
     request = {"kind": kind, "source": source, "target": target, "left_s": for_s, "owner": owner, **amounts}
     fault: dict[str, Any] = {}
-    for answer in follow(folder.control_socket, {"do": "inject", **request}, within_s=_SILENT_AFTER_S):
+    for answer in stream_command(folder.control_socket, {"do": "inject", **request}, timeout_s=_SILENT_AFTER_S):
         if not fault:
             fault = answer["fault"]
             said = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"

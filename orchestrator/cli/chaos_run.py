@@ -17,7 +17,7 @@ from orchestrator.cli.options import (
     require_password,
     scratch_option,
 )
-from orchestrator.config.config import ClusterConfig, load
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.output.errors import FAILED, OK
 from orchestrator.output.formats import pluralize
 
@@ -35,7 +35,7 @@ _NOT_HERE = "kill-client"
 @click.option(
     "--for",
     "for_s",
-    type=Duration(least_s=3.0),
+    type=Duration(minimum_s=3.0),
     default="60s",
     show_default=True,
     help="How long to inject faults.",
@@ -44,7 +44,7 @@ _NOT_HERE = "kill-client"
 @click.option(
     "--every",
     "every_s",
-    type=Duration(least_s=0.1),
+    type=Duration(minimum_s=0.1),
     default="3s",
     show_default=True,
     help="Average time between faults.",
@@ -96,7 +96,7 @@ def run(
       cluster chaos run chaos-report/schedule.json
       CLUSTER_PASSWORD=alice123 cluster chaos run --here --for 30s
     """
-    config = load(require_folder(file).config) if here else None
+    config = load_config(require_folder(file).config) if here else None
     plan = _read_plan(schedule_file, config) if schedule_file else _draw_plan(config, seed, for_s, every_s, kinds)
     # Imported only now, since they load slowly: mistakes in the arguments are reported at once.
     from orchestrator.chaos.harness.scratch import scratch_folder

@@ -7,7 +7,7 @@ import sys
 import click
 
 from orchestrator.cli.options import folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import FAILED, OK
 
 _UP_WITHIN_S = 30.0
@@ -29,18 +29,18 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
       cluster demo
     """
     from orchestrator.chaos.demonstration import Demonstration, DemonstrationFailed, find_cast
-    from orchestrator.cli.up import bring_up
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.status import exit_code
     from orchestrator.ops.status_view import show_status
-    from orchestrator.supervisor.books_gone import require_books
-    from orchestrator.supervisor.starting import all_serve
+    from orchestrator.supervisor.control import all_ready
+    from orchestrator.supervisor.preflight import require_databases
+    from orchestrator.supervisor.up import bring_up
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     cast = find_cast(config)
-    require_books(folder)
+    require_databases(folder)
     nodes, _ = bring_up(config, _UP_WITHIN_S)
-    if not all_serve(nodes):
+    if not all_ready(nodes):
         code = exit_code(nodes)
         show_status(nodes, output, code)
         sys.exit(code)

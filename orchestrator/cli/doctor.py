@@ -6,7 +6,7 @@ import sys
 import click
 
 from orchestrator.cli.options import folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import FAILED, OK
 
 

@@ -3,10 +3,10 @@
 import click
 
 from orchestrator.cli.options import long_folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.log_lines import Filter, read_last
 from orchestrator.ops.log_view import choose_event_view
-from orchestrator.supervisor.control import SupervisorNotRunning, ask_supervisor, follow
+from orchestrator.supervisor.control import SupervisorNotRunning, fetch_supervisor, stream_command
 
 _WITHIN_S = 5.0
 
@@ -31,8 +31,8 @@ def events(*, is_followed: bool, count: int, output: str, folder: ClusterFolder)
     request = {"do": "events", "count": count, "follow": is_followed}
     try:
         if is_followed:
-            ask_supervisor(folder.control_socket)  # the next event may take long, so look for a supervisor first
-        for entry in follow(folder.control_socket, request, within_s=None if is_followed else _WITHIN_S):
+            fetch_supervisor(folder.control_socket)  # the next event may take long, so look for a supervisor first
+        for entry in stream_command(folder.control_socket, request, timeout_s=None if is_followed else _WITHIN_S):
             show(entry)
     except SupervisorNotRunning:
         if is_followed:

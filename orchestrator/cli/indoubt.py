@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from orchestrator.cli.options import PAYMENT_ID, Group, by_option, complete_node, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import FAILED, OK, CommandError
 
@@ -33,12 +33,12 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
       cluster indoubt ls -o json | jq '.in_doubt[], .silent'
     """
     from nodes.core.validation import format_payment_id
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.in_doubt import list_in_doubt
     from orchestrator.output.console import render_table
     from orchestrator.output.formats import format_money
 
-    held, silent = list_in_doubt(load(folder.config))
+    held, silent = list_in_doubt(load_config(folder.config))
     if output == "json":
         in_doubt = [_make_document(bank, hold, said) for bank, hold, said in held]
         click.echo(json.dumps({"in_doubt": in_doubt, "silent": silent}))
@@ -70,10 +70,10 @@ def retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder) -> None
       cluster indoubt retry
       cluster indoubt retry HDFC
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.in_doubt import ask_gateway
 
-    counts, silent = ask_gateway(load(folder.config), banks)
+    counts, silent = ask_gateway(load_config(folder.config), banks)
     for bank, (asked, answered) in counts.items():
         print_result(
             output, f"{bank}: asked about {asked}, answered: {answered}", bank=bank, asked=asked, answered=answered
@@ -104,13 +104,15 @@ def resolve(
     Examples:
       cluster indoubt resolve HDFC 01890a5d-ac96-774b-bcce-b302099a8057 --abort --reason "restored"
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.in_doubt import resolve_in_doubt
 
     if is_commit is None:
         # Not `required`: click would accept its absence, or report only that --commit is missing.
         raise click.UsageError("give the outcome: --commit or --abort")
-    for payer in resolve_in_doubt(load(folder.config), bank, payment_id, is_commit=is_commit, who=who, why=why):
+    for payer in resolve_in_doubt(
+        load_config(folder.config), bank, payment_id, is_commit=is_commit, who=who, why=why
+    ):
         settled = "committed" if is_commit else "aborted"
         said = f"{bank}: the payment {payment_id} of {payer} is resolved as {settled}"
         print_result(output, said, bank=bank, payment_id=payment_id, payer=payer, outcome=settled)

@@ -10,7 +10,7 @@ import click
 
 from interbank.names import is_bank_name
 from orchestrator.cli.options import PAYMENT_ID, complete_node, long_folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.log_lines import Filter, LogLine, Tail, parse_since, read_last
 from orchestrator.ops.log_view import show_line
 
@@ -96,11 +96,12 @@ def _require_logs(folder: ClusterFolder, node: str) -> None:
 
 
 def _find_elsewhere(folder: ClusterFolder) -> Container[str]:
-    from orchestrator.config.config import ConfigMistaken, load
+    from nodes.common.errors import ConfigError
+    from orchestrator.config.cluster_yaml import load_config
 
     try:
-        return load(folder.config).elsewhere
-    except ConfigMistaken:
+        return load_config(folder.config).remote_banks
+    except ConfigError:
         return ()
 
 

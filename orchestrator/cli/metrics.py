@@ -3,7 +3,7 @@
 import click
 
 from orchestrator.cli.options import ADDRESS, folder_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.proxy.addresses import split_address
 
 _ASKS_WITHIN_S = 5.0
@@ -26,7 +26,7 @@ def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
     """
     from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 
-    from orchestrator.config.ports import find_trouble
+    from orchestrator.config.ports import bind_error
     from orchestrator.ops.metrics import ClusterCollector
 
     registry = CollectorRegistry(auto_describe=False)
@@ -34,7 +34,7 @@ def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
     if listen is None:
         click.echo(generate_latest(registry), nl=False)
         return
-    trouble = find_trouble(listen)
+    trouble = bind_error(listen)
     if trouble:
         raise click.ClickException(f"cannot listen on {listen}: {trouble}; choose another port")
     host, port = split_address(listen)

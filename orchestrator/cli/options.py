@@ -1,4 +1,4 @@
-"""Options that many commands share."""
+"""Options, parameter types and completions that several commands share."""
 
 import getpass
 import os
@@ -10,31 +10,33 @@ import click
 from click.core import ParameterSource
 
 from interbank.names import is_address
+from nodes.common.errors import ConfigError
 from nodes.core.validation import ValidationError, parse_payment_id
-from orchestrator.config.folder import ClusterFolder, find_config
+from orchestrator.config.paths import ClusterFolder, find_config, has_content
+from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
 
-_SENTENCE_MAX = 1000
+_SUMMARY_MAX = 1000
 
 
 class Duration(click.ParamType[float]):
-    """Seconds, from ``500ms``, ``30s``, ``5m`` or ``1h``; refuses less than ``least_s``."""
+    """Seconds, written as ``500ms``, ``30s``, ``5m`` or ``1h``, and at least ``minimum_s``."""
 
     name = "duration"
 
-    def __init__(self, least_s: float = 0.0) -> None:
-        self._least_s = least_s
+    def __init__(self, minimum_s: float = 0.0) -> None:
+        self._minimum_s = minimum_s
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Return the seconds in a text."""
+        """Parse and validate a duration."""
         if isinstance(value, float):
             return value
         try:
             seconds = parse_duration(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if seconds < self._least_s:
-            self.fail(f"must be at least {self._least_s:g}s", param, ctx)
+        if seconds < self._minimum_s:
+            self.fail(f"must be at least {self._minimum_s:g}s", param, ctx)
         return seconds
 
 
@@ -60,65 +62,94 @@ class _Address(click.ParamType[str]):
 
 
 ADDRESS = _Address()
-"""``host:port``."""
-
 PAYMENT_ID = _PaymentId()
-"""A UUID in lower case."""
-
+"""A UUID, converted to lower case."""
 DURATION = Duration()
 
 
-def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    """Return the nodes of the cluster that can complete a name typed in bash or another shell."""
-    from orchestrator.config.config import ConfigMistaken, load
+class Group(click.Group):
+    """A group whose help shows the whole first sentence of each command, which click would truncate."""
 
-    folder = ctx.params.get("folder")  # None if --file names none
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the list of commands."""
+        commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
+        rows = [(name, command.get_short_help_str(limit=_SUMMARY_MAX)) for name, command in commands if command]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
+
+
+def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    """Return the names of the nodes that start with ``incomplete``, for shell completion."""
+    from orchestrator.config.cluster_yaml import load_config
+
+    folder = ctx.params.get("folder")  # None if --file is invalid
     try:
-        names = load(folder.config).addresses if folder is not None else ()
-    except (ConfigMistaken, OSError):
+        names = load_config(folder.config).addresses if folder is not None else ()
+    except ConfigError:
         return []
     return [name for name in names if name.startswith(incomplete)]
 
 
-class Group(click.Group):
-    """A group that lists each command with its whole first sentence, which click would cut to fit the terminal."""
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the first sentence of each command."""
-        commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
-        lines = [(name, command.get_short_help_str(limit=_SENTENCE_MAX)) for name, command in commands if command]
-        with formatter.section("Commands"):
-            formatter.write_dl(lines)
-
-
-def open_folder(_: click.Context, __: click.Parameter, file: Path) -> ClusterFolder:
-    """Call `require_folder`, as the callback of `folder_option`."""
-    return require_folder(file)
-
-
 def require_folder(file: Path) -> ClusterFolder:
-    """Return the folder of an existing cluster.yaml; what a cluster has created there must belong to this user."""
+    """Return the folder of the cluster.yaml ``file``. Raises `CommandError` if it is missing or another user's."""
     try:
         str(file).encode()
     except UnicodeEncodeError as error:
-        raise click.ClickException(
+        raise CommandError(
             f"the path {str(file)!r} is not valid UTF-8, so no database can be opened there: rename the folder"
         ) from error
     folder = ClusterFolder(file.parent, file.name)
     if not file.is_file() and folder.database("gateway").exists():
-        raise click.ClickException(
-            f"{file} is missing, but a cluster's books are in its folder: correct the name, or put the file back; "
-            "every backup has a copy"
+        raise CommandError(
+            f"{file} is missing, but a cluster's databases are in its folder: correct the name, or put the file"
+            " back; every backup has a copy"
         )
     if not file.is_file():
-        raise click.ClickException(
+        raise CommandError(
             f"{file} does not exist; run this in the cluster's folder or give --file; "
             "`cluster init` creates a new one"
         )
-    for made in (folder.state, folder.certs, folder.logs):
-        if made.exists():
-            _require_own(made)
+    for directory in (folder.state, folder.certs, folder.logs):
+        # The unused certs/ and logs/ of a checkout belong to whoever cloned it, until `up` takes them over.
+        is_unused = directory != folder.state and not directory.is_symlink() and not has_content(directory)
+        if directory.exists() and not is_unused:
+            _require_owner(directory)
     return folder
+
+
+def _require_owner(directory: Path) -> None:
+    """Reject another user's cluster, whose nodes could not read the files that root writes there.
+
+    Also reject another user's symbolic link to our files, through which their cluster.yaml and users.json would
+    control our cluster. A link that root made is trusted: it leads to another disk, such as /var/log.
+    """
+    for uid in ({directory.lstat().st_uid} - {0} | {directory.stat().st_uid}) - {os.geteuid()}:
+        try:
+            name = pwd.getpwuid(uid).pw_name
+        except KeyError:
+            name = f"'#{uid}'"
+        raise CommandError(
+            f"{directory.parent} is the cluster of user {name}: run this command as `sudo -u {name} ...`"
+        )
+
+
+def require_here(ctx: click.Context, folder: ClusterFolder, action: str) -> None:
+    """Raise `CommandError` unless the cluster is in the working directory or was named explicitly.
+
+    This guards commands that destroy data. ``action`` completes the message, as in "to delete".
+    """
+    if ctx.get_parameter_source("folder") is ParameterSource.DEFAULT and folder.root != Path.cwd():
+        raise CommandError(
+            f"there is no cluster.yaml here: {action} the databases in {folder.root}, run this command there"
+        )
+
+
+def require_password(user: str) -> str:
+    """Return the password of ``user`` from the environment. Raises `CommandError` if it is not set."""
+    password = os.environ.get("CLUSTER_PASSWORD")
+    if password is None:
+        raise CommandError(f"set CLUSTER_PASSWORD to the password of {user}, or choose another --user")
+    return password
 
 
 def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> str | None:
@@ -127,57 +158,21 @@ def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> 
     try:
         return file.read_text(encoding="utf-8").partition("\n")[0].removesuffix("\r")
     except UnicodeDecodeError as error:
-        raise click.ClickException(f"{file} is not UTF-8 text: is it the right password file?") from error
+        raise CommandError(f"{file} is not UTF-8 text: is it the right password file?") from error
 
 
-def require_password(user: str) -> str:
-    """Return the password of the user who pays in a running cluster."""
-    password = os.environ.get("CLUSTER_PASSWORD")
-    if password is None:
-        raise click.ClickException(f"set CLUSTER_PASSWORD to the password of {user}, or choose another --user")
-    return password
-
-
-def _make_folder(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
+def _create_folder(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
     if folder is not None:
-        # Create it now, so that a bad path fails before minutes are spent on the report.
+        # Now, so that a bad path fails before minutes are spent on the report.
         folder.mkdir(parents=True, exist_ok=True)
     return folder
 
 
-def _find_login() -> str:
-    """Return the name of the calling user, who may have none in a container."""
+def _os_user_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except (KeyError, OSError):  # in a container, the user may have no name
         return f"uid-{os.getuid()}"
-
-
-def require_here(ctx: click.Context, folder: ClusterFolder, then: str) -> None:
-    """Refuse, with ``then`` in the message, a cluster that was found outside this folder and not named.
-
-    Commands that only read use the nearest cluster; one that replaces or removes books must be certain.
-    """
-    if ctx.get_parameter_source("folder") is ParameterSource.DEFAULT and folder.root != Path.cwd():
-        raise click.ClickException(
-            f"there is no cluster.yaml here: {then} the books in {folder.root}, run this command there"
-        )
-
-
-def _require_own(made: Path) -> None:
-    """Refuse what another user's cluster has created: its nodes could not read files that root writes there.
-
-    Also refuse another user's link to our own files: their cluster.yaml and users.json would control our cluster.
-    A link made by root is one to another disk, such as to /var/log.
-    """
-    for owner in ({made.lstat().st_uid} - {0} | {made.stat().st_uid}) - {os.geteuid()}:
-        try:
-            name = pwd.getpwuid(owner).pw_name
-        except KeyError:
-            name = f"'#{owner}'"
-        raise click.ClickException(
-            f"{made.parent} is the cluster of user {name}: run this command as `sudo -u {name} ...`"
-        )
 
 
 FILE: dict[str, Any] = {
@@ -188,12 +183,12 @@ FILE: dict[str, Any] = {
     "metavar": "FILE",
     "help": "The cluster's configuration; the cluster's data is in the same folder.",
 }
-"""The common settings of every option that names the configuration."""
+"""The settings of every option that names cluster.yaml."""
 
-folder_option = click.option("-f", "--file", "folder", callback=open_folder, **FILE)
-"""``--file FILE``; the command receives the `ClusterFolder` that contains it."""
+folder_option = click.option("-f", "--file", "folder", callback=lambda _, __, file: require_folder(file), **FILE)
+"""``--file FILE``; the command receives its `ClusterFolder` as ``folder``."""
 
-long_folder_option = click.option("--file", "folder", callback=open_folder, **FILE)
+long_folder_option = click.option("--file", "folder", callback=lambda _, __, file: require_folder(file), **FILE)
 """The same for commands whose ``-f`` means ``--follow``."""
 
 books_option = click.option(
@@ -203,7 +198,7 @@ books_option = click.option(
     multiple=True,
     type=(str, click.Path(path_type=Path, exists=True, dir_okay=False)),
     metavar="NAME FILE",
-    help="The books of a bank that runs elsewhere, copied from there.",
+    help="The database of a remote bank, copied from its host.",
 )
 """``--bank NAME FILE``, repeatable."""
 
@@ -219,7 +214,7 @@ password_option = click.option(
 report_option = click.option(
     "--report",
     type=click.Path(path_type=Path, file_okay=False, writable=True),
-    callback=_make_folder,
+    callback=_create_folder,
     metavar="DIR",
     help="Also write a page with charts, and all figures, to this folder.",
 )
@@ -235,7 +230,11 @@ scratch_option = click.option(
 """``--scratch DIR``."""
 
 by_option = click.option(
-    "--by", "who", default=_find_login, show_default="your login", help="Who decided this; kept with the reason."
+    "--by",
+    "who",
+    default=_os_user_name,
+    show_default="your user name",
+    help="Who decided this; recorded with the reason.",
 )
 """``--by NAME``; the command receives it as ``who``."""
 

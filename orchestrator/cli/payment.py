@@ -9,7 +9,7 @@ import click
 
 from interbank.sanitize import escape_unprintable
 from orchestrator.cli.options import PAYMENT_ID, Group, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 
 
 @click.group(cls=Group)
@@ -71,10 +71,10 @@ def show(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
     """
     from google.protobuf.json_format import MessageToDict
 
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.admin_client import connect_gateway
 
-    with connect_gateway(load(folder.config)) as gateway:
+    with connect_gateway(load_config(folder.config)) as gateway:
         found = gateway.show_payment(payment_id)
     if output == "json":
         click.echo(json.dumps(MessageToDict(found, preserving_proto_field_name=True), indent=2))
@@ -98,12 +98,12 @@ def explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
       cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057
       cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057 -o json
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.explain import conclude, make_timeline
     from orchestrator.ops.tracing import gather_evidence
     from orchestrator.output.console import render_table
 
-    for evidence in gather_evidence(load(folder.config), payment_id):
+    for evidence in gather_evidence(load_config(folder.config), payment_id):
         moments, sentence = make_timeline(evidence), conclude(evidence)
         if output == "json":
             timeline = [{"at": _time(at_us), "who": who, "what": what} for at_us, who, what in moments]

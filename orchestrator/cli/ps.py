@@ -11,9 +11,9 @@ import click
 import psutil
 
 from orchestrator.cli.options import folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
-from orchestrator.supervisor.control import ask
+from orchestrator.supervisor.control import send_command
 
 _HEADER = ("NAME", "PID", "STATE", "STARTED", "THREADS", "FILES", "CPU", "RSS", "COMMAND")
 
@@ -41,7 +41,7 @@ def ps(*, output: str, folder: ClusterFolder) -> None:
       cluster ps
       cluster ps -o wide            with command lines
     """
-    answer = ask(folder.control_socket, {"do": "status"})
+    answer = send_command(folder.control_socket, {"do": "status"})
     names = {node["pid"]: node["name"] for node in answer["nodes"] if node["pid"] is not None}
     supervisor = psutil.Process(answer["supervisor"]["pid"])
     names[supervisor.pid] = "supervisor"
@@ -53,7 +53,7 @@ def ps(*, output: str, folder: ClusterFolder) -> None:
     end = None if output == "wide" else -1
     click.echo("\n".join(render_table([cells[:end] for cells in (_HEADER, *map(_show, rows))])))
     for node in answer["nodes"]:
-        if node["state"] == "ELSEWHERE":
+        if node["state"] == "REMOTE":
             click.echo(f"{node['name']} runs elsewhere, at {node['address']}", err=True)
 
 

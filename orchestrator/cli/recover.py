@@ -9,12 +9,12 @@ from typing import Any
 import click
 
 from orchestrator.cli.options import books_option, by_option, complete_node, folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.lock import alone, is_held
-from orchestrator.supervisor.processes import command_module
+from orchestrator.supervisor.lock import cluster_lock, is_held
+from orchestrator.supervisor.process import module_command
 
 
 @click.command()
@@ -55,15 +55,15 @@ def recover(
       cluster recover HDFC --reason "disk lost" --dry-run
       cluster recover gateway --reason "restored the copy of last night"
     """
-    from orchestrator.config.accounts import ensure_accounts
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.users import ensure_accounts
     from orchestrator.ops.audit import bank_databases
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     if node not in (GATEWAY, *config.banks):
         raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join((GATEWAY, *config.banks))}")
     paths = {bank: folder.database(bank) for bank in config.banks} | dict(books)
-    with alone(folder.state):
+    with cluster_lock(folder.state):
         if is_held(folder.supervisor_lock):
             raise CommandError("the cluster is up: run `cluster down` first")
         if node == GATEWAY:
@@ -74,7 +74,7 @@ def recover(
         done = _run([*command, f"--who={who}", f"--why={why}", *(["--dry-run"] if is_trial else [])])
     describe = _describe_gateway if node == GATEWAY else _describe_bank
     lines = list(describe(done, is_trial))
-    if node in config.elsewhere and not is_trial:
+    if node in config.remote_banks and not is_trial:
         # Otherwise SQLite would write the old file's log over the new file.
         lines.append(
             f"{node} runs elsewhere: stop it, delete state/{node}.db-wal there if it exists, and move"
@@ -84,14 +84,14 @@ def recover(
 
 
 def _command_gateway(folder: ClusterFolder, books: Mapping[str, Path]) -> Iterator[str]:
-    yield from command_module("nodes.recovery.gateway", database=folder.database(GATEWAY))
+    yield from module_command("nodes.recovery.gateway", database=folder.database(GATEWAY))
     for bank, path in books.items():
         yield from ("--bank", bank, str(path))
 
 
 def _command_bank(folder: ClusterFolder, books: Mapping[str, Path], name: str) -> Iterator[str]:
     gateway, accounts = folder.database(GATEWAY), folder.accounts(name)
-    yield from command_module(
+    yield from module_command(
         "nodes.recovery.bank", name=name, database=books[name], accounts=accounts, gateway=gateway
     )
     for other, path in books.items():

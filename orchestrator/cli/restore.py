@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from orchestrator.cli.options import folder_option, output_option, require_here
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import click
 
 from orchestrator.cli.options import DURATION, Group, complete_node, folder_option, output_option, password_option
-from orchestrator.config.folder import ClusterFolder, require_certificates
+from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import CommandError
 
 if TYPE_CHECKING:
-    from orchestrator.config.config import ClusterConfig
+    from orchestrator.config.cluster_yaml import ClusterConfig
     from orchestrator.pki.certificates import CertificateStatus
     from orchestrator.pki.rotation import Rollout, RotationStep
 
@@ -40,11 +40,11 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
       cluster certs ls -o wide      with identities and serial numbers
       cluster certs ls -o json
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.pki.certificates import list_certificates, list_leaves
     from orchestrator.pki.rotation import served_serial
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     nodes = [leaf for leaf in list_leaves(config) if leaf.is_node]
     served = {node.name: served_serial(folder, node.address, node.identity) for node in nodes}
     statuses = list_certificates(config)
@@ -121,16 +121,16 @@ def rotate(
       cluster certs rotate --tokens
       cluster certs rotate --tokens --overlap 0s
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.pki import rotation
-    from orchestrator.supervisor.lock import alone
+    from orchestrator.supervisor.lock import cluster_lock
 
     if is_authority + is_token_key + (bool(names) or revokes_older) > 1:
         raise click.UsageError("--ca, --tokens and certificates (NODE, --revoke) cannot be combined")
     if overlap_s is not None and not is_token_key:
         raise click.UsageError("--overlap needs --tokens")
-    config = load(folder.config)
-    with alone(folder.state):
+    config = load_config(folder.config)
+    with cluster_lock(folder.state):
         rollout = _rollout(config, wait_s, is_resumable=is_authority)
         if is_authority:
             _print_steps(rotation.rotate_authority(config, rollout), output)
@@ -161,13 +161,13 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster certs renew
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.pki.authority import require_usable_authority
     from orchestrator.pki.certificates import renew_leaves
-    from orchestrator.supervisor.lock import alone
+    from orchestrator.supervisor.lock import cluster_lock
 
-    config = load(folder.config)
-    with alone(folder.state):
+    config = load_config(folder.config)
+    with cluster_lock(folder.state):
         require_usable_authority(config)
         has_changes = False
         for change in renew_leaves(config):
@@ -195,14 +195,14 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
       cluster certs revoke shell
       cluster certs revoke client/till     one that was issued by hand
     """
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.pki.revocation import resolve_identity, revoke_all
-    from orchestrator.supervisor.lock import alone
+    from orchestrator.supervisor.lock import cluster_lock
 
-    config = load(folder.config)
+    config = load_config(folder.config)
     require_certificates(folder)
     identity = resolve_identity(config, name)
-    with alone(folder.state):
+    with cluster_lock(folder.state):
         before = revoke_all(folder, identity)
         _rollout(config, wait_s).wait_revoked(identity, before)
     message = f"{identity.path} is revoked; `cluster certs rotate {identity.name}` issues a new certificate"
@@ -211,11 +211,11 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
 
 def _rollout(config: "ClusterConfig", wait_s: float, *, is_resumable: bool = False) -> "Rollout":
     from orchestrator.pki.rotation import NodeReport, Rollout
-    from orchestrator.supervisor.control import SupervisorNotRunning, ask_nodes
+    from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes
 
     def list_nodes() -> Sequence[NodeReport]:
         try:
-            return ask_nodes(config.folder.control_socket)
+            return fetch_nodes(config.folder.control_socket)
         except SupervisorNotRunning:
             return []
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from orchestrator.cli.options import DURATION, folder_option, output_option, password_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import OK
 
 if TYPE_CHECKING:
@@ -64,12 +64,12 @@ def shell(
     from interbank.failpoints import set_failpoint_hook
     from nodes.common.failpoints import failpoint
     from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
-    from orchestrator.config.config import load
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.shell.commands import Interpreter
     from orchestrator.shell.session import ShellSession, connect
 
-    config = load(folder.config)
-    enable_storage_failpoints(folder.crash_order("shell") if config.is_test else None)
+    config = load_config(folder.config)
+    enable_storage_failpoints(folder.failpoint_file("shell") if config.is_test else None)
     set_failpoint_hook(failpoint if config.is_test else None)
     is_interactive = not lines and sys.stdin.isatty()
     # Only one shell of a user sends at a time, so one that Ctrl-Z suspended would block the others.

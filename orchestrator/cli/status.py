@@ -6,11 +6,11 @@ import time
 import click
 
 from orchestrator.cli.options import folder_option, output_option
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.cluster_state import describe_nodes
 from orchestrator.ops.status import exit_code
 from orchestrator.ops.status_view import format_table, show_status
-from orchestrator.supervisor.version_check import REPLACED, is_replaced
+from orchestrator.supervisor.control import PROGRAM_CHANGED, has_program_changed
 
 _EVERY_S = 1.0
 
@@ -45,8 +45,8 @@ def status(*, is_watched: bool, output: str, folder: ClusterFolder) -> None:
     nodes = describe_nodes(folder)
     code = exit_code(nodes)
     show_status(nodes, output, code)
-    if is_replaced(folder.control_socket):
-        click.echo(click.style(REPLACED, fg="yellow"), err=True)
+    if has_program_changed(folder.control_socket):
+        click.echo(click.style(PROGRAM_CHANGED, fg="yellow"), err=True)
     sys.exit(code)
 
 

@@ -1,1 +1,1 @@
-"""What a cluster consists of and where it is kept: cluster.yaml, folder, users, ports, and safe file writes."""
+"""What defines a cluster: cluster.yaml, users.json, the paths in its folder, and its ports."""

@@ -1,7 +1,8 @@
-"""Checks whether an address is free to listen on, and if not, which process uses it."""
+"""TCP ports: whether one is free, which process uses it, and how to reserve one."""
 
 import errno
 import socket
+from contextlib import suppress
 
 import psutil
 
@@ -10,56 +11,52 @@ from orchestrator.proxy.addresses import split_address
 
 _NO_IPV6 = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """A machine without IPv6 may still resolve localhost to ::1."""
-_OF_ANOTHER = " by a process of another user"
 
 
-def find_trouble(address: str) -> str | None:
-    """Return why nothing can listen on ``host:port`` now; None if it is free."""
+def bind_error(address: str) -> str | None:
+    """Return why a server cannot listen at ``host:port`` now, or None if it can."""
     host, port = split_address(address)
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        endpoints = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as error:
         return f"{host} is not a known host: {error.strerror}"
-    for family, _, _, _, where in found:
+    for family, _, _, _, endpoint in endpoints:
         try:
             with socket.socket(family) as listener:
-                # As the nodes do: connections of the last run in TIME_WAIT do not matter.
+                # The nodes set this too, so the previous run's connections in TIME_WAIT do not matter.
                 listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                listener.bind(where)
+                listener.bind(endpoint)
                 listener.listen(1)
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
-                return f"port {port} is in use{_name_holder(port)}"
+                return f"port {port} is in use by {_describe_port_owner(port)}"
             if error.errno not in _NO_IPV6:
                 return f"port {port}: {error.strerror}"
     return None
 
 
-def _name_holder(port: int) -> str:
-    """Describe who uses the port: a listener, else a caller, since any outgoing call may be given this port."""
-    try:
-        found = [each for each in psutil.net_connections("tcp") if each.laddr and each.laddr.port == port]
-        for connection in sorted(found, key=lambda each: each.status != psutil.CONN_LISTEN):
+def _describe_port_owner(port: int) -> str:
+    """Name the listener on a port, else any process that was assigned it for an outgoing connection."""
+    with suppress(psutil.Error):
+        connections = [each for each in psutil.net_connections("tcp") if each.laddr and each.laddr.port == port]
+        for connection in sorted(connections, key=lambda each: each.status != psutil.CONN_LISTEN):
             if connection.pid:
                 process = psutil.Process(connection.pid)
                 command = escape_unprintable(" ".join(process.cmdline()[:4]))
-                return f" by process {process.pid} ({command[:80] or process.name()})"
-    except psutil.Error:
-        return _OF_ANOTHER
-    if found and all(connection.status == psutil.CONN_TIME_WAIT for connection in found):
-        return " by a closed connection, for a minute at most"
-    return _OF_ANOTHER
+                return f"process {process.pid} ({command[:80] or process.name()})"
+        if connections and all(connection.status == psutil.CONN_TIME_WAIT for connection in connections):
+            return "a closed connection, for a minute at most"
+    return "a process of another user"
 
 
 def reserve_port() -> int:
-    """Return a port of localhost that the system assigns to nobody for a minute; nodes can bind it by number.
+    """Return a port of localhost that a node can bind, and that the kernel assigns to nobody for a minute.
 
-    A port that was only found to be free could go to the next process that asks for one, or to any outgoing
-    call. This one is in TIME_WAIT, because the listening side has just closed a connection on it.
+    A port that is merely free could go to any outgoing connection. This one is left in TIME_WAIT.
     """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port: int = listener.getsockname()[1]
-        with socket.create_connection(("127.0.0.1", port)) as caller:
+        with socket.create_connection(("127.0.0.1", port)) as client:
             listener.accept()[0].close()
-            caller.recv(1)
+            client.recv(1)
     return port

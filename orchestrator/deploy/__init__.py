@@ -1,1 +1,1 @@
-"""Exports for other hosts."""
+"""Files for deploying nodes on other hosts."""

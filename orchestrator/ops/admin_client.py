@@ -13,8 +13,8 @@ from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
 from nodes.wire.validation import validate_holds, validate_transactions
-from orchestrator.config.config import ClusterConfig
-from orchestrator.config.folder import ClusterFolder, require_certificates
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder, require_certificates
 
 Result = TypeVar("Result")
 

@@ -14,8 +14,8 @@ from nodes.core.models import Outcome
 from nodes.core.records import ClientReceipt
 from nodes.core.validation import parse_payment_id
 from nodes.storage.sqlite.reader import make_writable, open_databases
-from orchestrator.config.config import ClusterConfig
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.output.errors import CommandError
 
@@ -35,7 +35,7 @@ def bank_databases(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str
     for name in given:
         if name not in config.banks:
             raise CommandError(f"there is no bank {name[:40]!r}; known banks: {', '.join(config.banks)}")
-    for name, address in config.elsewhere.items():
+    for name, address in config.remote_banks.items():
         if name not in given:
             raise CommandError(
                 f"the books of {name} are on another host, at {address}: stop it, copy its state/{name}.db (and"

@@ -18,16 +18,16 @@ from interbank import ClientError, Outbox
 from nodes.audit.checks import AuditReport
 from nodes.storage.sqlite.database import fsync_directory
 from nodes.storage.sqlite.reader import copy_stopped_database, make_writable
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.audit import audit_files, read_receipts
 from orchestrator.ops.doctor import DISK_FULL
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.lock import undisturbed
-from orchestrator.supervisor.starting import is_answering
+from orchestrator.supervisor.control import is_responding
+from orchestrator.supervisor.lock import cluster_read_lock
 
 _TRIES = 3
 _SHOWN = 5
@@ -41,9 +41,9 @@ def take_backup(config: ClusterConfig, into: Path) -> AuditReport:
     `nodes.storage.sqlite.database.DatabaseError`.
     """
     _require_free(into)
-    if config.elsewhere:
+    if config.remote_banks:
         raise CommandError(
-            f"the books of {', '.join(config.elsewhere)} are on another host, and a backup needs all books:"
+            f"the books of {', '.join(config.remote_banks)} are on another host, and a backup needs all books:"
             " stop all nodes, then copy the cluster's folder here and the bank's folder there"
         )
     into.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -91,8 +91,8 @@ def _take(config: ClusterConfig, made: ClusterFolder) -> AuditReport:
         shutil.rmtree(made.root, ignore_errors=True)
         made.root.mkdir(mode=0o700)
         made.state.mkdir(mode=0o700)
-        with undisturbed(folder.state):
-            is_up = is_answering(folder.control_socket)
+        with cluster_read_lock(folder.state):
+            is_up = is_responding(folder.control_socket)
             if folder.outbox.exists():
                 # Copy the outbox first, so that every outcome in it is on record by the time of the cut.
                 with make_writable(folder.outbox) as outbox:
@@ -147,7 +147,7 @@ def copy_settings(config: ClusterConfig, to: ClusterFolder) -> None:
     users = find_users(config)
     if users:
         atomic_write(to.root / users, config.users.read_bytes())
-    if source.certs.exists():
+    if source.has_certificates:
         beside = to.certs.with_name(".certs.part")
         shutil.rmtree(beside, ignore_errors=True)
         shutil.copytree(source.certs, beside, copy_function=lambda key, copy: copy_file(Path(key), Path(copy)))

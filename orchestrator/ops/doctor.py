@@ -10,15 +10,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes.common.errors import ConfigError
-from orchestrator.config.accounts import read_users
-from orchestrator.config.config import ClusterConfig, ConfigMistaken, advise_export, load
-from orchestrator.config.files import find_half_written
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
+from orchestrator.config.files import leftover_temp_files
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.users import read_users
 from orchestrator.ops.drift import find_drift, find_new_settings, find_stray_files
 from orchestrator.ops.status import IN_DOUBT_TOO_LONG, exit_code, is_down, list_warnings, summarise
 from orchestrator.output.errors import AUDIT_FAILED
-from orchestrator.supervisor.control import Nodes, SupervisorTimeout
-from orchestrator.supervisor.version_check import REPLACED, is_replaced
+from orchestrator.supervisor.control import PROGRAM_CHANGED, Nodes, SupervisorTimeout, has_program_changed
 
 _DISK_FREE_LOW = 1024**3
 DISK_FULL = 16 * 1024**2
@@ -43,8 +42,8 @@ def examine(folder: ClusterFolder) -> Iterator[Finding]:
     yield from _check_disks(folder)
     yield _check_descriptors()
     try:
-        config = load(folder.config)
-    except ConfigMistaken as error:
+        config = load_config(folder.config)
+    except ConfigError as error:
         for line in str(error).splitlines():
             yield Finding("configuration", "fail", line, "correct cluster.yaml")
         return
@@ -103,7 +102,7 @@ def _check_descriptors() -> Finding:
 
 
 def _check_users(config: ClusterConfig) -> Iterator[Finding]:
-    from orchestrator.config.demo_passwords import find_demo_users
+    from orchestrator.config.users import users_with_demo_password
 
     try:
         users = read_users(config)
@@ -112,7 +111,7 @@ def _check_users(config: ClusterConfig) -> Iterator[Finding]:
             yield Finding("users", "fail", line)
         return
     yield Finding("users", "ok", f"{len(users)} users")
-    known = find_demo_users(config)
+    known = users_with_demo_password(config)
     if known:
         advice = "fine for trying out; for real use, make new hashes with `cluster user hash-password`"
         yield Finding("passwords", "warn", f"well-known demo passwords: {', '.join(known)}", advice)
@@ -122,7 +121,7 @@ def _check_certificates(config: ClusterConfig) -> Iterator[Finding]:
     from interbank.tls import CertificateError
     from orchestrator.pki.certificates import RENEWAL_WINDOW, REVOKED, list_certificates
 
-    if not config.folder.certs.exists():
+    if not config.folder.has_certificates:
         yield Finding("certificates", "ok", "none yet", "`cluster up` creates them")
         return
     try:
@@ -148,11 +147,11 @@ def _check_certificates(config: ClusterConfig) -> Iterator[Finding]:
 
 
 def _check_ports(config: ClusterConfig) -> Iterator[Finding]:
-    from orchestrator.config.ports import find_trouble
+    from orchestrator.config.ports import bind_error
     from orchestrator.ops.cluster_state import describe_nodes
     from orchestrator.supervisor.lock import is_held
 
-    addresses = [address for name, address in config.addresses.items() if name not in config.elsewhere]
+    addresses = [address for name, address in config.addresses.items() if name not in config.remote_banks]
     if is_held(config.folder.supervisor_lock):
         yield Finding("ports", "ok", "used by this cluster, which is up")
         # A node without a process holds no port, so another process may have taken it.
@@ -160,7 +159,7 @@ def _check_ports(config: ClusterConfig) -> Iterator[Finding]:
             node["address"] for node in describe_nodes(config.folder) if node["state"] in ("BACKOFF", "FATAL")
         ]
     for address in addresses:
-        trouble = find_trouble(address)
+        trouble = bind_error(address)
         if trouble:
             yield Finding("ports", "fail", trouble, "free the port, or change it in cluster.yaml")
         else:
@@ -169,20 +168,20 @@ def _check_ports(config: ClusterConfig) -> Iterator[Finding]:
 
 def _check_running(config: ClusterConfig) -> Iterator[Finding]:
     from orchestrator.ops.cluster_state import describe_nodes
-    from orchestrator.supervisor.books_gone import explain_gone
-    from orchestrator.supervisor.lock import Taken, hold
+    from orchestrator.supervisor.lock import LockHeld, file_lock
+    from orchestrator.supervisor.preflight import explain_missing_databases
 
     folder = config.folder
     nodes = describe_nodes(folder)
     if not is_down(nodes):
         yield from _check_nodes(nodes)
-        if is_replaced(folder.control_socket):
-            yield Finding("program", "warn", *REPLACED.split(": ", 1))
-    elif gone := explain_gone(folder):
+        if has_program_changed(folder.control_socket):
+            yield Finding("program", "warn", *PROGRAM_CHANGED.split(": ", 1))
+    elif gone := explain_missing_databases(folder):
         yield Finding("books", "fail", *gone.split(": ", 1))
     elif folder.state.exists():
         # If the lock is taken, nodes are being started, and these must not find their files in use.
-        with suppress(Taken), hold(folder.state / "up.lock"):
+        with suppress(LockHeld), file_lock(folder.state / "up.lock"):
             yield from _check_books(config)
     for line in [*find_drift(config, nodes), *find_new_settings(config)]:
         yield Finding("configuration", "warn", *line.split(": ", 1))
@@ -193,8 +192,8 @@ def _check_nodes(nodes: Nodes) -> Iterator[Finding]:
     for node in down:
         found = f"{node['name']} does not serve: {node['reason'] or node['state']}"
         advice = f"`cluster logs {node['name']}` and `cluster events` say more"
-        if node["state"] == "ELSEWHERE":
-            advice = f"{advise_export(node['name'])}, and start it there"
+        if node["state"] == "REMOTE":
+            advice = f"{export_hint(node['name'])}, and start it there"
         yield Finding("nodes", "fail", found, advice)
     for warning in list_warnings(nodes):
         yield Finding("nodes", "fail", warning)
@@ -209,14 +208,17 @@ def _check_nodes(nodes: Nodes) -> Iterator[Finding]:
 
 def _check_books(config: ClusterConfig) -> Iterator[Finding]:
     """Look for whatever keeps a stopped cluster from continuing with its books."""
-    from orchestrator.supervisor.left_out import find_left_out, find_lost
-    from orchestrator.supervisor.preparing import find_unusable_books
+    from orchestrator.supervisor.preflight import (
+        check_local_databases,
+        check_removed_banks,
+        nodes_with_lost_database,
+    )
 
-    for error in find_unusable_books(config):
+    for error in check_local_databases(config):
         yield Finding("books", "fail", *str(error).split(": ", 1))
-    for line in find_left_out(config):
+    for line in check_removed_banks(config):
         yield Finding("configuration", "fail", *line.split(": ", 1))
-    for node in find_lost(config):
+    for node in nodes_with_lost_database(config):
         advice = f"put its newest copy back, or rebuild it with `cluster recover {node} --reason WHY`"
         yield Finding("books", "fail", f"{config.folder.database(node)} is missing", advice)
 
@@ -227,10 +229,10 @@ def _check_leftovers(config: ClusterConfig) -> Iterator[Finding]:
 
     folder = config.folder
     found = [
-        *((path, "it is incomplete: delete it") for path in find_half_written(folder.certs, folder.state)),
+        *((path, "it is incomplete: delete it") for path in leftover_temp_files(folder.certs, folder.state)),
         *(
             (path, "it is an incomplete backup with keys in it: delete it, unless a backup is running")
-            for path in find_half_written(folder.root / "backups")
+            for path in leftover_temp_files(folder.root / "backups")
         ),
         *(
             (

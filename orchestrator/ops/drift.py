@@ -4,10 +4,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from interbank.names import is_bank_name
-from orchestrator.config.config import ClusterConfig
-from orchestrator.supervisor.adding import find_new_banks
-from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, ask_supervisor
-from orchestrator.supervisor.planning import read_settings
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, fetch_supervisor
+from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
 _TAKEN = "`cluster down`, then `cluster up` applies cluster.yaml"
 _STARTED = "`cluster up` starts it while the others keep running"
@@ -16,8 +15,8 @@ _STARTED = "`cluster up` starts it while the others keep running"
 def find_drift(config: ClusterConfig, nodes: Nodes) -> list[str]:
     """Return a line for each difference between ``nodes``, as the supervisor lists them, and cluster.yaml."""
     running = {node["name"]: node["address"] for node in nodes}
-    new = find_new_banks(config, nodes)
-    elsewhere = {node["name"] for node in nodes if node["state"] == "ELSEWHERE"}
+    new = addable_banks(config, nodes)
+    elsewhere = {node["name"] for node in nodes if node["state"] == "REMOTE"}
     return [
         *(
             f"{name} is in cluster.yaml, but not in the running cluster: {_STARTED if name in new else _TAKEN}"
@@ -32,7 +31,7 @@ def find_drift(config: ClusterConfig, nodes: Nodes) -> list[str]:
         *(
             f"{name} runs {'elsewhere' if name in elsewhere else 'here'}, unlike in cluster.yaml: {_TAKEN}"
             for name in config.banks
-            if name in running and (name in elsewhere) != (name in config.elsewhere)
+            if name in running and (name in elsewhere) != (name in config.remote_banks)
         ),
         *(
             f"{name} is running, but is not in cluster.yaml: {_TAKEN}"
@@ -54,10 +53,10 @@ def find_changes(config: ClusterConfig, nodes: Nodes) -> list[str]:
 def find_new_settings(config: ClusterConfig) -> list[str]:
     """Return a line if cluster-wide settings in cluster.yaml have changed since the start."""
     try:
-        started_with = ask_supervisor(config.folder.control_socket).get("settings", {})
+        started_with = fetch_supervisor(config.folder.control_socket).get("settings", {})
     except SupervisorNotRunning:
         return []
-    new = [key for key, value in read_settings(config).items() if started_with.get(key, value) != value]
+    new = [key for key, value in cluster_settings(config).items() if started_with.get(key, value) != value]
     return [f"{', '.join(new)} changed in cluster.yaml since the cluster was started: {_TAKEN}"] if new else []
 
 

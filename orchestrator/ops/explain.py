@@ -17,7 +17,7 @@ from nodes.core.models import Outcome, Reason
 from orchestrator.ops.log_lines import LogLine
 from orchestrator.output.formats import format_money
 
-_TROUBLE = ("exited", "kill", "backoff", "fatal", "not-ready", "chaos", "fault", "stopped")
+_TROUBLE = ("exited", "killed", "backoff", "fatal", "not-ready", "chaos", "fault-injected", "stopped")
 """Supervisor events that may explain why a node did not answer."""
 _THAWED = "chaos: resumed"
 """The only chaos event that ends trouble."""

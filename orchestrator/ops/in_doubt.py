@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.core.validation import parse_payment_id
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import connect_bank, connect_gateway, query_banks
 from orchestrator.output.errors import CommandError
 

@@ -12,7 +12,7 @@ from orchestrator.ops.log_lines import LogLine
 
 _COLOURS = ("cyan", "green", "magenta", "blue", "yellow", "bright_cyan", "bright_magenta")
 _EVENT_COLOURS = {
-    "ready": "green", "backoff": "yellow", "exited": "yellow", "not-ready": "yellow", "kill": "red",
+    "ready": "green", "backoff": "yellow", "exited": "yellow", "not-ready": "yellow", "killed": "red",
     "fatal": "red", "chaos": "magenta",
 }  # fmt: skip
 _LEVEL_COLOURS = {"warning": "yellow", "error": "red", "critical": "red"}

@@ -9,7 +9,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from nodes.telemetry.metrics import STEPS_MS
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.cluster_state import describe_nodes
 from orchestrator.ops.status import list_warnings
 from orchestrator.supervisor.control import Node, Nodes, SupervisorTimeout

@@ -20,13 +20,13 @@ from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
 from nodes.storage.sqlite.database import DatabaseError, fsync_directory
 from nodes.storage.sqlite.reader import read_own_passwords
-from orchestrator.config.accounts import read_users
-from orchestrator.config.config import ClusterConfig, load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.users import read_users
 from orchestrator.ops.backup import audit_copy, copy_file, copy_settings, find_users, require_agreement
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.lock import alone, is_held
+from orchestrator.supervisor.lock import cluster_lock, is_held
 
 
 class Restored(NamedTuple):
@@ -47,11 +47,11 @@ def restore_backup(folder: ClusterFolder, backup: Path) -> Restored:
         raise CommandError(
             f"{backup} is not a backup of a cluster: {saved.config_name} or state/gateway.db is missing"
         )
-    config = load(saved.config)
-    with sigterm_as_ctrl_c(), alone(folder.state):
+    config = load_config(saved.config)
+    with sigterm_as_ctrl_c(), cluster_lock(folder.state):
         if is_held(folder.supervisor_lock):
             raise CommandError("the cluster is up: run `cluster down` first")
-        is_new = not folder.certs.exists()
+        is_new = not folder.has_certificates
         if not is_new:
             _require_banks(folder, config)
         made = ClusterFolder(folder.state / "restored", folder.config_name)
@@ -59,7 +59,7 @@ def restore_backup(folder: ClusterFolder, backup: Path) -> Restored:
             _copy_books(saved, made)
             if is_new:
                 copy_settings(config, made)
-                config = load(made.config)
+                config = load_config(made.config)
                 users = _find_sound_users(config)
             report = audit_copy(made, config)
             require_agreement(report, f"{backup} was not restored, since its files do not agree")
@@ -79,7 +79,7 @@ def restore_backup(folder: ClusterFolder, backup: Path) -> Restored:
 
 
 def _require_banks(folder: ClusterFolder, config: ClusterConfig) -> None:
-    missing = sorted(config.banks.keys() - load(folder.config).banks.keys())
+    missing = sorted(config.banks.keys() - load_config(folder.config).banks.keys())
     if missing:
         raise CommandError(
             f"{folder.config} lacks {', '.join(missing)}, whose books are in the backup: add them there"

@@ -10,8 +10,8 @@ import click
 from interbank.money import format_amount
 from nodes.core.settlement import Clearing, Positions, check_positions, subtract
 from nodes.wire.codec import clearing_from_proto
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
@@ -69,7 +69,7 @@ class Settlement(NamedTuple):
 
 def ask_settlement(folder: ClusterFolder) -> Settlement:
     """Return the current positions of the banks in a running cluster."""
-    with connect_gateway(load(folder.config)) as gateway:
+    with connect_gateway(load_config(folder.config)) as gateway:
         for _ in range(_LOOKS):
             cut = gateway.take_snapshot()
             positions = {bank.bank: clearing_from_proto(bank) for bank in cut.banks}

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from interbank.money import format_amount
-from orchestrator.config.config import advise_export
+from orchestrator.config.cluster_yaml import export_hint
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.supervisor.control import Node, Nodes
 
@@ -54,13 +54,13 @@ def list_warnings(nodes: Nodes) -> list[str]:
         *(_warn_of_unknown_money(node) for node in nodes if _is_money_unknown_for_long(node, nodes)),
         *(
             f"{node['name']}: its certificate expires in {days_left(node)} days, and it has no new one yet:"
-            f" {advise_export(node['name'])}"
+            f" {export_hint(node['name'])}"
             for node in nodes
             if _lacks_successor(node)
         ),
         *(
             f"{node['name']}: it still admits a revoked certificate of the gateway or an operator:"
-            f" {advise_export(node['name'])}"
+            f" {export_hint(node['name'])}"
             for node in nodes
             if _lacks_revocations(node, nodes)
         ),
@@ -69,13 +69,13 @@ def list_warnings(nodes: Nodes) -> list[str]:
 
 def _lacks_successor(node: Node) -> bool:
     days = days_left(node)
-    is_elsewhere = node["state"] == "ELSEWHERE" and node["is_answering"]
+    is_elsewhere = node["state"] == "REMOTE" and node["is_responding"]
     return is_elsewhere and days is not None and days <= _COPY_AT_DAYS
 
 
 def _lacks_revocations(node: Node, nodes: Nodes) -> bool:
     """Return whether a bank on another host has an older list than the gateway, of those that a bank admits."""
-    if node["state"] != "ELSEWHERE" or not node["is_answering"]:
+    if node["state"] != "REMOTE" or not node["is_responding"]:
         return False
     known = node["certificate"].get("revoked", {})
     return any(
@@ -121,7 +121,7 @@ def _describe_money(nodes: Nodes) -> str:
         return ""
     counters = gateway["counters"]
     said, unknown = counters.get("balance_check", ""), counters.get("balance_check_error", "")
-    if not gateway["is_answering"]:
+    if not gateway["is_responding"]:
         unknown = "the gateway does not answer"
     elif all(node["is_ready"] for node in nodes) and not _is_money_unknown_for_long(gateway, nodes):
         unknown = ""  # It may still name a bank that has just come back; the next check follows within seconds.
@@ -150,7 +150,7 @@ def hint(nodes: Nodes) -> str:
 
 def is_down(nodes: Nodes) -> bool:
     """Return whether no node runs here."""
-    return all(node["state"] in ("STOPPED", "ELSEWHERE") for node in nodes)
+    return all(node["state"] in ("STOPPED", "REMOTE") for node in nodes)
 
 
 def _hint_at_absent(nodes: Nodes) -> str:
@@ -159,8 +159,8 @@ def _hint_at_absent(nodes: Nodes) -> str:
             return "cluster up"  # recreates what is missing, restarts the node, and reports why if that fails
         if _is_revoked(node):
             return f"cluster certs rotate {node['name']}"
-        if node["state"] == "ELSEWHERE" and (
-            not node["is_answering"] or _lacks_successor(node) or _lacks_revocations(node, nodes)
+        if node["state"] == "REMOTE" and (
+            not node["is_responding"] or _lacks_successor(node) or _lacks_revocations(node, nodes)
         ):
             return f"cluster export {node['name']}"
     return ""
@@ -207,7 +207,7 @@ def _is_revoked(node: Node) -> bool:
 def _health(node: Node) -> str:
     if node["is_ready"]:
         return "SERVING"
-    return "NOT_SERVING" if node["is_answering"] else "DOWN"
+    return "NOT_SERVING" if node["is_responding"] else "DOWN"
 
 
 def _up_for_s(started_at: str, now: datetime) -> float:

@@ -13,7 +13,7 @@ from typing import Any
 from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.audit import read_items
 from orchestrator.ops.explain import Asking, Evidence

@@ -21,9 +21,9 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from nodes.common.failpoints import failpoint
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.x509 import (
     BACKDATE,

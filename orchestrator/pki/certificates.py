@@ -28,9 +28,9 @@ from interbank.tls import (
     load_revocations,
     reissued_name,
 )
-from orchestrator.config.config import ClusterConfig, advise_export
+from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki import authority
 from orchestrator.pki.revocation import write_revocations
 from orchestrator.pki.x509 import (
@@ -121,7 +121,7 @@ def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
             address=config.addresses.get(name, ""),
-            is_elsewhere=name in config.elsewhere,
+            is_elsewhere=name in config.remote_banks,
             revoked_before=revoked.get(identity, 0),
         )
         for name, identity in identities.items()
@@ -154,7 +154,7 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
         authority.install_new_authority(config)
         reason = problem if is_first else f"{problem}; all certificates are replaced"
         yield CertificateChange(folder.ca_certificate, reason)
-    elif authority.is_rotating(folder) and not config.elsewhere:
+    elif authority.is_rotating(folder) and not config.remote_banks:
         authority.trust_next(folder)
         authority.promote_next(folder)
     if not folder.revoked.exists():
@@ -163,7 +163,7 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
             reason = "was missing: revoked certificates are accepted until you repeat `cluster certs revoke`"
             yield CertificateChange(folder.revoked, reason)
     yield from renew_leaves(config)
-    if not config.elsewhere and authority.drop_old(folder):
+    if not config.remote_banks and authority.drop_old(folder):
         yield CertificateChange(folder.ca_certificate, "the new authority has replaced the old one")
     yield from ensure_token_key(folder)
 
@@ -221,7 +221,7 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
         issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     except authority.ClockSkewError as error:
         return str(error)
-    return f"replaced; {advise_export(leaf.name)}" if leaf.is_elsewhere and problem != _MISSING else "replaced"
+    return f"replaced; {export_hint(leaf.name)}" if leaf.is_elsewhere and problem != _MISSING else "replaced"
 
 
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:

@@ -8,9 +8,9 @@ import time
 
 from interbank.names import Identity, PeerKind, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.x509 import load_certificates, valid_from
 

@@ -23,9 +23,9 @@ from nodes.security.signing_keys import (
     retired_keys_path,
 )
 from nodes.security.tokens import LIFETIME_S_MAX
-from orchestrator.config.config import ClusterConfig, advise_export
+from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
@@ -94,7 +94,7 @@ class Rollout:
         is_resumable: bool = False,
     ) -> None:
         self._folder = config.folder
-        self._elsewhere = config.elsewhere
+        self._elsewhere = config.remote_banks
         self._list_nodes = list_nodes
         self._timeout_s = timeout_s
         self._resume = _RUN_AGAIN if is_resumable else ""
@@ -141,7 +141,7 @@ class Rollout:
     def _wait(self, names: Iterable[str], is_done: Callable[[NodeReport], bool], problem: str) -> None:
         for name in names:
             is_elsewhere = name in self._elsewhere
-            advice = advise_export(name) + self._resume if is_elsewhere else f"see `cluster doctor`{_RUN_AGAIN}"
+            advice = export_hint(name) + self._resume if is_elsewhere else f"see `cluster doctor`{_RUN_AGAIN}"
             deadline_s = time.monotonic() + self._timeout_s
             while (node := self._running().get(name)) is not None and not is_done(node):
                 if time.monotonic() >= deadline_s:

@@ -33,8 +33,8 @@ from interbank.tls import TlsFiles, load_tls
 from nodes.core.validation import ValidationError, parse_payment
 from nodes.rpc.client_calls import BlockingClientCalls
 from nodes.telemetry.logs import open_event_log
-from orchestrator.config.config import ClusterConfig
-from orchestrator.config.folder import require_certificates
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import require_certificates
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments

@@ -1,106 +1,156 @@
-"""The client side of the control socket: how commands talk to the supervisor of their folder.
+"""The client of the control socket, through which commands talk to the daemon of their cluster.
 
-Each connection carries one request, a line of JSON: ``{"do": "status"}``. The answer is one line, or a stream
-of lines (``events``, ``watch``); a refusal is ``{"error": "..."}``. Only processes of the same user are
-served: the socket has mode 0600, and the kernel reports the peer's uid (SO_PEERCRED, unix(7)).
-
-The path may have any length: it is opened through a descriptor of its folder, since sun_path holds only 107
-bytes. Plain sockets spare `status` the import of asyncio; the server is `control_server`.
+A connection carries one request, such as ``{"do": "status"}``, and one response or a stream of them. Each is a
+line of JSON, and an error is ``{"error": "..."}``. `daemon` lists the requests. This module uses plain
+sockets, which spares `cluster status` the import of asyncio.
 """
 
 import json
 import os
 import socket
 import struct
-from collections.abc import Generator, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import nodes as nodes_package
+import orchestrator
 from orchestrator.output.errors import CommandError
 
 Message = dict[str, Any]
 Node = Mapping[str, Any]
-"""A node as the supervisor describes it; one without a process here has only the keys of `Health.describe`."""
+"""The status of a node; see ``describe`` in `orchestrator.supervisor.node`."""
 Nodes = Sequence[Node]
-_CREDENTIALS = struct.Struct("3i")
+
+PROGRAM_CHANGED = (
+    "the program has changed since the cluster was started: `cluster down`, then `cluster up` runs the new version"
+)
+_RESPONSE_TIMEOUT_S = 5.0
+_PEER_CREDENTIALS = struct.Struct("3i")
 
 
 class SupervisorNotRunning(Exception):
-    """No supervisor runs in this folder."""
+    """No daemon runs in this folder."""
 
 
 class SupervisorTimeout(Exception):
-    """A supervisor runs but does not answer."""
+    """A daemon runs, but does not respond."""
 
 
-def ask(path: Path, request: Message, *, within_s: float = 5.0) -> Message:
-    """Return the single answer.
+def stream_command(
+    path: Path, request: Message, *, timeout_s: float | None = None
+) -> Generator[Message, None, None]:
+    """Send a request to the socket at ``path``, and yield the responses until the daemon closes the connection.
 
-    Raises `SupervisorNotRunning`, `SupervisorTimeout`, and `CommandError` for a refusal.
+    ``timeout_s`` limits the wait for each response. Raises `SupervisorNotRunning`, `SupervisorTimeout`, and
+    `CommandError` if the daemon rejects the request.
     """
-    for answer in follow(path, request, within_s=within_s):
-        return answer
-    raise SupervisorNotRunning(f"the supervisor ended before it answered {request['do']!r}")
-
-
-def ask_nodes(path: Path) -> Nodes:
-    """Return the current status of all nodes; raises what `ask` does."""
-    nodes: Nodes = ask(path, {"do": "status"})["nodes"]
-    return nodes
-
-
-def ask_supervisor(path: Path) -> Message:
-    """Return what the supervisor reports about itself; raises what `ask` does."""
-    about: Message = ask(path, {"do": "status"})["supervisor"]
-    return about
-
-
-def follow(path: Path, request: Message, *, within_s: float | None = None) -> Generator[Message, None, None]:
-    """Yield the supervisor's answers until it closes the stream; ``within_s`` limits the wait for each."""
-    connection = _connect(path, within_s)
-    # Read through a file but write directly: at closing, a file would resend what a dying supervisor did not take.
-    with connection, connection.makefile("rb") as stream:
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as responses:
+        connection.settimeout(timeout_s)
+        _connect(connection, path)
         try:
             connection.sendall(json.dumps(request).encode() + b"\n")
-            while (line := stream.readline()).endswith(b"\n"):
-                answer: Message = json.loads(line)
-                if "error" in answer:
-                    raise CommandError(answer["error"])
-                yield answer
+            while (line := responses.readline()).endswith(b"\n"):
+                response: Message = json.loads(line)
+                if "error" in response:
+                    raise CommandError(response["error"])
+                yield response
         except TimeoutError as error:
-            pid, _ = read_peer(connection)
+            pid, _ = peer_credentials(connection)
             raise SupervisorTimeout(
-                f"the supervisor (process {pid}) does not answer; `cluster down` stops it"
+                f"the supervisor (process {pid}) does not respond; `cluster down` stops it"
             ) from error
         except ConnectionError:
             return
 
 
-def _connect(path: Path, within_s: float | None) -> socket.socket:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    connection.settimeout(within_s)
+def send_command(path: Path, request: Message, *, timeout_s: float = _RESPONSE_TIMEOUT_S) -> Message:
+    """Return the first response to a request. Raises what `stream_command` does."""
+    for response in stream_command(path, request, timeout_s=timeout_s):
+        return response
+    raise SupervisorNotRunning(f"the supervisor exited before it responded to {request['do']!r}")
+
+
+def fetch_nodes(path: Path) -> Nodes:
+    """Return the status of all nodes, the gateway first. Raises what `stream_command` does."""
+    nodes: Nodes = send_command(path, {"do": "status"})["nodes"]
+    return nodes
+
+
+def fetch_supervisor(path: Path) -> Message:
+    """Return the daemon's ``pid``, ``is_stopping``, ``is_test``, ``program`` and ``settings``."""
+    supervisor: Message = send_command(path, {"do": "status"})["supervisor"]
+    return supervisor
+
+
+def is_responding(path: Path) -> bool:
+    """Return whether a daemon runs and is not shutting down."""
     try:
-        with reachable(path) as short:
-            connection.connect(short)
-    except (FileNotFoundError, ConnectionRefusedError) as error:
-        connection.close()
-        raise SupervisorNotRunning(
-            f"the cluster in {path.parent.parent} is not running: `cluster up` starts it"
-        ) from error
-    except BlockingIOError as error:
-        connection.close()
-        # It has stopped taking requests, and those that others gave up on still fill its queue.
-        raise SupervisorTimeout("the supervisor does not answer; `cluster down` stops it") from error
-    except BaseException:
-        connection.close()
-        raise
-    return connection
+        return not fetch_supervisor(path)["is_stopping"]
+    except SupervisorNotRunning:
+        return False
+
+
+def all_ready(nodes: Nodes) -> bool:
+    """Return whether every node serves payments."""
+    return all(node["is_ready"] for node in nodes)
+
+
+def wait_for_nodes(
+    path: Path,
+    condition: Callable[[Nodes], bool],
+    *,
+    timeout_s: float,
+    watch: Callable[[Nodes], None] = lambda _: None,
+) -> Nodes:
+    """Return the nodes once ``condition`` holds or the timeout expires. Until then, ``watch`` sees each change.
+
+    Raises `SupervisorNotRunning` if the daemon exits first.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    for response in stream_command(path, {"do": "watch"}, timeout_s=_RESPONSE_TIMEOUT_S):
+        nodes: Nodes = response["nodes"]
+        if condition(nodes) or time.monotonic() >= deadline_s:
+            return nodes
+        watch(nodes)
+    raise SupervisorNotRunning("the supervisor has exited; see `cluster events`")
+
+
+def require_nodes(path: Path, condition: Callable[[Nodes], bool], *, timeout_s: float) -> Nodes:
+    """Like `wait_for_nodes`, but raise `CommandError` on timeout, naming the nodes that are not ready."""
+    nodes = wait_for_nodes(path, condition, timeout_s=timeout_s)
+    if not condition(nodes):
+        late = ", ".join(f"{node['name']} ({node['reason']})" for node in nodes if not node["is_ready"])
+        raise CommandError(f"not serving within {timeout_s:g} s: {late}")
+    return nodes
+
+
+def program_fingerprint() -> str:
+    """Return a hash of the program's source files on disk."""
+    digest = sha256()
+    for package in (nodes_package, orchestrator):
+        for path in sorted(Path(package.__path__[0]).rglob("*.py")):
+            digest.update(path.read_bytes())
+    return digest.hexdigest()
+
+
+def has_program_changed(path: Path) -> bool:
+    """Return whether a daemon runs that was started from other source files, as after `git pull`.
+
+    It would restart nodes from the new files with the old command lines, so they might not come back.
+    """
+    try:
+        return bool(fetch_supervisor(path)["program"] != program_fingerprint())
+    except SupervisorNotRunning:
+        return False
 
 
 @contextmanager
-def reachable(path: Path) -> Iterator[str]:
-    """Give a short path to ``path``, valid while the context lasts."""
+def short_socket_path(path: Path) -> Iterator[str]:
+    """Yield an alias of ``path`` that fits the 107 bytes of a socket address. It is valid within the block."""
     folder_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{folder_fd}/{path.name}"
@@ -108,9 +158,20 @@ def reachable(path: Path) -> Iterator[str]:
         os.close(folder_fd)
 
 
-def read_peer(connection: socket.socket) -> tuple[int, int]:
-    """Return the process id and the user id of the peer, as the kernel reports them."""
-    pid, uid, _ = _CREDENTIALS.unpack(
-        connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    )
+def peer_credentials(connection: socket.socket) -> tuple[int, int]:
+    """Return the peer's process id and user id, as the kernel reports them (SO_PEERCRED)."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
     return pid, uid
+
+
+def _connect(connection: socket.socket, path: Path) -> None:
+    try:
+        with short_socket_path(path) as address:
+            connection.connect(address)
+    except (FileNotFoundError, ConnectionRefusedError) as error:
+        raise SupervisorNotRunning(
+            f"the cluster in {path.parent.parent} is not running: `cluster up` starts it"
+        ) from error
+    except BlockingIOError as error:  # its backlog is full of abandoned connections
+        raise SupervisorTimeout("the supervisor does not respond; `cluster down` stops it") from error

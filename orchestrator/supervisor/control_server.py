@@ -1,4 +1,7 @@
-"""The server side of the control socket: answers requests of the supervisor's own user only."""
+"""The server of the control socket. `control` is its client, and `daemon` handles the requests.
+
+Only the daemon's own user is served: the socket has mode 0600, and the peer's user id is checked as well.
+"""
 
 import asyncio
 import json
@@ -8,89 +11,77 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from orchestrator.supervisor.control import Message, reachable, read_peer
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.control import Message, peer_credentials, short_socket_path
 
-Answer = Callable[[Message], AsyncGenerator[Message, None]]
-"""Answers one request with one or more messages; ValueError and LookupError become refusals."""
+Responses = AsyncGenerator[Message, None]
 
 _REQUEST_MAX_BYTES = 64 * 1024
-_ASKS_WITHIN_S = 1.0
-"""How long to read from another user, who is refused anyway."""
+_DRAIN_TIMEOUT_S = 1.0
 
 
-def listen(path: Path) -> socket.socket:
-    """Return a listening socket at ``path``; call it only while holding the lock of the folder."""
-    path.unlink(missing_ok=True)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    before = os.umask(0o177)
-    try:
-        with reachable(path) as short:
-            listener.bind(short)
-    finally:
-        os.umask(before)
-    listener.listen(64)
-    listener.setblocking(False)
-    return listener
+async def serve_control_socket(path: Path, handle: Callable[[Message], Responses]) -> asyncio.Server:
+    """Listen at ``path``, replacing any socket there. The caller must hold the supervisor lock.
 
+    ``handle`` yields the responses to a request, and is closed as soon as the client disconnects. A
+    `CommandError` or ValueError from it becomes an error response.
+    """
 
-async def serve(listener: socket.socket, answer: Answer) -> asyncio.Server:
-    """Answer every connection of our own user with ``answer``."""
-
-    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError):
-            await _converse(reader, writer, answer)
-        writer.close()
+            try:
+                if await _authorize(reader, writer):
+                    await _respond(reader, writer, handle(parse_request(await reader.readline())))
+            except (CommandError, ValueError) as error:
+                await _send(writer, {"error": str(error)})
+            finally:
+                writer.close()
 
-    return await asyncio.start_server(converse, sock=listener, limit=_REQUEST_MAX_BYTES)
-
-
-async def _converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: Answer) -> None:
-    _, uid = read_peer(writer.get_extra_info("socket"))
-    if uid != os.getuid():
-        await _write(writer, {"error": f"user {uid} may not control this cluster"})
-        # Read the request before closing: a client that is cut off while sending takes the supervisor for gone.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_ASKS_WITHIN_S):
-                await reader.read(_REQUEST_MAX_BYTES)
-        return
-    try:
-        request = _read_request(await reader.readline())
-        await _answer_while_heard(reader, writer, answer(request))
-    except (ValueError, LookupError) as error:
-        await _write(writer, {"error": str(error.args[0]) if error.args else "refused"})
+    path.unlink(missing_ok=True)  # noqa: ASYNC240 - one system call
+    listener = socket.socket(socket.AF_UNIX)
+    with short_socket_path(path) as address:
+        listener.bind(address)
+    path.chmod(0o600)  # noqa: ASYNC240 - nobody can connect before listen(2)
+    return await asyncio.start_server(on_connection, sock=listener, limit=_REQUEST_MAX_BYTES)
 
 
-async def _answer_while_heard(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, messages: AsyncGenerator[Message, None]
-) -> None:
-    """Write the answers until they end or the client hangs up, which cancels the request's work at once."""
-    answering = asyncio.ensure_future(_write_all(writer, messages))
-    hearing = asyncio.ensure_future(reader.read())
-    try:
-        await asyncio.wait((answering, hearing), return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        hearing.cancel()
-        answering.cancel()
-    with suppress(asyncio.CancelledError):
-        await answering
-
-
-async def _write_all(writer: asyncio.StreamWriter, messages: AsyncGenerator[Message, None]) -> None:
-    async with aclosing(messages):
-        async for message in messages:
-            await _write(writer, message)
-
-
-def _read_request(line: bytes) -> Message:
-    try:
+def parse_request(line: bytes) -> Message:
+    """Return the request in a line. Raises ValueError."""
+    with suppress(ValueError, RecursionError):
         request = json.loads(line)
-    except (ValueError, RecursionError):
-        request = None
-    if not isinstance(request, dict) or not isinstance(request.get("do"), str):
-        raise ValueError("a request is one line of JSON with a key 'do'")
-    return request
+        if isinstance(request, dict) and isinstance(request.get("do"), str):
+            return request
+    raise ValueError("a request is one line of JSON with a key 'do'")
 
 
-async def _write(writer: asyncio.StreamWriter, message: Message) -> None:
+async def _authorize(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+    _, uid = peer_credentials(writer.get_extra_info("socket"))
+    if uid == os.getuid():
+        return True
+    await _send(writer, {"error": f"user {uid} may not control this cluster"})
+    # A client that is disconnected while it sends would conclude that no daemon runs.
+    with suppress(TimeoutError):
+        await asyncio.wait_for(reader.read(_REQUEST_MAX_BYTES), _DRAIN_TIMEOUT_S)
+    return False
+
+
+async def _respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Responses) -> None:
+    async def send_all() -> None:
+        async with aclosing(responses):
+            async for response in responses:
+                await _send(writer, response)
+
+    sending = asyncio.create_task(send_all())
+    disconnected = asyncio.create_task(reader.read())
+    try:
+        await asyncio.wait((sending, disconnected), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        disconnected.cancel()
+        sending.cancel()
+    with suppress(asyncio.CancelledError):
+        await sending
+
+
+async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
     writer.write(json.dumps(message).encode() + b"\n")
     await writer.drain()

@@ -1,271 +1,373 @@
-"""The background process that owns the nodes: ``python -m orchestrator.supervisor.daemon < plan``.
+"""The daemon that owns the nodes: ``python -m orchestrator.supervisor.daemon < plan``.
 
-It holds the lock of the cluster's folder while it lives. It starts the gateway and then the banks, keeps each
-running as the policy says (`keeper`), has their status polled (`watcher`), and carries out commands from the
-control socket (`requests`). It loads no gRPC: a process that starts others must not.
+It holds the supervisor lock, keeps every node of its plan running, renews certificates, and serves the control
+socket. It must not load gRPC, because it forks.
 
-Even after a kill -9 nothing is left behind: the nodes exit through their lifeline, the lock disappears with
-its process, and the next holder of the lock replaces the socket. The supervisor outlives the command that
-started it, unless it is given a lifeline of its own. At the end of that pipe it stops all nodes in order and
-exits, so a cluster that a command creates for itself ends with the command.
+A kill -9 leaves nothing behind: the nodes exit through their lifeline, the kernel releases the lock, and the next
+daemon replaces the socket. The daemon outlives the command that started it, unless it has a lifeline of its own.
+
+=========================================  =============================================================
+request (``do``) and its keys              responses
+=========================================  =============================================================
+status                                     the daemon and all nodes, once
+watch                                      the same at every change, and every second
+stop                                       the same until all nodes are down
+events [count] [follow]                    the latest events, then new ones
+restart node, add spec, kill node          once
+pause node [hold]                          once
+pause node for_s                           every second, until the time is up or the client disconnects
+resume node                                once: whether the node was paused
+inject, with the fields of a fault         the fault every second, until it ends or the client disconnects
+heal id (``*``: all faults and pauses)     once: what was healed
+=========================================  =============================================================
 """
 
-import argparse
 import asyncio
 import os
 import signal
+import subprocess
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
-from pathlib import Path
-from typing import Any
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, aclosing, suppress
+
+import click
 
 from nodes.common.failpoints import enable_failpoints, failpoint
-from nodes.common.parent_watch import parse_descriptor
 from nodes.common.tasks import cancel_all
+from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
-from orchestrator.supervisor.control_server import listen, serve
-from orchestrator.supervisor.events import Entry, Journal, Report
-from orchestrator.supervisor.fault_leases import Injector
-from orchestrator.supervisor.handlers import answer
-from orchestrator.supervisor.keeper import Keeper
-from orchestrator.supervisor.lock import Taken, hold
-from orchestrator.supervisor.outsider import Outsider
-from orchestrator.supervisor.plan import Launch, Plan, read_plan
-from orchestrator.supervisor.processes import Lifeline
-from orchestrator.supervisor.renewal import Renewer
-from orchestrator.supervisor.version_check import fingerprint_program
-from orchestrator.supervisor.watcher import Watcher
+from orchestrator.supervisor.control import Message, program_fingerprint
+from orchestrator.supervisor.control_server import Responses, serve_control_socket
+from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
+from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
+from orchestrator.supervisor.lock import LockHeld, file_lock
+from orchestrator.supervisor.node import HealthMonitor, ManagedNode, RemoteNode
+from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.process import Lifeline, child_environment, trim_output
 
-EXIT_TAKEN = 75
-"""The exit code when another supervisor owns the folder."""
+_LOCK_TIMEOUT_S = 0.5
+_HOUSEKEEPING_INTERVAL_S = 2.0
+_TASK_RESTART_DELAY_S = 1.0
+_PAUSE_MAX_S = 3600.0
+_RENEWAL_INTERVAL_S = 12 * 3600.0
+_RENEWAL_TIMEOUT_S = 120.0
+_CLOCK_CHECK_INTERVAL_S = 5.0
+_CLOCK_JUMP_S = 60.0
+_DONE: Message = {"done": True}
 
-_BEGUN_AGAIN_AFTER_S = 1.0
-_LOOK_EVERY_S = 2.0
-_LOCK_WITHIN_S = 0.5
+EventListener = Callable[[SupervisorEvent], None]
 
 
 class Supervisor:
-    """Keeps the nodes of a plan running until told to stop; create it inside the event loop that runs it.
+    """Runs the nodes of a plan. Create it on the event loop, while holding the supervisor lock."""
 
-    ``lifeline_fd`` is a pipe whose end also tells it to stop.
-    """
-
-    def __init__(
-        self, plan: Plan, tell: Callable[[Entry], None] = lambda _: None, lifeline_fd: int | None = None
-    ) -> None:
+    def __init__(self, plan: Plan, on_event: EventListener) -> None:
         self._plan = plan
-        self._own_lifeline_fd = lifeline_fd
-        self._tell = tell
-        self.journal = Journal(Path(plan.journal))
+        self._folder = plan.folder
+        self._on_event = on_event
+        self._program = program_fingerprint()
+        self._events = EventRecorder(self._folder.logs / "supervisor.log")
         self._lifeline = Lifeline()
-        output = Path(plan.prober_output)
-        hung_after_s = plan.limits.hung_after_s
-        self._watcher = Watcher(
-            plan.prober, output=output, hung_after_s=hung_after_s, hear=self._hear, report=self.report
-        )
-        self._program = fingerprint_program()
-        self.nodes = {launch.name: self._keep(launch) for launch in plan.launches}
-        self.injector = Injector(plan.links, plan.proxy, output=Path(plan.proxy_output), report=self.report)
-        self.has_changed = asyncio.Event()
-        """Set and replaced at each report. To miss none, take this event first, then look, then wait for it."""
-        self._told_to_stop = asyncio.Event()
-        self._locks = ExitStack()
+        self._monitor = HealthMonitor(plan, self._on_health_check, self._record)
+        self._faults = FaultLeases(plan, self._record)
+        self._nodes: dict[str, ManagedNode | RemoteNode] = {}
+        self._changed = asyncio.Event()
+        """Set and replaced at each event."""
+        self._stopping = asyncio.Event()
+        self._recreated_locks = ExitStack()
 
-    @property
-    def is_stopping(self) -> bool:
-        """Whether the cluster is going down or is down."""
-        return self._told_to_stop.is_set()
-
-    @property
-    def keepers(self) -> list[Keeper]:
-        """The nodes that run on this host."""
-        return [node for node in self.nodes.values() if isinstance(node, Keeper)]
-
-    @property
-    def is_down(self) -> bool:
-        """Whether no node has a process."""
-        return all(keeper.is_down for keeper in self.keepers)
-
-    async def run(self) -> None:
-        """Start all nodes and keep them running; return once told to stop and all of them have ended."""
+    async def run(self, lifeline_fd: int | None) -> None:
+        """Run the nodes until a ``stop`` request, a signal or the end of ``lifeline_fd``; then stop them."""
         failpoint("supervisor.start.before-listen")
-        self._server = await self._listen()
+        self._server = await serve_control_socket(self._folder.control_socket, self._handle)
         failpoint("supervisor.start.listening")
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup has it for SIGHUP
-                loop.add_signal_handler(number, self.stop)
-        if self._own_lifeline_fd is not None:
-            loop.add_reader(self._own_lifeline_fd, self._look_at_lifeline, self._own_lifeline_fd)
-        renewer = Renewer(self._plan.renewer, self.report)
-        parts = self._watcher.run, self.injector.run, self._look, renewer.run
-        tasks = [loop.create_task(go_on(part, self.report)) for part in parts]
-        self.report("", "supervisor-started", f"process {os.getpid()}, {len(self.keepers)} nodes")
-        for node in self.nodes.values():
-            node.start()
-        await self._told_to_stop.wait()
+            if signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
+                loop.add_signal_handler(number, self._stopping.set)
+        if lifeline_fd is not None:
+            loop.add_reader(lifeline_fd, self._on_lifeline_readable, lifeline_fd)
+        jobs = self._monitor.run, self._faults.run, self._do_housekeeping, self._renew_certificates
+        tasks = [loop.create_task(restart_on_error(job, self._record)) for job in jobs]
+        self._record("", "supervisor-started", f"process {os.getpid()}, {len(self._plan.nodes)} nodes")
+        for spec in self._plan.nodes:
+            self._add_node(spec)
+
+        await self._stopping.wait()
         failpoint("supervisor.down.requested")
-        await self._stop_nodes()
+        # The gateway first, so that payments in flight can finish while the banks still respond.
+        await self._stop_nodes("gateway")
+        failpoint("supervisor.down.gateway-stopped")
+        await self._stop_nodes("bank")
         failpoint("supervisor.down.nodes-stopped")
         await cancel_all(*tasks)
         self._server.close()
-        Path(self._plan.socket).unlink(missing_ok=True)  # noqa: ASYNC240 - one system call
+        self._folder.control_socket.unlink(missing_ok=True)
         failpoint("supervisor.down.socket-closed")
-        self.report("", "supervisor-ended", "all nodes are stopped")
+        self._record("", "supervisor-stopped", "all nodes are stopped")
         self._lifeline.close()
-        self.journal.close()
-        self._locks.close()
+        self._events.close()
+        self._recreated_locks.close()
 
-    def add(self, launch: Launch) -> None:
-        """Start keeping one more node; a node that is already kept is left alone."""
-        if launch.name not in self.nodes:
-            node = self.nodes[launch.name] = self._keep(launch)
-            node.start()
+    @property
+    def _managed(self) -> list[ManagedNode]:
+        return [node for node in self._nodes.values() if isinstance(node, ManagedNode)]
 
-    def stop(self) -> None:
-        """Tell `run` to stop all nodes and return."""
-        self._told_to_stop.set()
+    def _add_node(self, spec: NodeSpec) -> None:
+        if spec.command:
+            self._nodes[spec.name] = ManagedNode(
+                spec, self._plan, self._monitor, self._record, self._lifeline.read_fd
+            )
+        else:
+            self._nodes[spec.name] = RemoteNode(spec, self._monitor, self._record)
+        self._nodes[spec.name].start()
 
-    def report(self, node: str, event: str, text: str) -> None:
-        """Write to the journal and wake everyone who waits for a change."""
-        entry = self.journal.write(node, event, text)
-        with suppress(OSError):  # the reader is gone, or its disk is full
-            self._tell(entry)
-        self.has_changed.set()
-        self.has_changed = asyncio.Event()
+    async def _stop_nodes(self, role: str) -> None:
+        nodes = [node for node in self._managed if node.spec.role == role]
+        for node in nodes:
+            node.stop()
+        while not all(node.is_down for node in nodes):
+            await self._changed.wait()
 
-    def describe(self) -> dict[str, Any]:
-        """Return what `status` shows, as JSON."""
-        faults = self.injector.describe()
-        nodes = [{**node.describe(), "faults": _concerning(name, faults)} for name, node in self.nodes.items()]
-        about = {
+    def _record(self, node: str, event: str, text: str) -> None:
+        entry = self._events.write(node, event, text)
+        with suppress(OSError):  # the terminal or pipe of `up --foreground` may be gone
+            self._on_event(entry)
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def _on_health_check(self, result: Message) -> None:
+        self._nodes[result["node"]].on_health_check(result)
+
+    def _on_lifeline_readable(self, lifeline_fd: int) -> None:
+        if not os.read(lifeline_fd, 1):
+            asyncio.get_running_loop().remove_reader(lifeline_fd)
+            self._record("", "parent-exited", "the process that owns this cluster has exited; stopping all nodes")
+            self._stopping.set()
+
+    async def _renew_certificates(self) -> None:
+        await renew_periodically(self._plan.renewal_command, self._record)
+
+    async def _do_housekeeping(self) -> None:
+        while True:
+            await asyncio.sleep(_HOUSEKEEPING_INTERVAL_S)
+            with suppress(LockHeld, OSError):  # a full disk, for example: try again next time
+                await self._recreate_deleted_files()
+            trim_output(self._monitor.checker.output)
+            if self._monitor.restart_if_hung(_HOUSEKEEPING_INTERVAL_S):
+                for node in self._nodes.values():
+                    node.mark_unreachable(f"its state is unknown: see {self._monitor.checker.output}")
+            for managed in self._managed:
+                managed.sample()
+
+    async def _recreate_deleted_files(self) -> None:
+        """Recreate the lock and the control socket, without which the cluster would look stopped."""
+        lock, socket = self._folder.supervisor_lock, self._folder.control_socket
+        if not self._folder.root.exists():
+            return  # the whole folder was moved, and both still work there
+        if not lock.exists():
+            self._recreated_locks.enter_context(file_lock(lock))
+            self._record("", "file-recreated", f"{lock} had been deleted")
+        if not socket.exists():
+            self._server.close()
+            self._server = await serve_control_socket(socket, self._handle)
+            self._record("", "file-recreated", f"{socket} had been deleted")
+
+    # -- requests on the control socket -----------------------------------------
+
+    async def _handle(self, request: Message) -> Responses:
+        match request["do"]:
+            case "watch":
+                responses = self._watch(until_down=False)
+            case "stop":
+                self._stopping.set()
+                responses = self._watch(until_down=True)
+            case "events":
+                responses = self._list_events(request.get("count", HISTORY_MAX), bool(request.get("follow")))
+            case "pause" if "for_s" in request:
+                responses = self._pause_for(self._require_node(request), request["for_s"])
+            case "inject":
+                responses = self._inject({key: value for key, value in request.items() if key != "do"})
+            case _:
+                yield self._handle_unary(request)
+                return
+        async with aclosing(responses):
+            async for response in responses:
+                yield response
+
+    def _handle_unary(self, request: Message) -> Message:
+        match request["do"]:
+            case "status":
+                return self._describe()
+            case "restart" | "add" if self._stopping.is_set():
+                raise CommandError("the cluster is shutting down, so no node can be started")
+            case "restart":
+                node = self._require_node(request)
+                node.stop()
+                node.start()
+            case "add":
+                if request["spec"]["name"] not in self._nodes:
+                    self._add_node(NodeSpec(**request["spec"]))
+            case "kill":
+                self._require_node(request).kill()
+            case "pause":
+                self._require_node(request).pause(is_held=bool(request.get("hold")))
+            case "resume":
+                return {"done": self._require_node(request).resume()}
+            case "heal":
+                healed = [str(fault) for fault in self._faults.heal(str(request.get("id")))]
+                if request.get("id") == ANY:
+                    healed += [f"pause {node.spec.name}" for node in self._managed if node.resume()]
+                return {"healed": healed}
+            case unknown:
+                raise CommandError(f"unknown request {unknown!r}")
+        return _DONE
+
+    def _require_node(self, request: Message) -> ManagedNode:
+        name = str(request.get("node"))
+        node = self._nodes.get(name)
+        if isinstance(node, RemoteNode):
+            raise CommandError(f"{name} runs elsewhere, at {node.spec.address}: this can only be done there")
+        if node is None:
+            known = ", ".join(node.spec.name for node in self._managed)
+            raise CommandError(f"there is no node {name[:50]!r}; known nodes: {known}")
+        return node
+
+    def _describe(self) -> Message:
+        faults = self._faults.describe()
+        nodes = [node.describe() for node in self._nodes.values()]
+        for node in nodes:
+            node["faults"] = [each for each in faults if {each["source"], each["target"]} & {node["name"], ANY}]
+        supervisor = {
             "pid": os.getpid(),
-            "is_stopping": self.is_stopping,
-            "is_test": bool(self._plan.crash_order),
+            "is_stopping": self._stopping.is_set(),
+            "is_test": self._plan.is_test,
             "program": self._program,
             "settings": self._plan.settings,
         }
-        return {"supervisor": about, "nodes": nodes}
+        return {"supervisor": supervisor, "nodes": nodes}
 
-    def _look_at_lifeline(self, lifeline_fd: int) -> None:
-        if not os.read(lifeline_fd, 1):
-            asyncio.get_running_loop().remove_reader(lifeline_fd)
-            self.report(
-                "", "maker-gone", "the process that this cluster was started for has ended; stopping all nodes"
-            )
-            self.stop()
+    async def _watch(self, *, until_down: bool) -> Responses:
+        while not (until_down and all(node.is_down for node in self._managed)):
+            changed = self._changed  # taken first, so that a change during the yield is not missed
+            yield self._describe()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(changed.wait(), HEARTBEAT_S)
+        yield self._describe()
 
-    async def _stop_nodes(self) -> None:
-        # The gateway first, so that payments in flight can finish while the banks still answer.
-        for is_gateway in (True, False):
-            group = [keeper for keeper in self.keepers if (keeper.launch.role == "gateway") == is_gateway]
-            for keeper in group:
-                keeper.stop()
-            while not all(keeper.is_down for keeper in group):
-                await self.has_changed.wait()
-            failpoint("supervisor.down.gateway-stopped")
+    async def _list_events(self, count: int, follow: bool) -> Responses:
+        if follow:
+            async with aclosing(self._events.follow(count)) as events:
+                async for event in events:
+                    yield event
+        else:
+            for event in self._events.recent(count):
+                yield event
 
-    async def _listen(self) -> asyncio.Server:
-        return await serve(listen(Path(self._plan.socket)), lambda request: answer(self, request))
+    async def _pause_for(self, node: ManagedNode, duration_s: float) -> Responses:
+        if not 0 < duration_s <= _PAUSE_MAX_S:
+            raise CommandError(f"a node can be paused for more than 0 and at most {_PAUSE_MAX_S:g} s")
+        if node.is_paused:
+            raise CommandError(f"{node.spec.name} is already paused")
+        node.pause(is_held=True)
+        deadline_s = time.monotonic() + duration_s
+        try:
+            while node.is_paused and (remaining_s := deadline_s - time.monotonic()) > 0:
+                yield _DONE
+                await asyncio.sleep(min(remaining_s, HEARTBEAT_S))
+        finally:
+            node.resume()
 
-    async def _stay_in_reach(self) -> None:
-        """Recreate the lock and the socket if they were deleted; without them the cluster looks stopped.
-
-        If the whole folder was moved, do nothing: both have moved with it and still work there.
-        """
-        lock, socket = Path(self._plan.lock), Path(self._plan.socket)
-        if not lock.parent.parent.exists():
-            return
-        if not lock.exists():  # noqa: ASYNC240 - one system call
-            self._locks.enter_context(hold(lock))
-            self.report("", "found-again", f"{lock} was deleted, and is created again")
-        if not socket.exists():  # noqa: ASYNC240 - one system call
-            self._server.close()
-            self._server = await self._listen()
-            self.report("", "found-again", f"{socket} was deleted, and is created again")
-
-    async def _look(self) -> None:
-        while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
-            with suppress(Taken, OSError):  # for example a full disk: try again next time
-                await self._stay_in_reach()
-            if self._watcher.look(_LOOK_EVERY_S):
-                for node in self.nodes.values():
-                    node.lose_sight(f"its state is unknown: see {self._plan.prober_output}")
-            for keeper in self.keepers:
-                keeper.look()
-
-    def _keep(self, launch: Launch) -> Keeper | Outsider:
-        if not launch.command:
-            return Outsider(launch, watcher=self._watcher, report=self.report)
-        return Keeper(
-            launch,
-            self._plan.limits,
-            lifeline_fd=self._lifeline.read_fd,
-            watcher=self._watcher,
-            report=self.report,
-        )
-
-    def _hear(self, answer: dict[str, Any]) -> None:
-        self.nodes[answer["node"]].hear(answer)
+    async def _inject(self, fields: Message) -> Responses:
+        async with aclosing(self._faults.inject(fields)) as heartbeats:
+            async for fault in heartbeats:
+                yield {"fault": fault}
 
 
-async def go_on(part: Callable[[], Awaitable[None]], report: Report) -> None:
-    """Run a part of the supervisor until it ends; if it fails, report that and restart it.
-
-    Nothing else would notice: the supervisor would go on without it and, for example,
-    take frozen nodes for serving.
-    """
+async def restart_on_error(job: Callable[[], Awaitable[None]], record: RecordEvent) -> None:
+    """Run a background job to its end. Without this a bug could stop the health checks, and nobody would know."""
     while True:
         try:
-            await part()
-            return
+            return await job()
         except Exception as error:
-            where = f"{type(error).__name__}: {error}"
-            report(
-                "",
-                "supervisor-fault",
-                f"{part.__qualname__} failed ({where}) and is restarted: please report this",
-            )
-        await asyncio.sleep(_BEGUN_AGAIN_AFTER_S)
+            record("", "internal-error", f"{job.__qualname__} failed with {error!r}; please report this bug")
+        await asyncio.sleep(_TASK_RESTART_DELAY_S)
 
 
-def _concerning(node: str, faults: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [fault for fault in faults if node in (fault["source"], fault["target"]) or ANY in fault.values()]
+async def renew_periodically(
+    command: Sequence[str],
+    record: RecordEvent,
+    *,
+    interval_s: float = _RENEWAL_INTERVAL_S,
+    clock_check_interval_s: float = _CLOCK_CHECK_INTERVAL_S,
+    wall_clock: Callable[[], float] = time.time,
+) -> None:
+    """Run ``command``, which renews expiring certificates, after every interval and after every clock jump.
+
+    Certificates expire by the wall clock, so they may be invalid after a suspend or a change of the time.
+    """
+    offset_s = wall_clock() - time.monotonic()
+    due_s = time.monotonic() + interval_s
+    while True:
+        await asyncio.sleep(clock_check_interval_s)
+        # Measured before the renewal, so that a jump during it triggers another.
+        new_offset_s = wall_clock() - time.monotonic()
+        if time.monotonic() >= due_s or abs(new_offset_s - offset_s) > _CLOCK_JUMP_S:
+            offset_s, due_s = new_offset_s, time.monotonic() + interval_s
+            for line in await _run_renewal(command):
+                record("", "certificate-renewal", line)
 
 
-def supervise(plan: Plan, tell: Callable[[Entry], None] = lambda _: None, lifeline_fd: int | None = None) -> None:
-    """Own the folder and keep its nodes running until told to stop. Raises `Taken` if another process owns it."""
-    # Books, logs and the nodes' output are private to this user.
-    os.umask(0o077)
-    enable_failpoints(Path(plan.crash_order) if plan.crash_order else None)
+async def _run_renewal(command: Sequence[str]) -> list[str]:
+    """Return the output of the command, or why it failed."""
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            env=child_environment(),
+        )
+    except OSError as error:
+        return [f"certificates were not renewed: {error}"]
+    try:
+        output, _ = await asyncio.wait_for(process.communicate(), _RENEWAL_TIMEOUT_S)
+    except TimeoutError:
+        return [f"certificates were not renewed: timed out after {_RENEWAL_TIMEOUT_S:g} s"]
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return output.decode(errors="replace").splitlines()
+
+
+def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd: int | None = None) -> None:
+    """Be the daemon until the cluster is stopped. Raises `LockHeld` if another daemon owns the folder."""
+    os.umask(0o077)  # the nodes inherit it, so their databases and logs are private
+    enable_failpoints(plan.folder.failpoint_file("supervisor") if plan.is_test else None)
     if sys.version_info < (3, 12):
-        # By default a thread waits for each helper. If none can start, the helper runs on beside its successor.
+        # The default watcher needs a thread for each helper, which a machine at its process limit cannot start.
         asyncio.set_child_watcher(asyncio.PidfdChildWatcher())
 
     async def run() -> None:
-        await Supervisor(plan, tell, lifeline_fd).run()
+        await Supervisor(plan, on_event).run(lifeline_fd)
 
-    with hold(Path(plan.lock), within_s=_LOCK_WITHIN_S):
+    with file_lock(plan.folder.supervisor_lock, timeout_s=_LOCK_TIMEOUT_S):
         failpoint("supervisor.start.lock-taken")
         asyncio.run(run())
 
 
-def main() -> None:
-    """Supervise the plan on standard input."""
-    parser = argparse.ArgumentParser(prog="python -m orchestrator.supervisor.daemon", description=__doc__)
-    parser.add_argument(
-        "--lifeline-fd", type=parse_descriptor, help="descriptor of a pipe; all nodes are stopped when it ends"
-    )
-    lifeline_fd = parser.parse_args().lifeline_fd
-    if lifeline_fd is not None:
-        os.set_inheritable(lifeline_fd, False)
+@click.command()
+@click.option("--lifeline-fd", type=int, help="Stop the cluster when this pipe is closed.")
+def main(lifeline_fd: int | None) -> None:
+    """Run the plan on standard input."""
     try:
-        supervise(read_plan(sys.stdin.buffer.read()), lifeline_fd=lifeline_fd)
-    except Taken as error:
-        sys.stderr.write(f"{error}\n")
-        sys.exit(EXIT_TAKEN)
+        supervise(Plan.from_json(sys.stdin.buffer.read()), lifeline_fd=lifeline_fd)
+    except LockHeld as error:
+        click.echo(error, err=True)
+        sys.exit(os.EX_TEMPFAIL)
 
 
 if __name__ == "__main__":

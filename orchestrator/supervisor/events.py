@@ -1,7 +1,23 @@
-"""The supervisor's events: the latest in memory, all of them in logs/supervisor.log.
+"""The supervisor's events: the latest in memory, and all of them in logs/supervisor.log.
 
-An event is a flat dict: ``time`` (UTC, RFC 3339), ``node`` (empty for the supervisor
-itself), ``event`` (one word) and ``text`` (one line for people).
+An event has the keys ``time`` (RFC 3339), ``node`` (empty for the supervisor itself), ``event`` and ``text``.
+
+==============================================  ==========================================================
+event                                           meaning
+==============================================  ==========================================================
+started, terminated                             a node's process was spawned, or is gone
+running, stopping, stopped                      a node entered that state
+backoff, exited, fatal                          the same, after an exit that nobody requested
+ready, not-ready                                a node began or ceased to serve payments
+killed                                          a node hung, or ignored SIGTERM
+chaos, fault-injected, fault-healed             a fault in a process, or in the network
+supervisor-started, supervisor-stopped          the daemon's first and last event
+parent-exited                                   the command that owns a temporary cluster is gone
+health-checker-exited, proxy-exited             a helper process exited, and is restarted
+certificate-renewal                             one line of the output of a periodic renewal
+file-recreated                                  the lock or the control socket had been deleted
+internal-error                                  a task of the daemon failed, and is restarted
+==============================================  ==========================================================
 """
 
 import asyncio
@@ -9,7 +25,7 @@ import json
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -17,42 +33,42 @@ from pathlib import Path
 from nodes.common.failpoints import failpoint
 from orchestrator.output.formats import format_time
 
-Entry = dict[str, str]
-Report = Callable[[str, str, str], None]
-"""Reports an event: its ``node``, ``event`` and ``text``."""
+SupervisorEvent = dict[str, str]
+RecordEvent = Callable[[str, str, str], object]
+"""Records an event, given its ``node``, ``event`` and ``text``."""
 
-_KEPT = 1000
+HISTORY_MAX = 1000
 _FILE_MAX_BYTES = 4 * 1024 * 1024
-_QUEUED_MAX = 4 * _KEPT
+_QUEUE_MAX = 4000
 
 
-class Journal:
-    """Keeps events; `follow` streams new ones."""
+class EventRecorder:
+    """Stores events, and streams them to followers."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._file = RotatingFileHandler(path, maxBytes=_FILE_MAX_BYTES, backupCount=2, encoding="utf-8")
-        self._recent: deque[Entry] = deque(maxlen=_KEPT)
-        self._followers: set[asyncio.Queue[Entry]] = set()
+        self._history: deque[SupervisorEvent] = deque(maxlen=HISTORY_MAX)
+        self._followers: set[asyncio.Queue[SupervisorEvent]] = set()
 
-    def write(self, node: str, event: str, text: str) -> Entry:
-        """Record an event and pass it to the followers; one that lags too far loses events but never blocks."""
+    def write(self, node: str, event: str, text: str) -> SupervisorEvent:
+        """Record an event and return it. A follower that lags too far behind loses it."""
         entry = {"time": format_time(time.time()), "node": node, "event": event, "text": text}
-        self._recent.append(entry)
+        self._history.append(entry)
         failpoint("supervisor.event.before-write")
         self._file.emit(logging.makeLogRecord({"msg": json.dumps(entry, ensure_ascii=False)}))
         for queue in self._followers:
-            if queue.qsize() < _QUEUED_MAX:
+            with suppress(asyncio.QueueFull):
                 queue.put_nowait(entry)
         return entry
 
-    def recent(self, count: int) -> list[Entry]:
-        """Return the latest events, oldest first."""
-        return list(self._recent)[-count:] if count > 0 else []
+    def recent(self, count: int) -> list[SupervisorEvent]:
+        """Return the latest ``count`` events, oldest first."""
+        return list(self._history)[-count:] if count > 0 else []
 
-    async def follow(self, count: int) -> AsyncIterator[Entry]:
-        """Yield the latest events, then every new one."""
-        queue: asyncio.Queue[Entry] = asyncio.Queue()
+    async def follow(self, count: int) -> AsyncGenerator[SupervisorEvent, None]:
+        """Yield the latest ``count`` events, then every new one."""
+        queue: asyncio.Queue[SupervisorEvent] = asyncio.Queue(_QUEUE_MAX)
         self._followers.add(queue)
         try:
             for entry in self.recent(count):
@@ -63,6 +79,6 @@ class Journal:
             self._followers.discard(queue)
 
     def close(self) -> None:
-        """Close the file; events that it had no room for are lost."""
+        """Close the file. Events that did not fit on a full disk are lost."""
         with suppress(OSError):
             self._file.close()

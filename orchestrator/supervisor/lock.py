@@ -1,7 +1,7 @@
-"""The lock that makes one process the owner of a cluster's folder.
+"""File locks: one daemon owns a cluster's folder, and one command at a time changes it.
 
-It is a kernel lock, not a pid file: it disappears with its holder, however that dies, and cannot be stale.
-The file's content only tells people who the holder is.
+These are flock(2) locks, not pid files. The kernel releases one when its process dies, so none is ever stale.
+The file's content only identifies the owner.
 """
 
 import fcntl
@@ -9,113 +9,91 @@ import json
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 from orchestrator.output.errors import CommandError, errors_with_path
 
-_RETRY_S = 0.02
-_OTHERS_END_WITHIN_S = 10.0
+POLL_INTERVAL_S = 0.02
 
 
-class Taken(CommandError):
-    """Another process holds the lock; the message says which."""
+class LockHeld(CommandError):
+    """Another process holds the lock; the message names it."""
 
 
-@contextmanager
-def alone(state: Path) -> Iterator[None]:
-    """Be the only command that starts, stops or changes the cluster with the state folder ``state``.
+def cluster_lock(state: Path, *, timeout_s: float = 10.0) -> AbstractContextManager[None]:
+    """Exclude every other command that starts or changes the cluster with this ``state`` folder.
 
-    Waits a short time for another such command, then raises `Taken`.
+    Raises `LockHeld` after ``timeout_s``.
     """
-    with hold(state / "up.lock", within_s=_OTHERS_END_WITHIN_S):
-        yield
+    return file_lock(state / "up.lock", timeout_s=timeout_s)
+
+
+def cluster_read_lock(state: Path) -> AbstractContextManager[None]:
+    """Take `cluster_lock` to read the files of stopped nodes, unless the disk is read-only and none can start."""
+    return cluster_lock(state) if os.access(state, os.W_OK) else nullcontext()
 
 
 @contextmanager
-def undisturbed(state: Path) -> Iterator[None]:
-    """Be alone as above to read the files of stopped nodes; on a read-only disk nobody can start a node anyway."""
-    with alone(state) if os.access(state, os.W_OK) else nullcontext():
-        yield
-
-
-@contextmanager
-def hold(path: Path, *, within_s: float = 0.0) -> Iterator[None]:
-    """Hold the lock on ``path``, which children do not inherit; raises `Taken` if it stays taken ``within_s``."""
-    deadline_s = time.monotonic() + within_s
-    while (fd := _try_to_lock(path)) is None:
+def file_lock(path: Path, *, timeout_s: float = 0.0) -> Iterator[None]:
+    """Hold an exclusive lock on ``path``, which children do not inherit. Raises `LockHeld` after ``timeout_s``."""
+    deadline_s = time.monotonic() + timeout_s
+    while (fd := _acquire(path)) is None:
         if time.monotonic() >= deadline_s:
-            raise Taken(
-                f"{path} is held by process {read_owner(path) or 'unknown'}, which runs, changes, saves or audits"
-                " this cluster: wait for it, or stop it"
+            raise LockHeld(
+                f"{path} is held by process {owner_pid(path) or 'unknown'}, which is using this cluster:"
+                " wait for it, or stop it"
             )
-        time.sleep(_RETRY_S)
+        time.sleep(POLL_INTERVAL_S)
     try:
         with errors_with_path(path):
-            _write_owner(fd)
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, json.dumps({"pid": os.getpid(), "start_tick": _start_tick(os.getpid())}).encode(), 0)
         yield
     finally:
         os.close(fd)
-
-
-def _write_owner(fd: int) -> None:
-    os.ftruncate(fd, 0)
-    own = os.getpid()
-    os.pwrite(fd, json.dumps({"pid": own, "began_at_tick": _find_beginning(own)}).encode(), 0)
-
-
-def _try_to_lock(path: Path) -> int | None:
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    # The file may have been deleted since it was opened; a lock on a deleted file protects nothing.
-    if _lock(fd) and _is_at(fd, path):
-        return fd
-    os.close(fd)
-    return None
 
 
 def is_held(path: Path) -> bool:
     """Return whether any process holds the lock now."""
     try:
-        # Read-only, so that `down` still works when a failing disk was remounted read-only.
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        # Read-only, so that `down` works after a failing disk was remounted read-only.
+        file = path.open("rb")
     except FileNotFoundError:
         return False
-    try:
-        # Shared, so that two processes checking at the same moment do not mistake each other for the holder.
-        return not _lock(fd, fcntl.LOCK_SH)
-    finally:
-        os.close(fd)
+    with file:
+        # Shared, so that two processes that check at once do not mistake each other for the owner.
+        return not _try_flock(file.fileno(), fcntl.LOCK_SH)
 
 
-def _lock(fd: int, how: int = fcntl.LOCK_EX) -> bool:
+def owner_pid(path: Path) -> int | None:
+    """Return the pid in the lock file, or None if that process is gone, even if its pid was reused."""
     try:
-        fcntl.flock(fd, how | fcntl.LOCK_NB)
+        owner = json.loads(path.read_bytes())
+        pid = int(owner["pid"])
+        return pid if _start_tick(pid) == owner["start_tick"] else None
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _acquire(path: Path) -> int | None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    # `down --wipe` may have deleted the file since it was opened, and a lock on a deleted file excludes nobody.
+    if _try_flock(fd, fcntl.LOCK_EX) and os.fstat(fd).st_nlink:
+        return fd
+    os.close(fd)
+    return None
+
+
+def _try_flock(fd: int, mode: int) -> bool:
+    try:
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
 
 
-def _is_at(fd: int, path: Path) -> bool:
-    try:
-        return os.path.samestat(os.fstat(fd), path.stat())
-    except FileNotFoundError:
-        return False
-
-
-def read_owner(path: Path) -> int | None:
-    """Return the pid in the lock file if that same process is still alive."""
-    try:
-        owner = json.loads(path.read_bytes())
-        pid = int(owner["pid"])
-        is_same = _find_beginning(pid) == owner["began_at_tick"]
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-    return pid if is_same else None
-
-
-def _find_beginning(pid: int) -> int:
-    """Return when a process started, in ticks since boot, which do not move when the clock is set."""
-    return int(
-        Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[19]
-    )
+def _start_tick(pid: int) -> int:
+    """Return when a process started, in ticks since boot. Unlike psutil's time, it survives a clock change."""
+    return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])

@@ -1,21 +1,22 @@
-"""What the supervisor has to run, as plain JSON: written by `up`, read by the supervisor.
+"""The plan: what the daemon runs. `up` writes it to the daemon's standard input as JSON.
 
-Only `up` reads cluster.yaml. The supervisor receives this plan on standard input, so it starts
-without the libraries that check configurations and certificates, and a test can write a plan as well.
-Every path in it is absolute.
+The daemon never reads cluster.yaml, so it loads none of the libraries that validate configuration and
+certificates. Every path in a plan is absolute.
 """
 
 import json
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from pathlib import Path
+from typing import Any, Self
 
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.proxy.addresses import Link
-from orchestrator.supervisor.restart_policy import Limits
+from orchestrator.supervisor.restart_policy import RestartPolicy
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
-    """One node as the supervisor knows it."""
+class NodeSpec:
+    """How to start one node, and where to check its health."""
 
     name: str
     role: str
@@ -23,61 +24,43 @@ class Launch:
     """host:port."""
     tls_name: str
     """The name that its certificate must be valid for."""
-    command: tuple[str, ...]
-    """Empty for a node on another host, which is only asked for its status."""
-    output: str
-    """The file that receives the process's output."""
+    command: list[str]
+    """Empty for a remote node."""
     certificate_ends_at: str = ""
     """RFC 3339; empty if unknown."""
-
-    def command_for(self, instance: str, lifeline_fd: int) -> list[str]:
-        """Return the command line of one start."""
-        return [*self.command, "--instance", instance, "--lifeline-fd", str(lifeline_fd)]
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Everything that a supervisor needs to know."""
+    """The nodes and helper processes of the cluster in the folder ``root``."""
 
-    launches: tuple[Launch, ...]
-    """In start order: the gateway first."""
-    limits: Limits
-    prober: tuple[str, ...]
-    """The command line of the prober."""
-    prober_output: str
-    lock: str
-    socket: str
-    journal: str
-    crash_order: str = ""
-    """Where the supervisor of a test cluster finds an order to crash; empty in any other cluster."""
-    links: tuple[Link, ...] = ()
-    """The proxied links between a test cluster's nodes; empty in any other cluster, which has no proxy."""
-    proxy: tuple[str, ...] = ()
-    """The command line of the proxy."""
-    proxy_output: str = ""
-    renewer: tuple[str, ...] = ()
-    """The command line that renews certificates periodically; if empty, nothing does."""
+    root: str
+    nodes: list[NodeSpec]
+    """In start order, the gateway first."""
+    policy: RestartPolicy
+    health_check_command: list[str]
+    renewal_command: list[str]
+    is_test: bool = False
+    links: list[Link] = field(default_factory=list)
+    """The connections that pass through the fault proxy; only a test cluster has any."""
+    proxy_command: list[str] = field(default_factory=list)
     settings: dict[str, Any] = field(default_factory=dict)
-    """The result of `read_settings`, from which `up` tells what has changed since."""
+    """The cluster-wide settings at the start, from which later commands detect configuration drift."""
 
+    @property
+    def folder(self) -> ClusterFolder:
+        """The paths of the cluster."""
+        return ClusterFolder(Path(self.root))
 
-def write_plan(plan: Plan) -> bytes:
-    """Return the plan as JSON."""
-    return json.dumps(asdict(plan)).encode()
+    def to_json(self) -> bytes:
+        """Serialize the plan."""
+        return json.dumps(asdict(self)).encode()
 
-
-def read_plan(text: bytes) -> Plan:
-    """Return the plan that `write_plan` wrote."""
-    fields: dict[str, Any] = json.loads(text)
-    fields["launches"] = tuple(map(read_launch, fields["launches"]))
-    fields["limits"] = Limits(**fields["limits"])
-    fields["prober"] = tuple(fields["prober"])
-    fields["renewer"] = tuple(fields["renewer"])
-    fields["links"] = tuple(Link(**link) for link in fields["links"])
-    fields["proxy"] = tuple(fields["proxy"])
-    return Plan(**fields)
-
-
-def read_launch(fields: dict[str, Any]) -> Launch:
-    """Return one node of a plan."""
-    return Launch(**{**fields, "command": tuple(fields["command"])})
+    @classmethod
+    def from_json(cls, data: bytes) -> Self:
+        """Parse the result of `to_json`."""
+        fields = json.loads(data)
+        fields["nodes"] = [NodeSpec(**node) for node in fields["nodes"]]
+        fields["policy"] = RestartPolicy(**fields["policy"])
+        fields["links"] = [Link(**link) for link in fields["links"]]
+        return cls(**fields)

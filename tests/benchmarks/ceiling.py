@@ -25,7 +25,7 @@ from orchestrator.chaos.bench.loads import NAMES_HERE, Load, Sizes, choose_loads
 from orchestrator.chaos.bench.orders import MEASURED, MEASURING, READY, Order
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.chaos.harness.scratch import Shape, scratch_folder
-from orchestrator.supervisor.preparing import prepare
+from orchestrator.supervisor.up import prepare
 from tests.benchmarks.figures import Figures
 
 _BANKS = ["BANK01", "BANK02"]

@@ -16,8 +16,8 @@ from pathlib import Path
 import asyncpg
 import psutil
 
-from orchestrator.config.config import BankConfig, ClusterConfig
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import BankConfig, ClusterConfig
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.pki.certificates import ensure_certificates
 

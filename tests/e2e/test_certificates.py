@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from interbank import PaymentRequest, Unauthenticated, new_payment_id
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import issue_leaf, list_leaves
@@ -57,7 +57,7 @@ def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
 def test_an_old_client_loads_its_new_certificate_after_an_authority_rotation(cluster):
     folder = ClusterFolder(cluster.folder)
     request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
-    with connect(load(folder.config)) as client:
+    with connect(load_config(folder.config)) as client:
         client.log_in("alice", "alice123")
         cluster.run("certs", "rotate", "--ca")
         assert client.balances("ICICI").balances
@@ -99,7 +99,7 @@ def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
 def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
     """A node whose certificate expires gets no answers, is killed, and waits for a new certificate."""
     folder = ClusterFolder(cluster.folder)
-    config = load(folder.config)
+    config = load_config(folder.config)
     [sbi] = [leaf for leaf in list_leaves(config) if leaf.name == "SBI"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "LEAF_LIFETIME", timedelta(seconds=-1))
@@ -120,7 +120,7 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
 
 def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
     folder = ClusterFolder(cluster.folder)
-    with connect(load(folder.config)) as client:
+    with connect(load_config(folder.config)) as client:
         client.log_in("alice", "alice123")
         for overlap, survives in (("1h", True), ("0s", False)):
             before = cluster.nodes()["gateway"]["certificate"]["token_key"]
@@ -135,7 +135,7 @@ def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
 
 def test_an_expiring_certificate_is_shown_and_renewed_while_its_node_runs(cluster):
     folder = ClusterFolder(cluster.folder)
-    [hdfc] = [leaf for leaf in list_leaves(load(folder.config)) if leaf.name == "HDFC"]
+    [hdfc] = [leaf for leaf in list_leaves(load_config(folder.config)) if leaf.name == "HDFC"]
     running = processes(cluster)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=3, minutes=1))

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from interbank import PaymentRequest, new_payment_id
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.watching import wait_until
@@ -43,7 +43,7 @@ def pay(cluster, payee):
 
 
 def test_missing_votes_decline_only_the_payments_of_that_bank(cluster):
-    with connect(load(cluster.folder / "cluster.yaml")) as client:
+    with connect(load_config(cluster.folder / "cluster.yaml")) as client:
         # Logged in before, since the gateway soon refuses payments with a bank that does not answer.
         client.log_in("alice", "alice123")
         request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")

@@ -123,7 +123,7 @@ def test_logs_of_all_nodes_are_merged_by_time_without_audit_logs(cluster):
 def test_ps_names_every_process(cluster):
     listed = json.loads(cluster.run("ps", "-o", "json").stdout)["processes"]
     running = {process["name"]: process["pid"] for process in listed}
-    assert running.keys() == {"supervisor", "prober", *pids(cluster)}
+    assert running.keys() == {"supervisor", "health_check", *pids(cluster)}
     assert running.items() >= pids(cluster).items()
 
 

@@ -73,7 +73,7 @@ def test_up_starts_the_other_nodes_and_says_what_the_banks_host_needs(cluster):
         in done.stderr
     )
     sbi = cluster.nodes()["SBI"]
-    assert (sbi["state"], sbi["pid"]) == ("ELSEWHERE", None)
+    assert (sbi["state"], sbi["pid"]) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()
     cluster.run("status", expect=2)
     for words in ("restart SBI", "chaos kill SBI", "logs SBI"):
@@ -139,7 +139,7 @@ def test_the_bank_can_return_after_an_authority_change(cluster, host):
 
 
 def test_a_file_audit_can_include_the_books_copied_from_the_other_host(cluster, host):
-    assert "SBI runs elsewhere: it was not stopped there." in cluster.run("down").stderr
+    assert "SBI runs elsewhere: it was not stopped." in cluster.run("down").stderr
     host.stop()
     refused = cluster.run("audit", "--files", expect=1)
     assert "the books of SBI are on another host" in refused.stderr

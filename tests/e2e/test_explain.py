@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from interbank import PaymentRequest, Unavailable, new_payment_id
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.shell.session import connect
 
 pytestmark = pytest.mark.cluster
@@ -41,7 +41,7 @@ def test_a_payment_is_explained_from_beginning_to_end(cluster):
 def fail_for_a_frozen_bank(cluster):
     """Pay to a frozen bank until its missing vote declines a payment, and return that payment's id."""
     folder = ClusterFolder(cluster.folder)
-    with connect(load(folder.config)) as client:
+    with connect(load_config(folder.config)) as client:
         client.log_in("alice", "alice123")
         for _ in range(10):
             request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 600, "INR")

@@ -5,14 +5,14 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from orchestrator.supervisor.lock import read_owner
+from orchestrator.supervisor.lock import owner_pid
 from tests.support.running_cluster import begin, environment
 from tests.support.watching import is_alive, processes_of, wait_until, words_of
 
 
 def find_family(maker, folder):
     """Return a command with its child processes, and the supervisors of its clusters with their nodes."""
-    owners = [read_owner(lock) for lock in folder.glob("cluster-*/**/supervisor.lock")]
+    owners = [owner_pid(lock) for lock in folder.glob("cluster-*/**/supervisor.lock")]
     elders = [psutil.Process(pid) for pid in (maker.pid, *owners) if pid]
     return {process for elder in elders for process in (elder, *elder.children(recursive=True))}
 
@@ -45,7 +45,7 @@ def test_no_process_of_a_scratch_cluster_outlives_its_command(tmp_path, words, c
         maker.wait()
         wait_until(lambda: not any(map(is_alive, family)) and not processes_of(tmp_path), "all have ended")
         logs = [log.read_text().splitlines() for log in tmp_path.glob("cluster-*/**/supervisor.log")]
-        assert ["supervisor-ended" in lines[-1] for lines in logs] == [True] * clusters, "in order"
+        assert ["supervisor-stopped" in lines[-1] for lines in logs] == [True] * clusters, "in order"
     finally:
         maker.kill()
         maker.wait()

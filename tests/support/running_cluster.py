@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.processes import Lifeline
+from orchestrator.supervisor.process import Lifeline
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 60.0

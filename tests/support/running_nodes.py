@@ -150,11 +150,11 @@ class RunningNodes:
         """Return a node's status as soon as it answers, which can take a while on a busy machine."""
         answers: list[operator_pb2.GetStatusResponse | None] = []
 
-        def is_answering() -> bool:
+        def is_responding() -> bool:
             answers.append(self._ask_status(name))
             return answers[-1] is not None
 
-        wait_until(is_answering, f"an answer of {name}")
+        wait_until(is_responding, f"an answer of {name}")
         assert answers[-1] is not None
         return answers[-1]
 

@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from orchestrator.chaos.bench.orders import Order, Tally
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.processes import Lifeline, clean_environment, command_module
+from orchestrator.supervisor.process import Lifeline, child_environment, module_command
 
 _STARTS_WITHIN_S = 30.0
 _LAST_WORDS_MAX = 500
@@ -23,14 +23,14 @@ class GeneratorProcess:
         with its_end:
             fds = {"lifeline_fd": self._lifeline.read_fd, "line_fd": its_end.fileno()}
             self._popen = subprocess.Popen(
-                command_module("orchestrator.chaos.bench.generator", **fds),
+                module_command("orchestrator.chaos.bench.generator", **fds),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
                 pass_fds=tuple(fds.values()),
                 # Ctrl-C is meant for the command, which ends this process itself.
                 start_new_session=True,
-                env=clean_environment(),
+                env=child_environment(),
                 text=True,
             )
         self.pid = self._popen.pid

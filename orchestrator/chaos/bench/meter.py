@@ -33,7 +33,7 @@ class Meter:
     def __init__(self, cluster: DrivenCluster) -> None:
         self._nodes: dict[str, tuple[psutil.Process, AdminClient]] = {}
         for node in describe_nodes(cluster.folder):
-            if node["state"] == "ELSEWHERE":
+            if node["state"] == "REMOTE":
                 continue
             line = (
                 connect_gateway(cluster.config)

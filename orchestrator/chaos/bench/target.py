@@ -11,11 +11,11 @@ from orchestrator.chaos.bench.loads import Load
 from orchestrator.chaos.bench.orders import Order
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.chaos.harness.scratch import ScratchCluster, Shape, scratch_folder
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.ops.cluster_state import find_payers_banks
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.processes import command_module
+from orchestrator.supervisor.process import module_command
 
 _OPENING = "10,000,000,000.00"
 _WARM_UP_SHARE = 0.1
@@ -81,7 +81,7 @@ def _audit(cluster: ScratchCluster) -> AuditReport:
 def _preload(cluster: ScratchCluster, load: Load) -> None:
     """Open the payees' accounts and write the payment history; raises `CommandError`."""
     folder = cluster.folder
-    command = command_module(
+    command = module_command(
         "nodes.recovery.preload",
         payees=load.payees,
         payments=load.history,

@@ -24,19 +24,18 @@ from interbank import Client
 from interbank.names import PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
 from nodes.security.passwords import hash_password
-from orchestrator.config.accounts import read_users
-from orchestrator.config.config import ClusterConfig, load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
+from orchestrator.config.users import read_users
 from orchestrator.ops.cluster_state import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
-from orchestrator.supervisor.control import Node, ask
+from orchestrator.supervisor.control import Node, all_ready, require_nodes, send_command
+from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
-from orchestrator.supervisor.preparing import prepare
-from orchestrator.supervisor.processes import Lifeline, command_module
-from orchestrator.supervisor.starting import all_serve, join_or_start, require_settled
-from orchestrator.supervisor.stopping import stop_cluster
+from orchestrator.supervisor.process import Lifeline, module_command
+from orchestrator.supervisor.up import join_or_start, prepare
 
 _UP_TIMEOUT_S = 120.0
 _COMMAND_TIMEOUT_S = 90.0
@@ -80,7 +79,7 @@ class ClusterHandle:
     @cached_property
     def config(self) -> ClusterConfig:
         """The contents of cluster.yaml, read on first use."""
-        return load(self.folder.config)
+        return load_config(self.folder.config)
 
     # -- lifecycle ------------------------------------------------------------------
 
@@ -96,12 +95,12 @@ class ClusterHandle:
             return plan
 
         socket = self.folder.control_socket
-        join_or_start(socket, make_plan, within_s=_UP_TIMEOUT_S, lifeline_fd=self.lifeline_fd)
-        require_settled(socket, all_serve, within_s=_UP_TIMEOUT_S)
+        join_or_start(self.folder, make_plan, timeout_s=_UP_TIMEOUT_S, lifeline_fd=self.lifeline_fd)
+        require_nodes(socket, all_ready, timeout_s=_UP_TIMEOUT_S)
 
     def down(self) -> None:
         """Stop the cluster if it is running."""
-        stop_cluster(self.folder.control_socket)
+        stop_cluster(self.folder)
 
     def restore_service(self) -> None:
         """Like `up`, but first restart the nodes that the supervisor has given up. Raises `CommandError`."""
@@ -116,7 +115,7 @@ class ClusterHandle:
 
     def control(self, action: str, node: str, **options: object) -> None:
         """Have the supervisor ``kill``, ``restart``, ``pause`` or ``resume`` a node."""
-        ask(self.folder.control_socket, {"do": action, "node": node, **options})
+        send_command(self.folder.control_socket, {"do": action, "node": node, **options})
 
     # -- the `cluster` command ------------------------------------------------------
 
@@ -129,7 +128,7 @@ class ClusterHandle:
         if self.password:
             environment["CLUSTER_PASSWORD"] = self.password
         fds = [self.lifeline_fd] if args[:1] == ("up",) and self.lifeline_fd is not None else []
-        command = [*command_module("orchestrator"), *args, *(f"--lifeline-fd={fd}" for fd in fds)]
+        command = [*module_command("orchestrator"), *args, *(f"--lifeline-fd={fd}" for fd in fds)]
         options = {"cwd": self.folder.root, "text": True, **options}
         return subprocess.Popen(command, env={**environment, **(env or {})}, pass_fds=fds, **options)
 

@@ -5,13 +5,13 @@ from collections.abc import Callable
 from interbank import Client
 from interbank.names import PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
+from orchestrator.supervisor.control import all_ready, require_nodes
+from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
-from orchestrator.supervisor.preparing import prepare
-from orchestrator.supervisor.starting import all_serve, join_or_start, require_settled
-from orchestrator.supervisor.stopping import stop_cluster
+from orchestrator.supervisor.up import join_or_start, prepare
 
 _UP_WITHIN_S = 120.0
 
@@ -23,7 +23,7 @@ class DrivenCluster:
         self.folder = folder
         self.password = password
         self.lifeline_fd = lifeline_fd
-        self.config = load(folder.config)
+        self.config = load_config(folder.config)
 
     def up(self, fill: Callable[[], None] = lambda: None) -> None:
         """Start or join the cluster and wait until all nodes serve; raises `CommandError`.
@@ -37,12 +37,12 @@ class DrivenCluster:
             return plan
 
         socket = self.folder.control_socket
-        join_or_start(socket, make_ready, within_s=_UP_WITHIN_S, lifeline_fd=self.lifeline_fd)
-        require_settled(socket, all_serve, within_s=_UP_WITHIN_S)
+        join_or_start(self.folder, make_ready, timeout_s=_UP_WITHIN_S, lifeline_fd=self.lifeline_fd)
+        require_nodes(socket, all_ready, timeout_s=_UP_WITHIN_S)
 
     def down(self) -> None:
         """Stop the cluster if it is running."""
-        stop_cluster(self.folder.control_socket)
+        stop_cluster(self.folder)
 
     @property
     def address(self) -> str:

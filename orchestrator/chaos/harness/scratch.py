@@ -16,10 +16,10 @@ from pathlib import Path
 
 from nodes.security.passwords import hash_password
 from orchestrator.chaos.harness.driven import DrivenCluster
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.supervisor.processes import Lifeline
+from orchestrator.supervisor.process import Lifeline
 
 
 @dataclass(frozen=True, slots=True)

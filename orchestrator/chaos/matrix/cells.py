@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 
 from orchestrator.chaos.crash_registry import POINTS, Point, Provocation, Store
 from orchestrator.chaos.crashing import Crash, processes_of
-from orchestrator.config.config import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 SHELL = "shell"
 _HIT_MAX = 12

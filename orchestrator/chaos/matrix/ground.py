@@ -8,9 +8,16 @@ from interbank import Client
 from interbank.money import parse_amount
 from orchestrator.chaos.harness.scratch import ScratchCluster, Shape
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import Node, Nodes, ask, ask_nodes
-from orchestrator.supervisor.processes import clean_environment, command_module
-from orchestrator.supervisor.starting import all_serve, is_answering, require_settled
+from orchestrator.supervisor.control import (
+    Node,
+    Nodes,
+    all_ready,
+    fetch_nodes,
+    is_responding,
+    require_nodes,
+    send_command,
+)
+from orchestrator.supervisor.process import child_environment, module_command
 
 BANKS = ("HDFC", "ICICI", "SBI")
 PAYERS = ("ann", "ben", "cid", "dot")
@@ -42,12 +49,12 @@ class Ground:
 
     def start(self, *words: str, **streams: Any) -> "subprocess.Popen[str]":
         """Start a `cluster` command, with the users' password in its environment."""
-        environment = {**clean_environment(), "CLUSTER_PASSWORD": self.password}
+        environment = {**child_environment(), "CLUSTER_PASSWORD": self.password}
         for name in ("CLUSTER_FILE", "CLUSTER_HOME"):
             environment.pop(name, None)
         ropes = (self._cluster.lifeline_fd,) if words[0] == "up" else ()
         flags = [f"--lifeline-fd={rope}" for rope in ropes]
-        command = [*command_module("orchestrator"), *words, *flags]
+        command = [*module_command("orchestrator"), *words, *flags]
         return subprocess.Popen(
             command, cwd=self.folder.root, env=environment, text=True, pass_fds=ropes, **streams
         )
@@ -72,24 +79,24 @@ class Ground:
 
     def order(self, do: str, node: str, **more: Any) -> None:
         """Send the supervisor a request about a node."""
-        ask(self.folder.control_socket, {"do": do, "node": node, **more})
+        send_command(self.folder.control_socket, {"do": do, "node": node, **more})
 
     def nodes(self) -> dict[str, Node]:
         """Return the status of every node by name."""
-        return {node["name"]: node for node in ask_nodes(self.folder.control_socket)}
+        return {node["name"]: node for node in fetch_nodes(self.folder.control_socket)}
 
     def bring_back(self) -> None:
         """Make all nodes serve again, using an operator's commands for what nothing else would restart."""
-        if not is_answering(self.folder.control_socket):
+        if not is_responding(self.folder.control_socket):
             self.run("up", may_fail=True)
         # Banks are never ready while the gateway is in the state FATAL.
-        for node in self._wait(lambda nodes: all_serve(nodes) or any(node["state"] == "FATAL" for node in nodes)):
+        for node in self._wait(lambda nodes: all_ready(nodes) or any(node["state"] == "FATAL" for node in nodes)):
             if node["state"] == "FATAL":
                 self.run("restart", node["name"])
-        self._wait(all_serve)
+        self._wait(all_ready)
 
     def _wait(self, is_settled: Callable[[Nodes], bool]) -> Nodes:
-        return require_settled(self.folder.control_socket, is_settled, within_s=_SERVES_WITHIN_S)
+        return require_nodes(self.folder.control_socket, is_settled, timeout_s=_SERVES_WITHIN_S)
 
     # -- calls ------------------------------------------------------------------
 

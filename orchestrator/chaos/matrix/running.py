@@ -103,7 +103,7 @@ class Matrix:
 
     def _strike(self, ground: Ground, crash: Crash) -> "_Strike":
         crashing = Crashing(ground.config)
-        path = ground.folder.crash_order(crash.process)
+        path = ground.folder.failpoint_file(crash.process)
         scene = Scene(ground, crash.process, lambda: fired_at_s(path) is not None, f"matrix {self._number}")
         steps = provoke(provocation_of(crash), scene)
         next(steps)

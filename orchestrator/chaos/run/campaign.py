@@ -17,8 +17,15 @@ from orchestrator.chaos.run.schedule import Schedule
 from orchestrator.chaos.run.stage import Stage
 from orchestrator.ops.log_lines import Filter, parse_since, read_last
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, SupervisorTimeout, ask, ask_nodes
-from orchestrator.supervisor.starting import all_serve, wait_for
+from orchestrator.supervisor.control import (
+    Nodes,
+    SupervisorNotRunning,
+    SupervisorTimeout,
+    all_ready,
+    fetch_nodes,
+    send_command,
+    wait_for_nodes,
+)
 
 _ENDS_WITHIN_S = 60.0
 _SETTLED_WITHIN_S = 10.0
@@ -133,9 +140,9 @@ class Campaign:
     def _bring_back(self) -> None:
         """Make every node serve: start the supervisor if it is gone, and restart nodes that it has given up."""
         with suppress(SupervisorNotRunning, SupervisorTimeout):
-            for node in ask_nodes(self._cluster.folder.control_socket):
+            for node in fetch_nodes(self._cluster.folder.control_socket):
                 if node["state"] == "FATAL":
-                    ask(self._cluster.folder.control_socket, {"do": "restart", "node": node["name"]})
+                    send_command(self._cluster.folder.control_socket, {"do": "restart", "node": node["name"]})
         try:
             self._cluster.up()
         except CommandError as error:
@@ -160,10 +167,10 @@ class Campaign:
 
     def _wait_until_settled(self) -> None:
         def is_settled(nodes: Nodes) -> bool:
-            return all_serve(nodes) and not any(node["counters"].get("in_doubt") for node in nodes)
+            return all_ready(nodes) and not any(node["counters"].get("in_doubt") for node in nodes)
 
         try:
-            nodes = wait_for(self._cluster.folder.control_socket, is_settled, within_s=_SETTLED_WITHIN_S)
+            nodes = wait_for_nodes(self._cluster.folder.control_socket, is_settled, timeout_s=_SETTLED_WITHIN_S)
         except (SupervisorNotRunning, SupervisorTimeout) as error:
             self._unfinished.append(f"after all faults had ended: {error}")
             return

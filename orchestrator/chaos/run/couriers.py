@@ -8,7 +8,7 @@ from pathlib import Path
 from interbank import Outbox, OutboxItem, OutboxState
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, REFUSED, UNKNOWN, Attempt
-from orchestrator.supervisor.processes import clean_environment, command_module, open_output
+from orchestrator.supervisor.process import child_environment, module_command, open_output
 
 _OUTCOMES = {
     OutboxState.NEVER_SENT: UNKNOWN,
@@ -81,7 +81,7 @@ class Couriers:
 
     def _spawn(self, user: str) -> None:
         folder = self._cluster.folder
-        command = command_module(
+        command = module_command(
             "orchestrator.chaos.run.courier",
             address=self._cluster.address,
             user=user,
@@ -96,7 +96,7 @@ class Couriers:
                 command,
                 stdin=subprocess.PIPE,
                 stderr=output,
-                env=clean_environment(),
+                env=child_environment(),
             )
         assert process.stdin is not None
         process.stdin.write(self._cluster.password.encode() + b"\n")

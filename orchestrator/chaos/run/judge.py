@@ -20,7 +20,7 @@ from nodes.storage.sqlite.reader import open_databases
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, OUTCOMES, REFUSED, UNKNOWN, Attempt, Look
 from orchestrator.ops.audit import make_receipt
 
-_ENDED = ("backoff", "exited", "fatal", "proxy-ended", "supervisor-fault")
+_ENDED = ("backoff", "exited", "fatal", "proxy-exited", "internal-error")
 """Events of a process, or a part of the supervisor, that ended without being told to."""
 _BROKEN = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
 """Exits explained by injected faults; any other is the process's own fault, such as that of a node that hung."""

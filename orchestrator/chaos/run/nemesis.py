@@ -20,12 +20,13 @@ from orchestrator.chaos.run.schedule import LINK_KINDS, Schedule, Step
 from orchestrator.supervisor.control import (
     SupervisorNotRunning,
     SupervisorTimeout,
-    ask,
-    ask_nodes,
-    ask_supervisor,
-    follow,
+    all_ready,
+    fetch_nodes,
+    fetch_supervisor,
+    send_command,
+    stream_command,
+    wait_for_nodes,
 )
-from orchestrator.supervisor.starting import all_serve, wait_for
 
 _FILE_MAX_BYTES = 4096
 """Writes beyond this file size fail, which simulates a full disk without being root."""
@@ -97,7 +98,7 @@ class Nemesis:
         for thread in self._running:
             thread.join()
         with suppress(SupervisorNotRunning, SupervisorTimeout):
-            wait_for(self._socket, all_serve, within_s=_SERVE_WITHIN_S)
+            wait_for_nodes(self._socket, all_ready, timeout_s=_SERVE_WITHIN_S)
 
     def _do(self, deed: Deed) -> None:
         kind = deed.step.kind
@@ -117,7 +118,7 @@ class Nemesis:
     def _hold(self, request: dict[str, Any], lasts_s: float) -> None:
         """Send a request whose effect ends when its time is over or this method stops listening."""
         has_begun = False
-        for _ in follow(self._socket, request, within_s=lasts_s + _HEALS_IN_S):
+        for _ in stream_command(self._socket, request, timeout_s=lasts_s + _HEALS_IN_S):
             has_begun = True
             if self._is_over.is_set():
                 break
@@ -125,19 +126,19 @@ class Nemesis:
             raise SupervisorNotRunning(f"the supervisor ended before it began to {request['do']}")
 
     def _kill(self, deed: Deed) -> None:
-        ask(self._socket, {"do": "kill", "node": deed.step.target})
+        send_command(self._socket, {"do": "kill", "node": deed.step.target})
         deed.struck_s = self._now_s()
 
     def _kill_all(self, deed: Deed) -> None:
-        running = [node["name"] for node in ask_nodes(self._socket) if node["pid"] is not None]
+        running = [node["name"] for node in fetch_nodes(self._socket) if node["pid"] is not None]
         if not running:
             raise OSError("no node runs at the moment")
         for name in running:
-            ask(self._socket, {"do": "kill", "node": name})
+            send_command(self._socket, {"do": "kill", "node": name})
         deed.struck_s = self._now_s()
 
     def _restart(self, deed: Deed) -> None:
-        ask(self._socket, {"do": "restart", "node": deed.step.target})
+        send_command(self._socket, {"do": "restart", "node": deed.step.target})
 
     def _pause(self, deed: Deed) -> None:
         lasts_s = deed.step.lasts_s
@@ -145,7 +146,7 @@ class Nemesis:
 
     def _disk_full(self, deed: Deed) -> None:
         step = deed.step
-        pid = next(node["pid"] for node in ask_nodes(self._socket) if node["name"] == step.target)
+        pid = next(node["pid"] for node in fetch_nodes(self._socket) if node["name"] == step.target)
         if pid is None:
             raise OSError(f"{step.target} is down at the moment")
         process = psutil.Process(pid)
@@ -159,8 +160,8 @@ class Nemesis:
         self._couriers.kill_one(int(deed.step.at_s * 100))
 
     def _kill_supervisor(self, deed: Deed) -> None:
-        supervisor = psutil.Process(ask_supervisor(self._socket)["pid"])
-        nodes = [psutil.Process(node["pid"]) for node in ask_nodes(self._socket) if node["pid"] is not None]
+        supervisor = psutil.Process(fetch_supervisor(self._socket)["pid"])
+        nodes = [psutil.Process(node["pid"]) for node in fetch_nodes(self._socket) if node["pid"] is not None]
         supervisor.kill()
         psutil.wait_procs([supervisor, *nodes], _DIES_WITHIN_S)
         deed.struck_s = self._now_s()

@@ -12,8 +12,8 @@ from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.chaos.harness.scratch import ScratchFolder, Shape
 from orchestrator.chaos.run import callers
 from orchestrator.chaos.run.couriers import courier_users
-from orchestrator.config.config import load, require_test_profile
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config, require_test_profile
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.audit import audit_running
 from orchestrator.ops.cluster_state import find_payers_banks
 from orchestrator.output.errors import CommandError
@@ -50,7 +50,7 @@ def take_over(folder: ClusterFolder, user: str, password: str) -> Stage:
 
     Raises `CommandError`, and whatever `find_payers_banks`, the login and `audit_running` raise.
     """
-    config = load(folder.config)
+    config = load_config(folder.config)
     require_test_profile(config, "campaigns")
     banks = find_payers_banks(config, user)
     cluster = DrivenCluster(folder, password)

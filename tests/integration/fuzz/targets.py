@@ -29,7 +29,7 @@ from nodes.gateway.codec import prepares_to_proto
 from nodes.rpc.errors import RpcError
 from nodes.security.users import parse_users
 from nodes.wire.codec import key_to_proto, rows_to_proto
-from orchestrator.config import config as cluster_config
+from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.shell import parser as language
 from orchestrator.supervisor import control_server
 from tests.integration.fuzz import past
@@ -331,7 +331,7 @@ def all_targets() -> list[Target]:
         *(RpcTarget(rpc, OPERATOR, good, node=node) for node in SERVICES for rpc, good in _AT_EVERY_NODE),
         BankAnswers(),
         TokenTarget(),
-        TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, cluster_config.ConfigMistaken),
+        TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, ConfigError),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
         TextTarget("a shell line", _SHELL_LINES, language.parse, language.ParseError),
         TextTarget("a control request", _CONTROL_LINES, _read_control, ValueError),
@@ -436,8 +436,8 @@ def _load_config(text: str) -> object:
     with tempfile.NamedTemporaryFile("w", suffix=".yaml", encoding="utf-8", errors="replace") as file:
         file.write(text)
         file.flush()
-        return cluster_config.load(Path(file.name))
+        return cluster_config.load_config(Path(file.name))
 
 
 def _read_control(text: str) -> object:
-    return control_server._read_request(text.encode(errors="replace"))
+    return control_server.parse_request(text.encode(errors="replace"))

@@ -14,8 +14,8 @@ from orchestrator.chaos.run.history import COMMITTED, DECLINED, UNKNOWN, Attempt
 from orchestrator.chaos.run.nemesis import Deed
 from orchestrator.chaos.run.schedule import Schedule, Step
 from orchestrator.chaos.run.stage import Stage
-from orchestrator.config.folder import ClusterFolder
-from orchestrator.supervisor.events import Journal
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.supervisor.events import EventRecorder
 
 STEPS = Step(1.0, "kill", "HDFC"), Step(2.0, "pause", "SBI", 1.0), Step(3.0, "kill-all")
 
@@ -41,7 +41,7 @@ def test_the_evidence_is_complete(tmp_path):
     outbox = Outbox(campaign._couriers.outbox_path("offline-0"))
     for number in range(60):
         outbox.save("offline-0", PaymentRequest(f"o{number}", "a@HDFC", "b@SBI", 1, "INR"))
-    journal = Journal(folder.logs / "supervisor.log")
+    journal = EventRecorder(folder.logs / "supervisor.log")
     ended = journal.write("HDFC", "backoff", "exit code 70")
     journal.close()
     deeds = [Deed(STEPS[0], 1.0, 1.0), Deed(STEPS[1], 2.0, 2.0, "no supervisor")]

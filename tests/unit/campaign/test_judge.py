@@ -227,7 +227,7 @@ def test_a_node_that_crashed_by_itself_is_found_though_it_came_back(case, event,
 
 
 def test_a_failed_part_of_the_supervisor_is_found(case):
-    case.events = [{"node": "", "event": "supervisor-fault", "text": "Injector.run failed"}]
+    case.events = [{"node": "", "event": "internal-error", "text": "Injector.run failed"}]
     assert case.failed() == {"alive": "supervisor: Injector.run failed"}
 
 

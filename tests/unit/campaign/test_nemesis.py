@@ -31,7 +31,7 @@ class Supervisor:
         self.held_s = 0.2
         self.has_let_go = threading.Event()
 
-    def ask_nodes(self, _):
+    def fetch_nodes(self, _):
         return [{"name": name, "pid": None if name == "SBI" else self.pid} for name in ("gateway", *BANKS)]
 
     def ask(self, _, request, **__):
@@ -57,7 +57,7 @@ class Supervisor:
 def supervisor(monkeypatch):
     supervisor = Supervisor()
     monkeypatch.setattr(nemesis, "ask", supervisor.ask)
-    monkeypatch.setattr(nemesis, "ask_nodes", supervisor.ask_nodes)
+    monkeypatch.setattr(nemesis, "fetch_nodes", supervisor.fetch_nodes)
     monkeypatch.setattr(nemesis, "follow", supervisor.follow)
     return supervisor
 

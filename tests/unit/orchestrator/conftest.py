@@ -5,7 +5,7 @@ from collections import namedtuple
 import pytest
 
 from orchestrator.cli.main import main
-from tests.unit.orchestrator.cluster_of_fakes import LIMITS, Cluster
+from tests.support.fake_cluster import POLICY, FakeCluster
 
 
 @pytest.fixture
@@ -21,15 +21,17 @@ def closed_at_end(request):
 
 @pytest.fixture
 def make_cluster(tmp_path, closed_at_end):
-    """Return a function that makes a cluster whose nodes behave as their flags say."""
+    """Return a factory of `FakeCluster`s with a gateway and HDFC; keywords add nodes or set their flags."""
 
-    def make(folder=tmp_path, *, limits=LIMITS, **flags):
-        return closed_at_end(Cluster(folder, {"gateway": [], "HDFC": [], **flags}, limits))
+    def make(folder=tmp_path, *, policy=POLICY, **flags):
+        return closed_at_end(FakeCluster(folder, {"gateway": [], "HDFC": [], **flags}, policy))
 
     return make
 
 
-Ended = namedtuple("Ended", "code shown said")
+class CommandResult(namedtuple("CommandResult", "code stdout stderr")):
+    shown = property(lambda self: self.stdout)
+    said = property(lambda self: self.stderr)
 
 
 @pytest.fixture
@@ -38,12 +40,12 @@ def run(monkeypatch, capsys, tmp_path):
     for name in [name for name in os.environ if name.startswith("CLUSTER_")]:
         monkeypatch.delenv(name)
 
-    def run(*words, folder=tmp_path):
+    def run(*args, folder=tmp_path):
         monkeypatch.chdir(folder)
-        monkeypatch.setattr(sys, "argv", ["cluster", *words])
+        monkeypatch.setattr(sys, "argv", ["cluster", *args])
         capsys.readouterr()
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as exited:
             main()
-        return Ended(ended.value.code, *capsys.readouterr())
+        return CommandResult(exited.value.code, *capsys.readouterr())
 
     return run

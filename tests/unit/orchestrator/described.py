@@ -13,7 +13,7 @@ def node(name: str = "HDFC", **fields: Any) -> dict[str, Any]:
         "certificate": {},
         "warnings": [],
         "state": "RUNNING",
-        "is_answering": True,
+        "is_responding": True,
         "is_ready": True,
         "reason": "",
         "pid": 41240,
@@ -29,4 +29,4 @@ def node(name: str = "HDFC", **fields: Any) -> dict[str, Any]:
 
 
 def stopped(name: str) -> dict[str, Any]:
-    return node(name, state="STOPPED", is_answering=False, is_ready=False, pid=None)
+    return node(name, state="STOPPED", is_responding=False, is_ready=False, pid=None)

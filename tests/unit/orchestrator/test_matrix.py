@@ -12,7 +12,7 @@ from orchestrator.chaos.matrix.judging import find_lies
 from orchestrator.chaos.matrix.load import Told
 from orchestrator.chaos.matrix.provocations import _PROVOCATIONS
 from orchestrator.chaos.matrix.view import make_document, summarise
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 
 CRASH = Crash("gateway", find_point("gateway.decision.before-dispatch"))
 GOOD = Row(CRASH, is_hit=True, recovered_after_s=1.0)
@@ -25,7 +25,7 @@ def config(tmp_path):
         f"  {bank}: {{address: localhost:{1001 + n}}}\n" for n, bank in enumerate(("HDFC", "ICICI", "SBI"))
     )
     (tmp_path / "cluster.yaml").write_text(f"profile: test\nbanks:\n{banks}")
-    return load(tmp_path / "cluster.yaml")
+    return load_config(tmp_path / "cluster.yaml")
 
 
 def test_the_cells_cover_every_point_and_store_errors_as_well_as_kills(config):

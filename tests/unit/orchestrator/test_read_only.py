@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from interbank import Outbox, PaymentRequest, new_payment_id
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.certificates import ensure_certificates
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.powers import WITHOUT_POWERS
@@ -28,7 +28,7 @@ def call(tmp_path):
     banks = "".join(f"  {bank}: {{address: 'localhost:{port}'}}\n" for port, bank in enumerate(BANKS, 1001))
     (evidence / "cluster.yaml").write_text(f"banks:\n{banks}")
     (evidence / "users.json").write_text('{"users": []}')
-    list(ensure_certificates(load(evidence / "cluster.yaml")))
+    list(ensure_certificates(load_config(evidence / "cluster.yaml")))
 
     def call(*words):
         command = [sys.executable, "-P", "-m", "orchestrator", *words, "--file", evidence / "cluster.yaml"]

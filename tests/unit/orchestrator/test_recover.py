@@ -5,7 +5,7 @@ import sys
 
 import psutil
 
-from orchestrator.supervisor.lock import hold
+from orchestrator.supervisor.lock import file_lock
 from tests.support.watching import is_alive, wait_until
 
 RECOVER = "from orchestrator.cli.recover import _run; _run(['sleep', '60'])"
@@ -13,7 +13,7 @@ RECOVER = "from orchestrator.cli.recover import _run; _run(['sleep', '60'])"
 
 def test_no_books_are_rebuilt_while_a_supervisor_starts_or_ends(run, tmp_path):
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}")
-    with hold(tmp_path / "state" / "supervisor.lock"):
+    with file_lock(tmp_path / "state" / "supervisor.lock"):
         assert "the cluster is up" in run("recover", "HDFC", "--reason", "lost").said
 
 

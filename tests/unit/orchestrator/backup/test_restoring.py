@@ -18,15 +18,15 @@ from nodes.common.errors import ConfigError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 from orchestrator.cli.restore import restore
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import backup as taking
 from orchestrator.ops import restore as restoring
 from orchestrator.ops.backup import audit_copy, find_users, take_backup
 from orchestrator.ops.restore import restore_backup
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.books_gone import require_books
-from orchestrator.supervisor.lock import hold
+from orchestrator.supervisor.lock import file_lock
+from orchestrator.supervisor.preflight import require_databases
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 CONFIG = "banks:\n" + "".join(
@@ -55,7 +55,7 @@ def pay(folder):
 
 def save(folder):
     into = folder.root / "saved"
-    return into, take_backup(load(folder.config), into)
+    return into, take_backup(load_config(folder.config), into)
 
 
 def test_a_restore_replaces_only_the_books_and_keeps_the_old_ones(folder):
@@ -157,7 +157,7 @@ def test_restoring_a_folder_copied_by_hand_includes_its_write_ahead_logs(folder)
     assert list(copied.glob("state/*.db-wal")), "as a power cut leaves them"
     assert restore_backup(folder, copied).report.decisions == 2
     assert not list(folder.state.glob("*.db-wal"))
-    assert take_backup(load(folder.config), folder.root / "saved").decisions == 2, "of what lies there now"
+    assert take_backup(load_config(folder.config), folder.root / "saved").decisions == 2, "of what lies there now"
 
 
 @pytest.mark.parametrize("name", ["saved", ".saved.part"])
@@ -227,18 +227,18 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
     backup, _ = save(folder)
     break_restore(folder, backup, monkeypatch, Path, "replace")
     with pytest.raises(CommandError, match="run `cluster restore` again"):
-        require_books(folder)
+        require_databases(folder)
     break_restore(folder, backup, monkeypatch, restoring, "audit_copy", is_killed=False)
     with pytest.raises(CommandError, match="run `cluster restore` again"):
-        require_books(folder)
+        require_databases(folder)
     restore_backup(folder, backup)
-    require_books(folder)
+    require_databases(folder)
 
 
 def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
     backup, _ = save(folder)
     break_restore(folder, backup, monkeypatch, restoring, "audit_copy")
-    require_books(folder)
+    require_databases(folder)
 
 
 def break_restore(folder, backup, monkeypatch, owner, step, *, is_killed=True):
@@ -345,13 +345,13 @@ def test_inconsistent_books_are_neither_saved_nor_restored(folder):
     assert gateway.read_bytes() == newest
     shutil.copy(old / "state" / "HDFC.db", folder.state)
     with pytest.raises(CommandError, match="no backup was made"):
-        take_backup(load(folder.config), folder.root / "another")
+        take_backup(load_config(folder.config), folder.root / "another")
     assert not (folder.root / "another").exists()
 
 
 def test_a_running_cluster_is_not_restored(folder):
     backup, _ = save(folder)
-    with hold(folder.supervisor_lock), pytest.raises(CommandError, match="the cluster is up"):
+    with file_lock(folder.supervisor_lock), pytest.raises(CommandError, match="the cluster is up"):
         restore_backup(folder, backup)
 
 
@@ -385,7 +385,7 @@ class Line:
 
 @pytest.mark.parametrize("banks", [BANKS[:2], (*BANKS, "AXIS"), BANKS])
 def test_a_live_backup_has_every_bank_or_fails_and_thaws_the_files(folder, monkeypatch, banks):
-    monkeypatch.setattr(taking, "is_answering", lambda _: True)
+    monkeypatch.setattr(taking, "is_responding", lambda _: True)
     monkeypatch.setattr(taking, "connect_gateway", lambda *_: nullcontext(Line("gateway", banks)))
     monkeypatch.setattr(taking, "connect_bank", lambda *given: nullcontext(Line(given[-1], ())))
     if banks == BANKS:
@@ -402,7 +402,7 @@ def test_a_failed_cut_thaws_the_files(folder, monkeypatch):
             super().take_snapshot(pause_checkpoints=pause_checkpoints)
             raise Unavailable("SBI went away")
 
-    monkeypatch.setattr(taking, "is_answering", lambda _: True)
+    monkeypatch.setattr(taking, "is_responding", lambda _: True)
     monkeypatch.setattr(taking, "connect_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
     monkeypatch.setattr(taking, "connect_bank", lambda *given: nullcontext(Line(given[-1], ())))
     with pytest.raises(Unavailable):
@@ -413,7 +413,7 @@ def test_a_failed_cut_thaws_the_files(folder, monkeypatch):
 def test_a_backup_refuses_a_folder_that_is_not_empty(folder):
     backup, _ = save(folder)
     with pytest.raises(CommandError, match="already exists"):
-        take_backup(load(folder.config), backup)
+        take_backup(load_config(folder.config), backup)
 
 
 def test_a_backup_to_the_top_of_a_disk_is_refused_before_anything_is_copied(folder, monkeypatch):
@@ -421,23 +421,23 @@ def test_a_backup_to_the_top_of_a_disk_is_refused_before_anything_is_copied(fold
     disk.mkdir()
     monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
     with pytest.raises(CommandError, match="choose a new folder on it"):
-        take_backup(load(folder.config), disk)
+        take_backup(load_config(folder.config), disk)
 
 
 def test_only_its_owner_can_change_the_folder_of_all_backups(folder):
     """Otherwise others could put a forged backup in the place of one, whatever its own mode."""
     before = os.umask(0)
     try:
-        take_backup(load(folder.config), folder.root / "backups" / "monday")
+        take_backup(load_config(folder.config), folder.root / "backups" / "monday")
     finally:
         os.umask(before)
     assert (folder.root / "backups").stat().st_mode & 0o777 == 0o700
 
 
 def test_a_users_file_outside_the_folder_is_not_saved(folder):
-    assert find_users(load(folder.config)) == Path("users.json")
+    assert find_users(load_config(folder.config)) == Path("users.json")
     folder.config.write_text(f"users: ../users.json\n{CONFIG}")
-    assert find_users(load(folder.config)) is None
+    assert find_users(load_config(folder.config)) is None
 
 
 @pytest.mark.parametrize("users", ["cluster", "nodes/bank/__main__.py", "sitecustomize.py"])

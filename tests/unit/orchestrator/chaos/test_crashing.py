@@ -4,8 +4,8 @@ import pytest
 
 from orchestrator.chaos import crashing
 from orchestrator.chaos.crashing import Crash, Crashing, find_point
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 
 TEST = "profile: test\nbanks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: localhost:1002}\n"
@@ -15,7 +15,7 @@ TEST = "profile: test\nbanks:\n  HDFC: {address: localhost:1001}\n  SBI: {addres
 def cluster(tmp_path):
     def cluster(text=TEST):
         (tmp_path / "cluster.yaml").write_text(text)
-        return load(tmp_path / "cluster.yaml"), ClusterFolder(tmp_path)
+        return load_config(tmp_path / "cluster.yaml"), ClusterFolder(tmp_path)
 
     return cluster
 
@@ -60,7 +60,7 @@ def test_an_impossible_crash_is_refused_with_the_possible_ones(cluster, process,
 @pytest.mark.parametrize(("action", "is_well"), [("raise", True), ("full", False), ("commit-then-error", False)])
 def test_a_node_that_goes_on_after_its_disk_failed_is_not_well(cluster, monkeypatch, action, is_well):
     nodes = [{"name": "gateway", "starts": 1, "is_ready": True, "reason": ""}]
-    monkeypatch.setattr(crashing, "ask_nodes", lambda _: nodes)
+    monkeypatch.setattr(crashing, "fetch_nodes", lambda _: nodes)
     monkeypatch.setattr(crashing, "wait_for", lambda *_, **__: nodes)
     monkeypatch.setattr(crashing, "struck_at_s", lambda _: 1.0)
     crash = Crash("gateway", find_point("gateway.decision.before-write"), action)

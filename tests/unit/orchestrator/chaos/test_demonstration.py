@@ -7,10 +7,10 @@ from click.testing import CliRunner
 
 from nodes.security.passwords import hash_password
 from orchestrator.chaos.demonstration import Cast, Demonstration, draw, find_cast
-from orchestrator.cli import up
 from orchestrator.cli.demo import demo
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
+from orchestrator.supervisor import up
 from tests.unit.orchestrator.described import node
 
 HASH = hash_password("secret")
@@ -25,7 +25,7 @@ def cast(folder, banks, *users):
         {"name": name, "role": role, "password_hash": HASH, "accounts": accounts} for name, role, accounts in users
     ]
     (folder / "users.json").write_text(json.dumps({"users": known}))
-    return find_cast(load(folder / "cluster.yaml"))
+    return find_cast(load_config(folder / "cluster.yaml"))
 
 
 @pytest.mark.parametrize(

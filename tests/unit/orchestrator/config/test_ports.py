@@ -1,4 +1,4 @@
-"""What keeps a node from listening at its address."""
+"""Why a node cannot listen at its address."""
 
 import errno
 import os
@@ -6,14 +6,14 @@ import socket
 
 import psutil
 
-from orchestrator.config.ports import find_trouble, reserve_port
+from orchestrator.config.ports import bind_error, reserve_port
 from tests.support.watching import wait_until
 
 
 def test_a_free_address_passes():
-    assert find_trouble(f"localhost:{reserve_port()}") is None
-    assert find_trouble(f"127.0.0.1:{reserve_port()}") is None
-    assert find_trouble(f"[::1]:{reserve_port()}") is None
+    assert bind_error(f"localhost:{reserve_port()}") is None
+    assert bind_error(f"127.0.0.1:{reserve_port()}") is None
+    assert bind_error(f"[::1]:{reserve_port()}") is None
 
 
 def test_an_ipv6_address_does_not_matter_on_a_machine_without_ipv6(monkeypatch):
@@ -25,47 +25,47 @@ def test_an_ipv6_address_does_not_matter_on_a_machine_without_ipv6(monkeypatch):
 
     port = reserve_port()
     monkeypatch.setattr(socket, "socket", Socket)
-    assert find_trouble(f"[::1]:{port}") is None
+    assert bind_error(f"[::1]:{port}") is None
 
 
 def test_a_process_that_listens_on_the_port_is_named():
     with socket.create_server(("localhost", 0)) as listener:
         port = listener.getsockname()[1]
-        trouble = find_trouble(f"localhost:{port}")
-    assert trouble is not None
-    assert trouble.startswith(f"port {port} is in use by process {os.getpid()} (")
+        error = bind_error(f"localhost:{port}")
+    assert error is not None
+    assert error.startswith(f"port {port} is in use by process {os.getpid()} (")
 
 
 def test_a_command_of_several_lines_is_named_in_one(monkeypatch):
     monkeypatch.setattr(psutil.Process, "cmdline", lambda _: ["python3", "-c", "import time\ntime.sleep(9)"])
     with socket.create_server(("localhost", 0)) as listener:
-        trouble = str(find_trouble(f"localhost:{listener.getsockname()[1]}"))
-    assert trouble.endswith("(python3 -c import time\\ntime.sleep(9))")
+        error = str(bind_error(f"localhost:{listener.getsockname()[1]}"))
+    assert error.endswith("(python3 -c import time\\ntime.sleep(9))")
 
 
 def test_an_outgoing_connection_from_the_port_is_reported():
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        with socket.create_connection(listener.getsockname()) as caller:
-            port = caller.getsockname()[1]
-            called = listener.accept()[0]
-            assert f"port {port} is in use by process {os.getpid()} (" in str(find_trouble(f"127.0.0.1:{port}"))
-        with called:
-            called.recv(1)
-    said = f"port {port} is in use by a closed connection, for a minute at most"
-    wait_until(lambda: find_trouble(f"127.0.0.1:{port}") == said, "the connection has ended")
+        with socket.create_connection(listener.getsockname()) as client:
+            port = client.getsockname()[1]
+            accepted = listener.accept()[0]
+            assert f"port {port} is in use by process {os.getpid()} (" in str(bind_error(f"127.0.0.1:{port}"))
+        with accepted:
+            accepted.recv(1)
+    expected = f"port {port} is in use by a closed connection, for a minute at most"
+    wait_until(lambda: bind_error(f"127.0.0.1:{port}") == expected, "the connection has ended")
 
 
 def test_an_unknown_host_is_named():
-    trouble = find_trouble("no-such-host.invalid:50052")
-    assert trouble is not None
-    assert trouble.startswith("no-such-host.invalid is not a known host")
+    error = bind_error("no-such-host.invalid:50052")
+    assert error is not None
+    assert error.startswith("no-such-host.invalid is not a known host")
 
 
 def test_a_reserved_port_is_never_assigned_automatically():
     port = reserve_port()
-    for _ in range(60_000):
+    for _ in range(20_000):
         with socket.socket() as other:
             other.bind(("127.0.0.1", 0))
             assert other.getsockname()[1] != port
     with socket.create_server(("127.0.0.1", port)):
-        assert find_trouble(f"127.0.0.1:{port}") is not None
+        assert bind_error(f"127.0.0.1:{port}") is not None

@@ -13,16 +13,16 @@ from click.testing import CliRunner
 
 from nodes.security.passwords import hash_password
 from orchestrator.cli.doctor import doctor
-from orchestrator.config.accounts import ensure_accounts
-from orchestrator.config.config import load
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
+from orchestrator.config.users import ensure_accounts
 from orchestrator.ops import cluster_state
 from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import examine
 from orchestrator.pki.authority import stage_next
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.supervisor.lock import hold
+from orchestrator.supervisor.lock import file_lock
 from tests.unit.orchestrator.described import node
 
 HASH = hash_password("a long one")
@@ -37,8 +37,8 @@ def folder(tmp_path):
     )
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
-    ensure_accounts(load(folder.config))
-    list(ensure_certificates(load(folder.config)))
+    ensure_accounts(load_config(folder.config))
+    list(ensure_certificates(load_config(folder.config)))
     return folder
 
 
@@ -109,7 +109,7 @@ def test_a_problem_in_the_folder_is_found_and_fails_or_warns(folder, damage, che
 
 
 def test_for_an_authority_that_is_being_replaced_the_command_is_another_than_for_a_certificate(folder):
-    stage_next(load(folder.config))
+    stage_next(load_config(folder.config))
     folder.key("HDFC").unlink()
     commands = {finding.found[:4]: finding.advice.partition("` replaces it")[0] for finding in troubles(folder)}
     assert commands == {"ca: ": "`cluster certs rotate --ca", "HDFC": "`cluster certs rotate HDFC"}
@@ -122,7 +122,7 @@ def test_an_unsafe_sqlite_version_and_an_unwritable_folder_fail(folder, monkeypa
 
 
 def test_a_port_in_use_fails_and_names_the_process(folder):
-    port = int(load(folder.config).banks["HDFC"].address.rpartition(":")[2])
+    port = int(load_config(folder.config).banks["HDFC"].address.rpartition(":")[2])
     with socket.create_server(("127.0.0.1", port)):
         [finding] = troubles(folder)
     assert (finding.check, finding.verdict) == ("ports", "fail")
@@ -130,17 +130,17 @@ def test_a_port_in_use_fails_and_names_the_process(folder):
 
 
 def test_ports_in_use_by_this_cluster_pass(folder):
-    port = int(load(folder.config).gateway.address.rpartition(":")[2])
-    with socket.create_server(("127.0.0.1", port)), hold(folder.supervisor_lock):
+    port = int(load_config(folder.config).gateway.address.rpartition(":")[2])
+    with socket.create_server(("127.0.0.1", port)), file_lock(folder.supervisor_lock):
         assert troubles(folder) == []
 
 
 def test_a_port_taken_while_its_node_was_down_fails_and_names_the_process(folder, monkeypatch):
-    address = load(folder.config).banks["HDFC"].address
+    address = load_config(folder.config).banks["HDFC"].address
     away = node(address=address, state="BACKOFF", is_ready=False)
     monkeypatch.setattr(cluster_state, "describe_nodes", lambda _: [away])
     port = int(address.rpartition(":")[2])
-    with socket.create_server(("127.0.0.1", port)), hold(folder.supervisor_lock):
+    with socket.create_server(("127.0.0.1", port)), file_lock(folder.supervisor_lock):
         [found] = (finding for finding in troubles(folder) if finding.check == "ports")
     assert f"port {port} is in use by process " in found.found
 
@@ -159,7 +159,7 @@ def test_an_unreadable_file_is_named_and_the_other_checks_go_on(folder, monkeypa
 def test_an_unreadable_authority_is_not_replaced(folder, monkeypatch):
     forbid(monkeypatch, folder.ca_certificate)
     with pytest.raises(PermissionError, match=r"ca\.crt"):
-        list(ensure_certificates(load(folder.config)))
+        list(ensure_certificates(load_config(folder.config)))
 
 
 def forbid(monkeypatch, forbidden):
@@ -204,7 +204,7 @@ def test_every_disk_that_the_cluster_writes_to_is_checked(folder, monkeypatch):
 
 
 def test_nodes_that_do_not_serve_or_that_warn_fail(folder, monkeypatch):
-    nodes = [node(name, address=address) for name, address in load(folder.config).addresses.items()]
+    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
     monkeypatch.setattr(cluster_state, "describe_nodes", lambda _: nodes)
     assert troubles(folder) == []
     nodes[0]["warnings"] = ["its file was removed"]
@@ -227,7 +227,7 @@ def test_nodes_that_do_not_serve_or_that_warn_fail(folder, monkeypatch):
     ],
 )
 def test_wrong_books_and_lasting_doubt_fail_though_all_nodes_serve(folder, monkeypatch, counters, check, advice):
-    nodes = [node(name, address=address) for name, address in load(folder.config).addresses.items()]
+    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
     nodes[0]["counters"] = counters
     monkeypatch.setattr(cluster_state, "describe_nodes", lambda _: nodes)
     [finding] = troubles(folder)

@@ -8,7 +8,7 @@ import pytest
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops import admin_client as operator_line
 from orchestrator.ops import in_doubt as doubt
 
@@ -34,7 +34,7 @@ def test_banks_that_hang_are_waited_for_at_once_and_keep_no_other_from_asking(tm
     addresses = ", ".join(f"{name}: {{address: localhost:{port}}}" for port, name in enumerate(banks, 1))
     (tmp_path / "cluster.yaml").write_text(f"banks: {{{addresses}}}")
     silent = dict.fromkeys(banks[:2], "it does not answer")
-    assert doubt.ask_gateway(load(tmp_path / "cluster.yaml"), ()) == ({"SBI": (2, 1)}, silent)
+    assert doubt.ask_gateway(load_config(tmp_path / "cluster.yaml"), ()) == ({"SBI": (2, 1)}, silent)
 
 
 @pytest.mark.parametrize("error", [Unavailable("it is away"), OutcomeUnknown("it did not answer in time")])
@@ -46,7 +46,7 @@ def test_transactions_in_doubt_are_listed_though_the_gateway_is_away_or_hangs(tm
     monkeypatch.setattr(doubt, "connect_gateway", lambda *_: nullcontext(gateway))
     monkeypatch.setattr(operator_line, "connect_bank", lambda *_: nullcontext(bank))
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
-    assert doubt.list_in_doubt(load(tmp_path / "cluster.yaml")) == (
+    assert doubt.list_in_doubt(load_config(tmp_path / "cluster.yaml")) == (
         [("HDFC", HOLD, f"cannot be asked: {error}")],
         {},
     )

@@ -4,7 +4,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from nodes.telemetry.metrics import STEPS_MS
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import metrics
 from orchestrator.ops.metrics import ClusterCollector
 from orchestrator.supervisor.control import SupervisorTimeout

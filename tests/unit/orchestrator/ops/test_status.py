@@ -59,7 +59,7 @@ def test_uptime_is_shown_to_the_second(started_at, uptime):
 
 @pytest.mark.parametrize(
     ("fields", "health"),
-    [({}, "SERVING"), ({"is_ready": False}, "NOT_SERVING"), ({"is_ready": False, "is_answering": False}, "DOWN")],
+    [({}, "SERVING"), ({"is_ready": False}, "NOT_SERVING"), ({"is_ready": False, "is_responding": False}, "DOWN")],
 )
 def test_a_node_that_is_not_ready_is_distinguished_from_a_silent_one(fields, health):
     (row,) = make_rows([node(**fields)], NOW)
@@ -172,13 +172,13 @@ def test_a_bank_elsewhere_is_reported_before_its_certificate_expires():
     def ends_in(days, **fields):
         return node(certificate_ends_at=(datetime.now(UTC) + timedelta(days=days, hours=1)).isoformat(), **fields)
 
-    late = ends_in(5, state="ELSEWHERE", pid=None)
+    late = ends_in(5, state="REMOTE", pid=None)
     assert list_warnings([late]) == [
         "HDFC: its certificate expires in 5 days, and it has no new one yet:"
         " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
     ]
     assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster export HDFC")
-    assert not list_warnings([ends_in(5), ends_in(8, state="ELSEWHERE", pid=None)])
+    assert not list_warnings([ends_in(5), ends_in(8, state="REMOTE", pid=None)])
 
 
 def test_a_bank_elsewhere_that_was_away_when_the_gateways_key_was_revoked_is_reported():
@@ -187,13 +187,13 @@ def test_a_bank_elsewhere_that_was_away_when_the_gateways_key_was_revoked_is_rep
         return node(name, certificate={"revoked": by_uri}, **fields)
 
     gateway = knows("gateway", {"gateway": 20, "client/till": 30})
-    behind = knows("HDFC", {"gateway": 10}, state="ELSEWHERE", pid=None)
+    behind = knows("HDFC", {"gateway": 10}, state="REMOTE", pid=None)
     assert list_warnings([gateway, behind]) == [
         "HDFC: it still admits a revoked certificate of the gateway or an operator:"
         " HDFC runs elsewhere: run `cluster export HDFC` and copy the result to its host"
     ]
     assert (exit_code([gateway, behind]), hint([gateway, behind])) == (16, "cluster export HDFC")
-    assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="ELSEWHERE", pid=None)])
+    assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="REMOTE", pid=None)])
 
 
 def test_the_summary_says_whether_the_books_add_up():
@@ -224,11 +224,11 @@ def test_the_summary_says_whether_the_books_add_up():
             "money OK 1.00 INR at the last check, unknown now: HDFC is away",
         ),
         (
-            {"counters": {"balance_check": "OK 1.00 INR"}, "is_answering": False},
+            {"counters": {"balance_check": "OK 1.00 INR"}, "is_responding": False},
             "money OK 1.00 INR at the last check, unknown now: the gateway does not answer",
         ),
-        ({"state": "FATAL", "is_answering": False}, "money unknown: the gateway does not answer"),
-        ({"state": "STOPPED", "is_answering": False}, ""),
+        ({"state": "FATAL", "is_responding": False}, "money unknown: the gateway does not answer"),
+        ({"state": "STOPPED", "is_responding": False}, ""),
     ],
 )
 def test_the_summary_says_why_the_books_cannot_be_checked(gateway, said):
@@ -253,8 +253,8 @@ def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
         ({"is_ready": False, "warnings": ["its certificate was revoked"]}, "cluster certs rotate HDFC"),
         ({"is_ready": False, "reason": "paused and held by chaos"}, "cluster chaos resume HDFC"),
         ({"is_ready": False, "state": "BACKOFF", "reason": "killed by chaos"}, "cluster events -f"),
-        ({"is_ready": False, "is_answering": False, "state": "ELSEWHERE"}, "cluster export HDFC"),
-        ({"is_ready": False, "state": "ELSEWHERE"}, "cluster events -f"),
+        ({"is_ready": False, "is_responding": False, "state": "REMOTE"}, "cluster export HDFC"),
+        ({"is_ready": False, "state": "REMOTE"}, "cluster events -f"),
     ],
 )
 def test_the_hint_is_the_command_that_helps(fields, command):

@@ -3,7 +3,7 @@ from contextlib import contextmanager
 import pytest
 
 from orchestrator.config import files
-from orchestrator.config.folder import ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki import authority, certificates, rotation, x509
 
 

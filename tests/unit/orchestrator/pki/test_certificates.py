@@ -9,7 +9,7 @@ from cryptography import x509
 
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority, certificates, revocation
 from orchestrator.pki.certificates import ensure_certificates, list_certificates
@@ -29,7 +29,7 @@ def folder(folder):
 
 
 def ensure(folder):
-    return [f"{change}" for change in ensure_certificates(load(folder.config))]
+    return [f"{change}" for change in ensure_certificates(load_config(folder.config))]
 
 
 def hdfc(folder):
@@ -41,7 +41,7 @@ def test_certificates_are_created_once(folder):
     assert len(ensure(folder)) == 7
     assert ensure(folder) == []
     assert hdfc(folder).identity.uri == "spiffe://payments.test/bank/HDFC"
-    assert [row.problem for row in list_certificates(load(folder.config))] == [""] * 6
+    assert [row.problem for row in list_certificates(load_config(folder.config))] == [""] * 6
 
 
 def test_keys_and_folders_are_private(folder):
@@ -147,7 +147,7 @@ def test_the_authoritys_key_is_needed_only_for_signing(folder):
     ensure(folder)
     folder.ca_key.unlink()
     assert ensure(folder) == []
-    assert [row.problem for row in list_certificates(load(folder.config))] == [""] * 6
+    assert [row.problem for row in list_certificates(load_config(folder.config))] == [""] * 6
 
 
 @pytest.mark.parametrize(
@@ -204,7 +204,7 @@ def test_a_removed_client_is_reported_until_it_is_revoked(folder):
         "is still accepted, although cluster.yaml has no such client: run `cluster certs revoke client/till`"
     )
     assert ensure(folder) == [f"client/till.crt: {expected}"]
-    revocation.revoke_all(folder, revocation.resolve_identity(load(folder.config), "client/till"))
+    revocation.revoke_all(folder, revocation.resolve_identity(load_config(folder.config), "client/till"))
     assert ensure(folder) == []
 
 
@@ -225,7 +225,7 @@ def test_a_certificate_about_to_expire_is_renewed_and_an_expired_one_is_listed(f
     assert any(change.startswith("bank/HDFC.crt: expires on ") for change in ensure(folder))
     monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(minutes=-1))
     ensure(folder)
-    problems = {row.name: row.problem for row in list_certificates(load(folder.config))}
+    problems = {row.name: row.problem for row in list_certificates(load_config(folder.config))}
     assert problems["HDFC"].startswith("expired on ")
     monkeypatch.undo()
     ensure(folder)
@@ -277,7 +277,7 @@ def test_an_expired_authority_is_listed_and_replaced(folder, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(authority, "AUTHORITY_LIFETIME", timedelta(minutes=-1))
         ensure(folder)
-    assert list_certificates(load(folder.config))[0].problem.startswith("expired on ")
+    assert list_certificates(load_config(folder.config))[0].problem.startswith("expired on ")
     assert len(ensure(folder)) == 6
     assert hdfc(folder)
 
@@ -286,7 +286,7 @@ def test_an_authority_that_is_not_yet_valid_is_kept(folder, monkeypatch):
     """The clock may be wrong, as after a boot without the time. A new authority would lock out all other hosts."""
     with monkeypatch.context() as patch:
         patch.setattr(authority, "BACKDATE", timedelta(days=-1))
-        authority.install_new_authority(load(folder.config))
+        authority.install_new_authority(load_config(folder.config))
     kept = folder.ca_certificate.read_bytes()
     with pytest.raises(CommandError, match="check this machine's clock"):
         ensure(folder)
@@ -307,6 +307,6 @@ def test_a_certificate_from_the_future_is_replaced_without_waiting(folder, monke
     waits = []
     monkeypatch.setattr(certificates.time, "sleep", waits.append)
     monkeypatch.setattr(certificates, "valid_from", lambda _: int(certificates.time.time()) + 3600)
-    leaf = next(each for each in certificates.list_leaves(load(folder.config)) if each.name == "HDFC")
+    leaf = next(each for each in certificates.list_leaves(load_config(folder.config)) if each.name == "HDFC")
     certificates.issue_leaf(leaf, authority.load_authority(folder))
     assert waits == [0.0]

@@ -8,7 +8,7 @@ import pytest
 
 from interbank.names import Identity, PeerKind
 from interbank.tls import CertificateError, TlsFiles, load_revocations, load_tls
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority, revocation
 from orchestrator.pki.authority import ClockSkewError, diagnose_authority, load_authority
@@ -31,7 +31,7 @@ def folder(folder):
 
 
 def ensure(folder):
-    return [f"{change}" for change in ensure_certificates(load(folder.config))]
+    return [f"{change}" for change in ensure_certificates(load_config(folder.config))]
 
 
 def hdfc(folder):
@@ -40,16 +40,16 @@ def hdfc(folder):
 
 
 def revoke_hdfc(folder):
-    return revoke_all(folder, resolve_identity(load(folder.config), "HDFC"))
+    return revoke_all(folder, resolve_identity(load_config(folder.config), "HDFC"))
 
 
 def reissue(folder, name="HDFC"):
-    [leaf] = [leaf for leaf in list_leaves(load(folder.config)) if leaf.name == name]
+    [leaf] = [leaf for leaf in list_leaves(load_config(folder.config)) if leaf.name == name]
     issue_leaf(leaf, load_authority(folder))
 
 
 def problems(folder):
-    return {row.name: row.problem for row in list_certificates(load(folder.config)) if row.problem}
+    return {row.name: row.problem for row in list_certificates(load_config(folder.config)) if row.problem}
 
 
 def test_up_does_not_replace_a_revoked_certificate(folder):
@@ -107,7 +107,7 @@ def test_each_reissued_certificate_is_valid_and_all_before_it_are_revoked(folder
 
 
 def test_a_certificate_issued_by_hand_can_be_revoked(folder):
-    identity = resolve_identity(load(folder.config), "client/till")
+    identity = resolve_identity(load_config(folder.config), "client/till")
     before = revoke_all(folder, identity)
     revoke_hdfc(folder)
     assert load_revocations(folder.revoked)[identity] == before
@@ -117,7 +117,7 @@ def test_a_certificate_issued_by_hand_can_be_revoked(folder):
 def test_a_configured_client_is_revoked_by_its_name_alone(folder):
     folder.config.write_text(f"{folder.config.read_text()}clients: [till]\n")
     ensure(folder)
-    revoke_all(folder, resolve_identity(load(folder.config), "till"))
+    revoke_all(folder, resolve_identity(load_config(folder.config), "till"))
     assert ensure(folder) == ["client/till.crt: was revoked; stays revoked until `cluster certs rotate till`"]
 
 
@@ -134,7 +134,7 @@ def test_a_configured_client_is_revoked_by_its_name_alone(folder):
 )
 def test_other_names_cannot_be_revoked(folder, name, expected):
     with pytest.raises(CommandError, match=expected):
-        resolve_identity(load(folder.config), name)
+        resolve_identity(load_config(folder.config), name)
 
 
 @pytest.mark.parametrize(
@@ -185,5 +185,5 @@ def test_up_does_not_wait_for_a_revocation_from_the_future(folder, monkeypatch):
 def test_an_authority_from_the_future_is_not_reported_as_broken(folder, monkeypatch):
     """An operator who believed that would stop a working cluster, and could not start it again."""
     monkeypatch.setattr(authority, "datetime", Yesterday)
-    config = load(folder.config)
+    config = load_config(folder.config)
     assert "check this machine's clock" in authority.explain_unusable_authority(folder, diagnose_authority(config))

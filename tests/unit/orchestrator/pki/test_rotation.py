@@ -7,7 +7,7 @@ import pytest
 
 from interbank.tls import TlsFiles, load_tls
 from nodes.security.signing_keys import key_id, load_token_keys
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import rotation
 from orchestrator.pki.authority import is_rotating, load_authority, load_trusted
@@ -53,35 +53,35 @@ class FakeRollout:
 
 @pytest.fixture
 def folder(folder):
-    list(ensure_certificates(load(folder.config)))
+    list(ensure_certificates(load_config(folder.config)))
     return folder
 
 
 def assert_all_can_start(folder):
-    for leaf in list_leaves(load(folder.config)):
+    for leaf in list_leaves(load_config(folder.config)):
         kind = leaf.identity.kind
         load_tls(TlsFiles(folder.ca_certificate, leaf.certificate, leaf.key), kind=kind)
 
 
 def serials(folder):
-    return {row.name: row.serial for row in list_certificates(load(folder.config))}
+    return {row.name: row.serial for row in list_certificates(load_config(folder.config))}
 
 
 def is_consistent(folder):
     assert_all_can_start(folder)
     ca = load_authority(folder)
-    leaves = list_leaves(load(folder.config))
+    leaves = list_leaves(load_config(folder.config))
     return not is_rotating(folder) and not any(diagnose_leaf(leaf, ca.certificate) for leaf in leaves)
 
 
 def rotate(folder, rollout):
-    config = load(folder.config)
+    config = load_config(folder.config)
     leaves = select_leaves(config, ())
     return list(rotate_leaves(config, leaves, rollout))
 
 
 def rotate_ca(folder, rollout):
-    return list(rotate_authority(load(folder.config), rollout))
+    return list(rotate_authority(load_config(folder.config), rollout))
 
 
 def test_every_leaf_is_replaced_and_waited_for(folder):
@@ -95,14 +95,14 @@ def test_every_leaf_is_replaced_and_waited_for(folder):
 
 def test_one_leaf_can_be_replaced_alone(folder):
     before = serials(folder)
-    config = load(folder.config)
+    config = load_config(folder.config)
     list(rotate_leaves(config, select_leaves(config, ["HDFC"]), FakeRollout(folder)))
     assert [name for name in before if before[name] != serials(folder)[name]] == ["HDFC"]
 
 
 def test_an_unknown_name_is_rejected_with_the_known_ones(folder):
     with pytest.raises(CommandError, match="there is no certificate 'XX'; known certificates: gateway, HDFC, SBI"):
-        select_leaves(load(folder.config), ["HDFC", "XX"])
+        select_leaves(load_config(folder.config), ["HDFC", "XX"])
 
 
 def test_both_authorities_are_trusted_until_every_leaf_is_replaced(folder):
@@ -125,7 +125,9 @@ def test_an_authority_rotation_resumes_after_a_failed_step(folder, steps):
     assert serials(folder)["ca"] in before or steps == 6
 
 
-@pytest.mark.parametrize("resume", [rotate_ca, lambda folder, _: list(ensure_certificates(load(folder.config)))])
+@pytest.mark.parametrize(
+    "resume", [rotate_ca, lambda folder, _: list(ensure_certificates(load_config(folder.config)))]
+)
 @pytest.mark.parametrize("number", range(1, 20))
 def test_an_authority_rotation_resumes_after_a_crash_at_any_write(folder, crash_at, number, resume):
     with crash_at(number):
@@ -140,9 +142,9 @@ def test_a_rotation_is_repaired_after_a_crash_at_any_write(folder, crash_at, num
     with crash_at(number):
         rotate(folder, FakeRollout(folder))
     assert_all_can_start(folder)
-    list(ensure_certificates(load(folder.config)))
+    list(ensure_certificates(load_config(folder.config)))
     assert is_consistent(folder)
-    assert all(leaf.key.read_bytes().count(b"BEGIN") == 1 for leaf in list_leaves(load(folder.config)))
+    assert all(leaf.key.read_bytes().count(b"BEGIN") == 1 for leaf in list_leaves(load_config(folder.config)))
 
 
 @pytest.fixture
@@ -165,7 +167,7 @@ def test_the_old_authority_is_dropped_only_once_a_bank_elsewhere_confirms(with_s
     folder = with_sbi_elsewhere
     with pytest.raises(CommandError, match="a node does not answer"):
         rotate_ca(folder, FakeRollout(folder, steps))
-    list(ensure_certificates(load(folder.config)))
+    list(ensure_certificates(load_config(folder.config)))
     assert len(load_trusted(folder)) == 2
     issued = serials(folder)["SBI"]
     again = FakeRollout(folder, 0)
@@ -182,12 +184,12 @@ def test_the_old_authority_is_dropped_only_once_a_bank_elsewhere_confirms(with_s
 def test_an_unfinished_authority_rotation_is_listed_as_a_problem(folder):
     with pytest.raises(CommandError, match="a node does not answer"):
         rotate_ca(folder, FakeRollout(folder, 2))
-    [ca, *_] = list_certificates(load(folder.config))
+    [ca, *_] = list_certificates(load_config(folder.config))
     assert ca.problem == "is being replaced: `cluster certs rotate --ca` completes that"
 
 
 def test_older_certificates_are_revoked_once_their_reissued_certificate_is_in_use(folder):
-    config, rollout = load(folder.config), FakeRollout(folder)
+    config, rollout = load_config(folder.config), FakeRollout(folder)
     leaves = select_leaves(config, ["gateway"])
     list(rotate_leaves(config, leaves, rollout))
     list(revoke_older(folder, leaves, rollout))
@@ -197,7 +199,7 @@ def test_older_certificates_are_revoked_once_their_reissued_certificate_is_in_us
 
 @pytest.mark.parametrize("name", ["gateway", "SBI"])
 def test_a_reissued_certificate_stays_valid_after_a_second_revocation(folder, name):
-    config, rollout = load(folder.config), FakeRollout(folder)
+    config, rollout = load_config(folder.config), FakeRollout(folder)
     for _ in range(2):
         leaves = select_leaves(config, [name])
         list(rotate_leaves(config, leaves, rollout))
@@ -208,7 +210,7 @@ def test_a_reissued_certificate_stays_valid_after_a_second_revocation(folder, na
 
 def test_a_revoked_certificate_is_rotated_only_by_name(folder):
     """Until then, the authority cannot be changed."""
-    config = load(folder.config)
+    config = load_config(folder.config)
     revoke_all(folder, resolve_identity(config, "HDFC"))
     assert [leaf.name for leaf in select_leaves(config, ())] == ["gateway", "SBI", "operator", "shell"]
     with pytest.raises(CommandError, match="HDFC was revoked: first `cluster certs rotate HDFC`"):
@@ -255,7 +257,7 @@ def test_a_crash_during_a_token_key_rotation_keeps_every_token_valid(folder, cra
 def rollout_with(folder, monkeypatch, nodes, served):
     monkeypatch.setattr(rotation, "served_serial", lambda *_: served)
     reports = [{"address": "localhost:1", "pid": 7, "certificate": {}} | node for node in nodes]
-    return Rollout(load(folder.config), lambda: reports, timeout_s=0.0)
+    return Rollout(load_config(folder.config), lambda: reports, timeout_s=0.0)
 
 
 @pytest.mark.parametrize(
@@ -271,7 +273,7 @@ def rollout_with(folder, monkeypatch, nodes, served):
 )
 def test_a_running_node_is_awaited_while_it_uses_its_old_certificate(folder, monkeypatch, served, node, is_done):
     rollout = rollout_with(folder, monkeypatch, [{"name": "gateway", **node}], served)
-    [gateway] = select_leaves(load(folder.config), ["gateway"])
+    [gateway] = select_leaves(load_config(folder.config), ["gateway"])
     timeout = pytest.raises(CommandError, match="gateway does not use its new certificate after 0 s")
     with nullcontext() if is_done else timeout:
         rollout.wait_served(gateway, "new")
@@ -287,7 +289,7 @@ def test_a_running_node_is_awaited_while_it_uses_its_old_certificate(folder, mon
 )
 def test_a_bank_elsewhere_is_awaited_even_if_it_is_unavailable(with_sbi_elsewhere, monkeypatch, nodes, expected):
     rollout = rollout_with(with_sbi_elsewhere, monkeypatch, nodes, None)
-    gateway, sbi = select_leaves(load(with_sbi_elsewhere.config), ["gateway", "SBI"])
+    gateway, sbi = select_leaves(load_config(with_sbi_elsewhere.config), ["gateway", "SBI"])
     with pytest.raises(CommandError, match=expected):
         rollout.wait_served(sbi, "new")
     with pytest.raises(CommandError, match=expected):

@@ -1,6 +1,6 @@
 """A test cluster has one address per link, known from cluster.yaml alone. A real cluster has no links."""
 
-from orchestrator.config.config import load
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.proxy.addresses import make_links
 
 YAML = """
@@ -31,10 +31,10 @@ def test_a_thousand_banks_have_distinct_link_addresses():
 def test_only_a_test_cluster_has_links(tmp_path):
     path = tmp_path / "cluster.yaml"
     path.write_text(YAML)
-    config = load(path)
+    config = load_config(path)
     assert (config.links, config.address_for("HDFC", "gateway")) == ((), "localhost:5000")
     path.write_text(YAML + "profile: test\n")
-    config = load(path)
+    config = load_config(path)
     assert len(config.links) == 5
     assert config.address_for("HDFC", "gateway") == "127.77.1.1:5000"
     # Faults do not affect a client that has no link, such as the operator.

@@ -1,83 +1,105 @@
-"""The control socket: a dying supervisor counts as away, and a client that hangs up is noticed at once."""
+"""The control socket serves only the daemon's own user, and each side notices when the other is gone."""
 
 import asyncio
 import json
 import os
 import socket
-from pathlib import Path
+import stat
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.supervisor import control, control_server
+from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
+from orchestrator.supervisor.control_server import serve_control_socket
 
 
-def test_a_supervisor_that_dies_before_reading_the_request_is_away(monkeypatch):
-    ours, its = socket.socketpair()
-    its.close()
-    monkeypatch.setattr(control, "_connect", lambda *_: ours)
-    with pytest.raises(control.SupervisorNotRunning, match="ended before it answered 'status'"):
-        control.ask(Path("control.sock"), {"do": "status"})
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "control.sock"
 
 
-def test_a_supervisor_that_dies_while_answering_is_away(monkeypatch):
-    ours, its = socket.socketpair()
-    its.sendall(b'{"nodes": [')
-    its.shutdown(socket.SHUT_WR)
-    monkeypatch.setattr(control, "_connect", lambda *_: ours)
-    with its, pytest.raises(control.SupervisorNotRunning):
-        control.ask(Path("control.sock"), {"do": "status"})
-
-
-def test_a_frozen_supervisor_is_recognised_however_often_it_was_asked(tmp_path):
-    path = tmp_path / "control.sock"
-    with control_server.listen(path) as listener:
+@pytest.fixture
+def listener(path):
+    """Return a socket that accepts nothing unless the test does."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(path))
         listener.listen(0)
-        for _ in range(3):
-            with pytest.raises(control.SupervisorTimeout):
-                control.ask(path, {"do": "status"}, within_s=0.01)
+        yield listener
 
 
-async def test_a_request_ends_as_soon_as_its_client_hangs_up(tmp_path):
-    begun, ended = asyncio.Event(), asyncio.Event()
+@pytest.fixture
+async def server(path):
+    """Serve the socket. The request ``wait`` sends one response, then lasts until it is cancelled."""
+    state = SimpleNamespace(requests=[], closed=asyncio.Event())
 
-    async def answer(_):
+    async def handle(request):
+        state.requests.append(request)
         try:
-            yield {"begun": True}
-            begun.set()
-            # Nothing more is written, so no failed write can show that the client is gone.
-            await asyncio.Event().wait()
+            yield {"done": True}
+            if request["do"] == "wait":
+                await asyncio.Event().wait()
         finally:
-            ended.set()
+            state.closed.set()
 
-    path = tmp_path / "control.sock"
-    server = await control_server.serve(control_server.listen(path), answer)
-    reader, writer = await asyncio.open_unix_connection(path)
-    writer.write(b'{"do": "go on"}\n')
-    async with asyncio.timeout(10):
-        assert await reader.readline() == b'{"begun": true}\n'
-        await begun.wait()
-        assert not ended.is_set()
-        writer.close()
-        await ended.wait()
+    server = await serve_control_socket(path, handle)
+    yield state
     server.close()
 
 
-async def test_another_user_is_refused_and_not_told_that_the_cluster_is_away(tmp_path, monkeypatch):
-    async def answer(_):
-        yield {"done": True}
-
-    path, own = tmp_path / "control.sock", os.getuid()
-    server = await control_server.serve(control_server.listen(path), answer)
-    monkeypatch.setattr(os, "getuid", lambda: own + 1)
+async def exchange(path, line):
     reader, writer = await asyncio.open_unix_connection(path)
-    async with asyncio.timeout(10):
-        assert json.loads(await reader.readline()) == {"error": f"user {own} may not control this cluster"}
-        # If the server hung up before the request, the client would conclude that the cluster is away.
-        ended = asyncio.ensure_future(reader.read())
-        await asyncio.wait([ended], timeout=0.1)
-        assert not ended.done()
-        writer.write(b'{"do": "status"}\n')
-        assert await ended == b""
+    data = b""
+    with suppress(ConnectionError):  # after a line that is too long
+        writer.write(line)
+        data = await reader.read()
     writer.close()
-    await writer.wait_closed()
-    server.close()
+    return [json.loads(line) for line in data.splitlines()]
+
+
+async def test_only_its_owner_may_open_the_socket(server, path):
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+async def test_another_user_is_rejected_even_if_the_socket_can_be_opened(server, path, monkeypatch):
+    uid = os.getuid()
+    monkeypatch.setattr(os, "getuid", lambda: uid + 1)
+    assert await exchange(path, b'{"do": "stop"}\n') == [{"error": f"user {uid} may not control this cluster"}]
+    assert not server.requests
+
+
+@pytest.mark.parametrize(
+    "line",
+    [b"\n", b"stop\n", b"\xff\xfe\n", b"[]\n", b'{"do": 7}\n', b"[" * 60_000 + b"\n", b"x" * 200_000],
+    ids=lambda line: repr(line[:10]),
+)
+async def test_a_malformed_request_is_rejected_and_the_server_continues(server, path, line):
+    assert all("error" in response for response in await exchange(path, line))
+    assert not server.requests
+    assert await exchange(path, b'{"do": "status"}\n') == [{"done": True}]
+
+
+async def test_a_request_is_cancelled_as_soon_as_its_client_disconnects(server, path):
+    reader, writer = await asyncio.open_unix_connection(path)
+    writer.write(b'{"do": "wait"}\n')
+    await reader.readline()
+    assert not server.closed.is_set()
+    writer.close()
+    await server.closed.wait()
+
+
+@pytest.mark.parametrize("sent", [b"", b'{"nodes": ['])
+def test_a_daemon_that_dies_before_its_response_is_complete_is_not_running(listener, path, sent):
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(send_command, path, {"do": "status"}, timeout_s=60)
+        with listener.accept()[0] as connection:
+            connection.sendall(sent)
+        with pytest.raises(SupervisorNotRunning, match="exited before it responded to 'status'"):
+            call.result()
+
+
+def test_a_hung_daemon_times_out_even_when_its_backlog_is_full(listener, path):
+    for message in (f"process {os.getpid()}", "does not respond", "does not respond"):
+        with pytest.raises(SupervisorTimeout, match=message):
+            send_command(path, {"do": "status"}, timeout_s=0.01)

@@ -1,0 +1,295 @@
+"""The commands that create, start and stop a cluster: init, up, down, restart and export."""
+
+import json
+import os
+import shlex
+import sys
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from nodes.common.errors import ConfigError
+from nodes.common.failpoints import enable_failpoints, failpoint
+from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option, require_here
+from orchestrator.config.paths import ClusterFolder, init_folder
+from orchestrator.output.console import Progress, print_result
+from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import summarize_names
+from orchestrator.supervisor.control import (
+    PROGRAM_CHANGED,
+    Nodes,
+    SupervisorNotRunning,
+    all_ready,
+    fetch_supervisor,
+    has_program_changed,
+)
+
+if TYPE_CHECKING:
+    from orchestrator.config.cluster_yaml import ClusterConfig
+
+
+@click.command()
+@click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
+@output_option
+def init(*, folder: Path, output: str) -> None:
+    """Write a commented cluster.yaml and a users.json into FOLDER, creating it if necessary.
+
+    \b
+    Examples:
+      cluster init shop
+      cd shop && cluster up
+    """
+    written = [str(path) for path in init_folder(folder)]
+    message = f"Wrote {' and '.join(written)}.\nEdit the ports and users as needed, then run `cluster up` there."
+    print_result(output, message, written=written)
+
+
+@click.command()
+@folder_option
+@click.option("--foreground", is_flag=True, help="Stay in the foreground, show events, and stop on Ctrl-C.")
+@click.option(
+    "--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for the nodes."
+)
+@click.option("--dry-run", is_flag=True, help="Only validate the configuration, and show what would be started.")
+@click.option("--lifeline-fd", type=int, hidden=True, help="Stop the cluster when this pipe is closed.")
+@output_option
+def up(
+    *, folder: ClusterFolder, foreground: bool, wait_s: float, dry_run: bool, lifeline_fd: int | None, output: str
+) -> None:
+    """Start the gateway and the banks, wait until all are ready, and show their status.
+
+    Missing certificates are created and expiring ones renewed. If the cluster is already up, this also opens
+    accounts that are new in users.json, starts banks that are new in cluster.yaml, and restarts FATAL nodes.
+    Any other change to cluster.yaml is listed; `down` and `up` apply it.
+
+    The exit code is that of `cluster status`, ignoring unavailable remote banks, or 1 if nothing was started.
+
+    \b
+    Examples:
+      cluster up
+      cluster up -f shop/cluster.yaml --wait 60s
+      cluster up --foreground
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.log_view import choose_event_view
+    from orchestrator.supervisor.preflight import require_databases
+    from orchestrator.supervisor.up import bring_up, run_in_foreground
+
+    config = load_config(folder.config)
+    enable_failpoints(folder.failpoint_file("up") if config.is_test else None)
+    require_databases(folder)
+    if dry_run:
+        _show_plan(config, output)
+    elif foreground:
+        run_in_foreground(config, wait_s, choose_event_view(output), lifeline_fd)
+    else:
+        nodes, is_new = bring_up(config, wait_s, lifeline_fd)
+        code = _show_outcome(config, nodes, wait_s, output)
+        if code == 0:
+            click.echo(_next_steps(is_new), err=True)
+            _warn_if_insecure(config)
+        sys.exit(code)
+
+
+def _show_plan(config: "ClusterConfig", output: str) -> None:
+    from orchestrator.config.users import read_users
+    from orchestrator.supervisor.planner import make_plan
+    from orchestrator.supervisor.preflight import require_no_removed_banks
+
+    read_users(config)
+    require_no_removed_banks(config)
+    specs = make_plan(config).nodes
+    if output == "json":
+        nodes = [{"name": spec.name, "address": spec.address, "command": spec.command} for spec in specs]
+        click.echo(json.dumps({"nodes": nodes}, indent=2))
+        return
+    for spec in specs:
+        click.echo(f"{spec.name} at {spec.address}: {shlex.join(spec.command) or 'runs elsewhere'}")
+
+
+def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: str) -> int:
+    """Print the status and whatever needs an operator, and return the exit code."""
+    from orchestrator.config.cluster_yaml import export_hint
+    from orchestrator.ops.drift import find_changes
+    from orchestrator.ops.status import BANK_DOWN, GATEWAY_DOWN, exit_code, list_warnings
+    from orchestrator.ops.status_view import show_status
+    from orchestrator.supervisor.up import format_last_output, is_settled
+
+    code = exit_code(nodes)
+    if all_ready([node for node in nodes if node["state"] != "REMOTE"]):
+        code &= ~BANK_DOWN
+    show_status(nodes, output, code)
+    for node in nodes:
+        if node["state"] == "FATAL":
+            click.echo(f"\n{node['name']} could not be started: {node['reason']}", err=True)
+            click.echo(format_last_output(node), err=True, nl=False)
+        elif node["state"] == "REMOTE" and not node["is_responding"]:
+            click.echo(f"{export_hint(node['name'])}, and start it there.", err=True)
+    if has_program_changed(config.folder.control_socket):
+        _warn(PROGRAM_CHANGED)
+    for drift in find_changes(config, nodes):
+        _warn(drift)
+    if not is_settled(nodes):
+        advice = "see the lines marked !" if list_warnings(nodes) else "they are still starting"
+        click.echo(f"Not all nodes serve after {wait_s:g} s; {advice}: cluster status -w", err=True)
+    elif list_warnings(nodes):
+        is_down = code & (GATEWAY_DOWN | BANK_DOWN)
+        summary = "Not all nodes can serve" if is_down else "All nodes serve, but some need attention"
+        click.echo(f"{summary}; see the lines marked !", err=True)
+    return code
+
+
+def _next_steps(is_new: bool) -> str:
+    # In a checkout, the user called its ./cluster script, from any folder.
+    home = os.environ.get("CLUSTER_HOME")
+    program = shlex.quote(f"{min(os.path.relpath(home), home, key=len)}/cluster") if home else "cluster"
+    return f"""The cluster is {"up" if is_new else "already up"}. What to do next:
+  {program} shell      log in, pay, see balances
+  {program} status -w  watch the nodes
+  {program} logs -f    watch the requests
+  {program} down       stop everything"""
+
+
+def _warn_if_insecure(config: "ClusterConfig") -> None:
+    from orchestrator.config.users import users_with_demo_password
+
+    # Ask the daemon, since cluster.yaml may have changed since it was started.
+    with suppress(SupervisorNotRunning):
+        if fetch_supervisor(config.folder.control_socket)["is_test"]:
+            _warn("This cluster has `profile: test`, which permits fault injection. Do not use it for real money.")
+    if names := users_with_demo_password(config):
+        passwords = ", ".join(f"{name} / {name}123" for name in names)
+        _warn(f"users.json has demo passwords: {passwords}. Change them before any real use.")
+
+
+def _warn(message: str) -> None:
+    click.secho(message, fg="yellow", err=True)
+
+
+@click.command()
+@click.option("--wipe", is_flag=True, help="Also delete the databases, certificates and logs, after asking.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@output_option
+@folder_option
+@click.pass_context
+def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: ClusterFolder) -> None:
+    """Stop the gateway, then the banks, then the supervisor, within ten seconds.
+
+    \b
+    Examples:
+      cluster down
+      cluster down --wipe         also delete the databases, certificates and logs
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.supervisor.down import wipe_cluster
+    from orchestrator.supervisor.lock import cluster_lock
+
+    if wipe and yes:
+        require_here(ctx, folder, "to delete")
+    elif wipe:
+        _confirm_wipe(folder)
+    remote_banks: list[str] = []
+    with suppress(ConfigError):  # a cluster with an invalid configuration can still be stopped
+        config = load_config(folder.config)
+        remote_banks = list(config.remote_banks)
+        enable_failpoints(folder.failpoint_file("down") if config.is_test else None)
+    # Held until the files are gone, so that a cluster that is started meanwhile is not wiped.
+    with cluster_lock(folder.state) if wipe else nullcontext():
+        was_up = _stop_with_progress(folder)
+        failpoint("down.stopped")
+        if wipe:
+            wipe_cluster(folder)
+    lines = ["The cluster is down." if was_up else "The cluster was not up."]
+    if wipe:
+        lines.append(f"All databases, certificates and logs in {folder.root} are deleted.")
+    advice = "delete its database there, since this cluster no longer exists" if wipe else "it was not stopped"
+    lines += [f"{name} runs elsewhere: {advice}." for name in remote_banks]
+    print_result(output, "\n".join(lines), was_up=was_up, is_wiped=wipe)
+
+
+def _confirm_wipe(folder: ClusterFolder) -> None:
+    question = f"Permanently delete all databases, certificates and logs in {folder.root}?"
+    try:
+        if not click.confirm(question, err=True):
+            raise CommandError("nothing was stopped or deleted")
+    except click.Abort:
+        if sys.stdin.isatty():
+            raise
+        raise CommandError("no confirmation was given; --yes deletes without asking") from None
+
+
+def _stop_with_progress(folder: ClusterFolder) -> bool:
+    from orchestrator.supervisor.down import stop_cluster
+
+    def show(nodes: Nodes) -> None:
+        stopping = [node["name"] for node in nodes if node["state"] == "STOPPING"]
+        progress.update(f"waiting for {summarize_names(stopping) or 'the supervisor'} to exit")
+
+    try:
+        with Progress() as progress:
+            return stop_cluster(folder, watch=show)
+    except KeyboardInterrupt:
+        click.echo("The cluster is still shutting down: `cluster up` starts it again.", err=True)
+        raise
+
+
+@click.command()
+@click.argument("node", shell_complete=complete_node, required=False)
+@click.option("--rolling", is_flag=True, help="Restart all nodes, each once the previous one is ready.")
+@click.option(
+    "--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for each node."
+)
+@output_option
+@folder_option
+def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, folder: ClusterFolder) -> None:
+    """Stop NODE gracefully, start it again, and wait until it is ready. This also starts a FATAL node.
+
+    \b
+    Examples:
+      cluster restart HDFC
+      cluster restart --rolling
+    """
+    from orchestrator.supervisor.up import restart_nodes
+
+    if (node is not None) == rolling:
+        raise click.UsageError("name one node, or give --rolling for all of them")
+    for restarted in restart_nodes(folder, node, wait_s):
+        name, pid = restarted["name"], restarted["pid"]
+        print_result(output, f"{name} was restarted (process {pid})", node=name, pid=pid)
+
+
+@click.command()
+@click.argument("bank", shell_complete=complete_node)
+@click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path, file_okay=False))
+@output_option
+@folder_option
+def export(*, bank: str, target: Path | None, output: str, folder: ClusterFolder) -> None:
+    """Write everything that the remote bank BANK needs into DIR (default: ./BANK).
+
+    DIR receives the bank's certificate and private key, the trusted certificate authorities, its accounts, and
+    a script, `start`. Copy it to the bank's host, and keep the key private. A running bank reloads the new
+    files. An export never touches the bank's database.
+
+    \b
+    Examples:
+      cluster export SBI && scp -rp SBI sbi.example.org:
+      cluster export SBI /mnt/sbi
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.deploy.export import export_bank
+
+    config = load_config(folder.config)
+    script = export_bank(config, bank, target or Path(bank))
+    message = (
+        f"Wrote {script.parent}. Copy it to the host of {config.banks[bank].address}, and start the bank there:"
+        f" PYTHON=<checkout>/.venv/bin/python {script}"
+        "\nA running bank reloads the new files; restart it only if addresses have changed."
+    )
+    if folder.database(bank).exists():
+        message += (
+            f"\n{folder.database(bank)} is left from when the bank ran here: if it has the bank's ledger, move it"
+            " to state/ there before the first start; otherwise delete it."
+        )
+    print_result(output, message, bank=bank, written=str(script.parent), start=str(script))

@@ -1,0 +1,279 @@
+"""The schema of cluster.yaml. `load_config` reports all errors at once, each with its line and key."""
+
+import re
+from collections.abc import Callable
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Annotated, Literal, TypeVar
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, PrivateAttr, ValidationError
+
+from interbank.money import EXPONENTS
+from interbank.names import (
+    BANK_NAME_RULE,
+    CLIENT_NAME_RULE,
+    CLUSTER_NAME_RULE,
+    is_address,
+    is_bank_name,
+    is_client_name,
+    is_cluster_name,
+)
+from nodes.common.errors import ConfigError
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.strict_yaml import YamlDocument
+from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import parse_duration
+from orchestrator.proxy.addresses import GATEWAY, Link, make_links, split_address
+
+_DURATION_MAX_S = 3600.0
+_WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
+_LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
+_RESERVED_NAMES = ("ca", "gateway", "operator", "shell")
+_START_LIMIT = re.compile(r"(?P<starts>[0-9]{1,4}) starts in (?P<window>\S+)")
+
+
+def _parse_duration(value: object) -> float:
+    seconds = parse_duration(value)
+    if not 0 < seconds <= _DURATION_MAX_S:
+        raise ValueError("must be more than 0 and at most 1h")
+    return seconds
+
+
+def _parse_start_limit(value: object) -> tuple[int, float]:
+    match = _START_LIMIT.fullmatch(value) if isinstance(value, str) else None
+    if match is None or int(match["starts"]) < 1:
+        raise ValueError(f"{value!r} is not of the form '5 starts in 10s'")
+    return int(match["starts"]), _parse_duration(match["window"])
+
+
+def _validate_path(value: object) -> object:
+    if not (isinstance(value, str) and value and value.isprintable()):
+        raise ValueError(f"{value!r} is not the path of a file")
+    return value
+
+
+def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
+    def validate(value: str) -> str:
+        if not is_valid(value):
+            raise ValueError(f"{value!r} {message}")
+        return value
+
+    return AfterValidator(validate)
+
+
+Seconds = Annotated[float, BeforeValidator(_parse_duration)]
+Address = Annotated[str, _require(is_address, "is not host:port with a port from 1 to 65535")]
+Currency = Annotated[str, _require(EXPONENTS.__contains__, "is not a known ISO 4217 code, such as INR")]
+ClusterName = Annotated[str, _require(is_cluster_name, f"is not a valid name for a cluster: {CLUSTER_NAME_RULE}")]
+BankName = Annotated[str, _require(is_bank_name, f"is not a valid name for a bank: {BANK_NAME_RULE}")]
+ClientName = Annotated[
+    str,
+    _require(lambda name: name not in _RESERVED_NAMES, "is the name of another certificate"),
+    _require(is_client_name, f"is not a valid name for a client: {CLIENT_NAME_RULE}"),
+]
+
+
+class _Section(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class GatewayConfig(_Section):
+    """Where the gateway listens, and how long banks may take to vote."""
+
+    address: Address = "localhost:50052"
+    payment_timeout: Seconds = 2.0
+
+
+class BankConfig(_Section):
+    """Where a bank listens, and whether this host starts it."""
+
+    address: Address
+    runs: Literal["here", "elsewhere"] = "here"
+
+
+class RestartConfig(_Section):
+    """The backoff between restarts, and the start limit."""
+
+    backoff: Seconds = 0.1
+    max_backoff: Seconds = 5.0
+    give_up_after: Annotated[tuple[int, float], BeforeValidator(_parse_start_limit)] = (5, 10.0)
+    """A number of starts, and a window in seconds."""
+
+
+class LivenessConfig(_Section):
+    """The interval of health checks, and how long a node may be unresponsive before it is restarted."""
+
+    interval: Seconds = 0.5
+    hung_after: Seconds = 5.0
+
+
+class ClusterConfig(_Section):
+    """The content of cluster.yaml, and the folder that contains it."""
+
+    name: ClusterName = "payments.local"
+    profile: Literal["standard", "test"] = "standard"
+    currency: Currency = "INR"
+    gateway: GatewayConfig = GatewayConfig()
+    banks: dict[BankName, BankConfig]
+    clients: tuple[ClientName, ...] = ()
+    users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
+    restart: RestartConfig = RestartConfig()
+    liveness: LivenessConfig = LivenessConfig()
+    _folder: ClusterFolder = PrivateAttr()
+
+    def model_post_init(self, folder: ClusterFolder) -> None:
+        """Take the folder from the validation context."""
+        self._folder = folder
+
+    @property
+    def folder(self) -> ClusterFolder:
+        """The paths of the cluster."""
+        return self._folder
+
+    @property
+    def is_test(self) -> bool:
+        """Whether faults may be injected. Only this file can permit that, never the environment."""
+        return self.profile == "test"
+
+    @property
+    def remote_banks(self) -> dict[str, str]:
+        """The addresses of the banks that run on other hosts, by name."""
+        return {name: bank.address for name, bank in self.banks.items() if bank.runs == "elsewhere"}
+
+    @property
+    def local_banks(self) -> list[str]:
+        """The names of the banks that run on this host."""
+        return [name for name, bank in self.banks.items() if bank.runs == "here"]
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The address of each node by name, the gateway first."""
+        return {GATEWAY: self.gateway.address, **{name: bank.address for name, bank in self.banks.items()}}
+
+    @property
+    def links(self) -> tuple[Link, ...]:
+        """The connections that pass through the fault proxy; only a test cluster has any."""
+        return make_links(self.addresses) if self.is_test else ()
+
+    def address_for(self, caller: str, server: str) -> str:
+        """Return the address at which ``caller`` reaches ``server``: in a test cluster, that of the proxy."""
+        proxied = {(link.caller, link.server): link.address for link in self.links}
+        return proxied.get((caller, server), self.addresses[server])
+
+
+def export_hint(bank: str) -> str:
+    """Return the advice for getting new files to a remote bank."""
+    return f"{bank} runs elsewhere: run `cluster export {bank}` and copy the result to its host"
+
+
+def require_test_profile(config: ClusterConfig, feature: str) -> None:
+    """Raise `CommandError`, naming ``feature`` (a plural), unless this is a test cluster."""
+    if not config.is_test:
+        raise CommandError(
+            f"{feature} need a test cluster: if this one has no real money, write `profile: test` into "
+            f"{config.folder.config}, then run `cluster down` and `cluster up`"
+        )
+
+
+def load_config(path: Path) -> ClusterConfig:
+    """Read cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
+    path = path.absolute()
+    try:
+        document = YamlDocument(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path}: is not UTF-8 text") from error
+    if document.content is not None:
+        _check_addresses(document)
+        _check_durations(document)
+        try:
+            config = ClusterConfig.model_validate(document.content, context=ClusterFolder(path.parent, path.name))
+        except ValidationError as error:
+            _report_validation_errors(document, error)
+    if document.issues:
+        raise ConfigError.from_issues(path.name, sorted(document.issues, key=lambda issue: issue.line))
+    return config.model_copy(update={"users": path.parent / config.users})
+
+
+def _report_validation_errors(document: YamlDocument, errors: ValidationError) -> None:
+    """Report pydantic's errors in the terms of cluster.yaml."""
+    for error in errors.errors():
+        key = tuple(str(part) for part in error["loc"] if part != "[key]")
+        actual = repr(str(error["input"])[:40])
+        match error["type"]:
+            case "extra_forbidden":
+                message = f"there is no such key; {_suggest_key(key)}"
+            case "missing":
+                message = "is missing"
+            case "model_type" | "model_attributes_type" | "dict_type":
+                message = f"must be a block of keys, not {actual}"
+            case "tuple_type":
+                message = f"must be a list, such as [till], not {actual}"
+            case "literal_error":
+                message = f"must be {error['ctx']['expected']}, not {actual}"
+            case "string_type":
+                message = "must be plain text"
+            case _:
+                message = error["msg"].removeprefix("Value error, ")
+        document.report(key, message)
+
+
+def _suggest_key(key: tuple[str, ...]) -> str:
+    section: type[BaseModel] = ClusterConfig
+    for name in key[:-1]:
+        if name == "banks":
+            section = BankConfig
+            break
+        section = type(section.model_fields[name].default)
+    similar = get_close_matches(key[-1], section.model_fields, n=1)
+    return f"did you mean {similar[0]}?" if similar else "`cluster init` writes a cluster.yaml with all keys"
+
+
+SectionT = TypeVar("SectionT", bound=_Section)
+
+
+def _valid_section(document: YamlDocument, model: type[SectionT], *key: str) -> SectionT | None:
+    """Return one section, or None if it is invalid, so that conflicts are reported along with other errors."""
+    try:
+        return model.model_validate(document.section(*key))
+    except ValidationError:
+        return None
+
+
+def _check_addresses(document: YamlDocument) -> None:
+    is_test = document.section().get("profile") == "test"
+    if document.section().get("banks") == {}:
+        document.report(("banks",), "needs at least one bank")
+    gateway = _valid_section(document, GatewayConfig, "gateway")
+    # The key of each node's section, its address, and whether it is on another host.
+    nodes: list[tuple[tuple[str, ...], str, bool]] = [(("gateway",), gateway.address, False)] if gateway else []
+    for name in document.section("banks"):
+        if bank := _valid_section(document, BankConfig, "banks", name):
+            nodes.append((("banks", name), bank.address, bank.runs == "elsewhere" and not _is_local(bank.address)))
+            if is_test and bank.runs == "elsewhere":
+                document.report(("banks", name, "runs"), "in a test cluster, every bank runs here: remove this")
+    owners: dict[tuple[str, int], tuple[str, ...]] = {}
+    for key, address, is_remote in nodes:
+        host, port = split_address(address)
+        if (owner := owners.setdefault((host if is_remote else "", port), key)) != key:
+            document.report((*key, "address"), f"port {port} is also the port of {'.'.join(owner)}.address")
+        if is_test and host in _WILDCARD_HOSTS:
+            document.report((*key, "address"), "a test cluster listens only on this machine: write localhost")
+    remote = [key[-1] for key, _, is_remote in nodes if is_remote]
+    if remote and gateway and _is_local(gateway.address) and not is_test:
+        message = f"{remote[0]} runs elsewhere and must be able to reach it: write this host's name or address"
+        document.report(("gateway", "address"), message)
+
+
+def _is_local(address: str) -> bool:
+    return _LOCAL_HOST.fullmatch(split_address(address)[0]) is not None
+
+
+def _check_durations(document: YamlDocument) -> None:
+    restart = _valid_section(document, RestartConfig, "restart")
+    if restart and restart.max_backoff < restart.backoff:
+        document.report(("restart", "max_backoff"), "must not be less than backoff")
+    liveness = _valid_section(document, LivenessConfig, "liveness")
+    if liveness and liveness.hung_after < 2 * liveness.interval:
+        document.report(("liveness", "hung_after"), "must be at least twice the interval")

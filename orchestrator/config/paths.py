@@ -1,0 +1,190 @@
+"""The paths of a cluster's files. All of them are in the folder of its cluster.yaml.
+
+Names of banks and clients are safe in paths, because `interbank.names` permits only a few characters in them.
+"""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from interbank.names import is_bank_name
+from orchestrator.output.errors import CommandError, errors_with_path
+from orchestrator.proxy.addresses import GATEWAY
+
+CONFIG_NAME = "cluster.yaml"
+README = "README.md"
+"""In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
+_TEMPLATES = (CONFIG_NAME, "users.json")
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterFolder:
+    """The folder of one cluster; ``root`` is absolute."""
+
+    root: Path
+    config_name: str = CONFIG_NAME
+
+    @property
+    def config(self) -> Path:
+        """The configuration file."""
+        return self.root / self.config_name
+
+    @property
+    def certs(self) -> Path:
+        """Certificates and keys."""
+        return self.root / "certs"
+
+    @property
+    def logs(self) -> Path:
+        """The logs of all processes, the audit logs, and the transaction log."""
+        return self.root / "logs"
+
+    @property
+    def state(self) -> Path:
+        """The databases, and the supervisor's lock and socket."""
+        return self.root / "state"
+
+    # -- certs/ -----------------------------------------------------------------
+
+    @property
+    def has_certificates(self) -> bool:
+        """Whether certs/ has content, which means that the cluster has been up or was restored."""
+        return has_content(self.certs)
+
+    @property
+    def ca_certificate(self) -> Path:
+        """The certificate of the certificate authority (CA); during a rotation, those of both CAs."""
+        return self.certs / "ca" / "ca.crt"
+
+    @property
+    def ca_key(self) -> Path:
+        """The CA's private key, with which anyone can be impersonated."""
+        return self.certs / "ca" / "ca.key"
+
+    @property
+    def next_authority(self) -> Path:
+        """The key and certificate of the next CA, during a rotation."""
+        return self.certs / "ca" / "next.pem"
+
+    @property
+    def revoked(self) -> Path:
+        """The revocation list."""
+        return self.certs / "ca" / "revoked.json"
+
+    @property
+    def token_key(self) -> Path:
+        """The key that signs users' tokens."""
+        return self.certs / "gateway" / "token.key"
+
+    def certificate(self, name: str) -> Path:
+        """Return the certificate of a node or a client, such as ``HDFC`` or ``operator``."""
+        kind = GATEWAY if name == GATEWAY else "bank" if is_bank_name(name) else "client"
+        return self.certs / kind / f"{name}.crt"
+
+    def key(self, name: str) -> Path:
+        """Return the private key of that certificate."""
+        return self.certificate(name).with_suffix(".key")
+
+    # -- state/ -----------------------------------------------------------------
+
+    def database(self, node: str) -> Path:
+        """Return a node's database."""
+        return self.state / f"{node}.db"
+
+    def accounts(self, bank: str) -> Path:
+        """Return the list of accounts that a bank should open."""
+        return self.state / f"{bank}.accounts.json"
+
+    @property
+    def bank_list(self) -> Path:
+        """The banks that the gateway admits, and their addresses."""
+        return self.state / "banks.json"
+
+    @property
+    def outbox(self) -> Path:
+        """The shell's outbox."""
+        return self.state / "outbox.db"
+
+    @property
+    def restoring(self) -> Path:
+        """Exists while a restore replaces the databases."""
+        return self.state / "restoring"
+
+    @property
+    def shell_history(self) -> Path:
+        """The shell's input history, without passwords."""
+        return self.state / "shell_history"
+
+    def failpoint_file(self, process: str) -> Path:
+        """Return the file through which the failpoints of a process in a test cluster are armed."""
+        return self.state / "failpoints" / f"{process}.json"
+
+    @property
+    def supervisor_lock(self) -> Path:
+        """The lock that the daemon holds while it runs."""
+        return self.state / "supervisor.lock"
+
+    @property
+    def control_socket(self) -> Path:
+        """The socket on which the daemon takes requests."""
+        return self.state / "control.sock"
+
+
+def has_content(directory: Path) -> bool:
+    """Return whether a folder exists and has more than a README. One that this user cannot list counts as full."""
+    try:
+        return any(path.name != README for path in directory.iterdir())
+    except FileNotFoundError:
+        return False
+    except PermissionError:
+        return True
+
+
+def require_certificates(folder: ClusterFolder) -> None:
+    """Raise `CommandError` if the cluster has never been up."""
+    if not folder.has_certificates:
+        raise CommandError(
+            f"{folder.root} has no certificates yet: `cluster up` creates them, and starts the cluster"
+        )
+
+
+def find_config() -> Path:
+    """Return the cluster.yaml in this folder or the nearest above, else that of the checkout, else a missing one.
+
+    Another user's file in a folder above is ignored, since that user would receive the passwords typed here. A
+    folder with a gateway database always counts, even without its file: any other would start a different cluster.
+    """
+    with errors_with_path(Path()):  # the working directory may have been deleted
+        here = ClusterFolder(Path.cwd())
+    if _is_file(here.config) or _is_file(here.database(GATEWAY)):
+        return here.config
+    for parent in here.root.parents:
+        if _is_file(parent / CONFIG_NAME) and (parent / CONFIG_NAME).stat().st_uid in (0, os.getuid()):
+            return parent / CONFIG_NAME
+    checkout = os.environ.get("CLUSTER_HOME")  # set by ./cluster
+    if checkout and _is_file(Path(checkout, CONFIG_NAME)):
+        return Path(checkout, CONFIG_NAME)
+    return here.config
+
+
+def _is_file(path: Path) -> bool:
+    # `Path.is_file` raises in a folder that this user may not search, where `sudo -u` can leave them.
+    return os.access(path, os.F_OK) and path.is_file()
+
+
+def init_folder(root: Path) -> list[Path]:
+    """Write the default cluster.yaml and users.json into ``root``, and return their paths.
+
+    Raises `CommandError`, and writes nothing, if either exists.
+    """
+    paths = [root / name for name in _TEMPLATES]
+    for path in paths:
+        if path.exists():
+            raise CommandError(f"{path} already exists; nothing was written")
+    package = Path(__file__).parent.parent
+    templates = package / "templates" if (package / "templates").is_dir() else package.parent  # wheel or checkout
+    root.mkdir(parents=True, exist_ok=True)
+    for path in paths:
+        path.touch(mode=0o600, exist_ok=False)  # others could attack the password hashes offline
+        path.write_bytes((templates / path.name).read_bytes())
+    return paths

@@ -1,0 +1,90 @@
+"""Stopping a cluster, whatever the state of its daemon, and deleting its data."""
+
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from nodes.common.failpoints import failpoint
+from orchestrator.config.paths import README, ClusterFolder
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
+from orchestrator.supervisor.lock import POLL_INTERVAL_S, is_held, owner_pid
+
+_RESPONSE_TIMEOUT_S = 3.0
+_STOP_TIMEOUT_S = 60.0
+_EXIT_TIMEOUT_S = 5.0
+
+
+def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lambda _: None) -> bool:
+    """Stop every node and the daemon, and return whether the cluster was up. ``watch`` sees each change.
+
+    A daemon that does not respond is killed, and its nodes then exit by themselves. Raises `CommandError`.
+    """
+    lock = folder.supervisor_lock
+    was_up = False
+    deadline_s = time.monotonic() + _RESPONSE_TIMEOUT_S
+    while not _request_stop(folder, watch):
+        if not is_held(lock):
+            return was_up
+        # The daemon is starting, exiting, or about to recreate its socket.
+        was_up = True
+        if time.monotonic() >= deadline_s:
+            _kill_owner(lock)
+            break
+        time.sleep(POLL_INTERVAL_S)
+    deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
+    while is_held(lock):
+        if time.monotonic() >= deadline_s:
+            raise CommandError(f"the supervisor (process {owner_pid(lock)}) does not exit; see `cluster events`")
+        time.sleep(POLL_INTERVAL_S)
+    return True
+
+
+def wipe_cluster(folder: ClusterFolder) -> None:
+    """Delete the certificates, logs and state of a stopped cluster. The caller must hold the cluster lock.
+
+    A folder stays if it has a README, or is a mount point or a symbolic link to another disk.
+    """
+    for directory in (folder.certs, folder.logs, folder.state):
+        for path in list(directory.glob("*")):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            elif path.name != README and path.suffix != ".lock":
+                path.unlink(missing_ok=True)
+        with suppress(OSError):
+            directory.rmdir()
+        failpoint("down.half-wiped")
+    # The cluster lock, up.lock, goes last: a waiting `up` starts a new cluster as soon as it is gone.
+    for lock in sorted(folder.state.glob("*.lock"), key=lambda path: path.name == "up.lock"):
+        lock.unlink()
+    with suppress(OSError):
+        folder.state.rmdir()
+
+
+def _request_stop(folder: ClusterFolder, watch: Callable[[Nodes], None]) -> bool:
+    """Have the daemon stop all nodes, and return whether its socket accepted the request."""
+    deadline_s = time.monotonic() + _STOP_TIMEOUT_S
+    try:
+        for response in stream_command(folder.control_socket, {"do": "stop"}, timeout_s=_RESPONSE_TIMEOUT_S):
+            watch(response["nodes"])
+            if time.monotonic() >= deadline_s:
+                _kill_owner(folder.supervisor_lock)
+                break
+    except SupervisorNotRunning:
+        return False
+    except SupervisorTimeout:
+        _kill_owner(folder.supervisor_lock)
+    return True
+
+
+def _kill_owner(lock: Path) -> None:
+    pid = owner_pid(lock)
+    if pid is not None:
+        with suppress(psutil.NoSuchProcess):  # it has just exited, or another `down` killed it
+            psutil.Process(pid).kill()
+    elif is_held(lock):
+        raise CommandError(f"{lock} is held by an unknown process; find it with `fuser {lock}`")

@@ -1,0 +1,210 @@
+"""The health checker: a helper process that polls the nodes' status over gRPC for the daemon.
+
+The daemon cannot do this itself, because a process that has loaded gRPC can deadlock when it forks (grpc#14258).
+The two exchange JSON lines, and the checker exits at the end of its input::
+
+    in   {"node": "HDFC", "target": {"role": "bank", "address": "...", "tls_name": "...", "instance": "..."}}
+    in   {"node": "HDFC", "target": null}
+    out  {"node": "HDFC", "instance": "...", "responder": "...", "health": {"is_ready": true, ...}}
+    out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
+
+``instance`` repeats that of the target. ``responder`` is the instance id in the node's response.
+"""
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+import grpc
+
+from interbank.money import EXPONENTS
+from interbank.names import PeerKind
+from interbank.sanitize import escape_unprintable
+from interbank.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_tls
+from interbank.v1 import operator_pb2, operator_pb2_grpc
+from nodes.common.errors import print_error
+from nodes.common.file_watch import FileWatch
+from nodes.common.tasks import cancel_all
+from nodes.security.tls import reload_server_tls
+from orchestrator.supervisor.control import Message
+
+_STARTUP_INTERVAL_S = 0.05
+_STARTUP_PERIOD_S = 10.0
+"""A new node is polled at the startup interval until it is ready, but for no longer than this."""
+_CHECK_TIMEOUT_S = 1.0
+_CALL_TIMEOUT_S = 60.0
+_RESPONSE_MAX_BYTES = 2 * 1024 * 1024
+"""Enough for 30,000 revocations, which every node reports."""
+_TEXT_MAX = 1000
+_WARNINGS_MAX = 50
+_CHANNEL_OPTIONS = [
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    # Despite its name, this is the handshake timeout. A busy machine needs far more than 100 ms.
+    ("grpc.min_reconnect_backoff_ms", 3000),
+    ("grpc.max_reconnect_backoff_ms", 1000),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.max_receive_message_length", _RESPONSE_MAX_BYTES),
+    *PING_OPTIONS,
+    DNS_OPTION,
+]
+
+
+class _OperatorCredentials:
+    """The operator's certificate, reloaded when its files change."""
+
+    def __init__(self, files: TlsFiles) -> None:
+        self._tls = load_tls(files, kind=PeerKind.OPERATOR)
+        self._watch = FileWatch(print_error)
+        self._watch.add(self._reload, *files.paths)
+
+    def current(self) -> Tls:
+        self._watch.poll()
+        return self._tls
+
+    def _reload(self) -> None:
+        self._tls = reload_server_tls(self._tls)
+
+
+class _HealthProbe:
+    """Calls GetStatus on one instance of a node."""
+
+    def __init__(self, target: Message, credentials: _OperatorCredentials) -> None:
+        self._target = target
+        self._credentials = credentials
+        self._call: asyncio.Future[operator_pb2.GetStatusResponse] | None = None
+        self._connect(credentials.current())
+
+    async def check(self) -> Message:
+        """Return ``responder`` and ``health``, or ``error``."""
+        if (tls := self._credentials.current()) != self._tls:
+            await self.close()  # a channel cannot reload its certificates
+            self._connect(tls)
+        # A slow call stays in flight across checks: on a loaded node, a new one would only queue behind it.
+        if self._call is None:
+            request = operator_pb2.GetStatusRequest()
+            self._call = asyncio.ensure_future(self._stub.GetStatus(request, timeout=_CALL_TIMEOUT_S))
+        await asyncio.wait([self._call], timeout=_CHECK_TIMEOUT_S)
+        if not self._call.done():
+            return {"error": f"timed out after {_CHECK_TIMEOUT_S:g} s"}
+        call, self._call = self._call, None
+        try:
+            return _status_from_proto(call.result(), self._target["role"])
+        except grpc.aio.AioRpcError as error:
+            # The cause is the last part of gRPC's text. After a failed handshake, ": OK" follows it.
+            cause = (error.details() or "").removesuffix(": OK").rpartition(": ")[2]
+            return {"error": f"{error.code().name}: {_sanitize(cause)}"}
+        except ValueError as error:
+            return {"error": f"invalid status: {error}"}
+
+    async def close(self) -> None:
+        if self._call is not None:
+            self._call.cancel()
+            self._call = None
+        await self._channel.close()
+
+    def _connect(self, tls: Tls) -> None:
+        options = [("grpc.ssl_target_name_override", self._target["tls_name"]), *_CHANNEL_OPTIONS]
+        self._tls = tls
+        self._channel = grpc.aio.secure_channel(self._target["address"], tls.channel_credentials(), options)
+        self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
+
+
+def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str) -> Message:
+    """Validate and convert a node's status. Raises ValueError.
+
+    Otherwise a compromised bank could crash `cluster status`, send control codes to the operator's terminal, or
+    exhaust the daemon's memory.
+    """
+    if status is None:  # gRPC's result for bytes that it cannot parse
+        raise ValueError("it is not a protobuf message")
+    certificate = status.certificate
+    health = {
+        "is_ready": status.is_ready,
+        "reason": "" if status.is_ready else _sanitize(status.not_ready_reason) or "not ready",
+        "version": _sanitize(status.version),
+        "counters": _counters_from_proto(status, role),
+        "certificate": {
+            "serial": certificate.serial,
+            "ends_at": certificate.not_after.ToJsonString(),
+            "authorities": list(certificate.authorities),
+            "revoked": dict(certificate.revoked),
+            "token_key": certificate.token_key,
+            "has_stale_streams": certificate.has_stale_streams,
+        },
+        "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
+    }
+    return {"responder": status.instance, "health": health}
+
+
+def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> Message:
+    """Return the scalar fields, and lists of scalars, of the status that is specific to ``role``."""
+    kind = status.WhichOneof("detail")
+    if kind is None:
+        return {}
+    if kind != role:
+        raise ValueError(f"a {role} responds as a {kind}")
+    if role == "bank" and status.bank.currency not in EXPONENTS:
+        raise ValueError("unknown currency")
+    detail = getattr(status, kind)
+    values = {
+        field.name: getattr(detail, field.name) for field in detail.DESCRIPTOR.fields if field.message_type is None
+    }
+    return {
+        name: list(value) if isinstance(value, Sequence) and not isinstance(value, str) else value
+        for name, value in values.items()
+    }
+
+
+def _sanitize(text: str) -> str:
+    return escape_unprintable(text[:_TEXT_MAX])
+
+
+async def _poll(node: str, target: Message, credentials: _OperatorCredentials, interval_s: float) -> None:
+    probe = _HealthProbe(target, credentials)
+    startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
+    try:
+        while True:
+            started_s = time.monotonic()
+            result = await probe.check()
+            if "error" in result:
+                result["waited_s"] = round(time.monotonic() - started_s, 3)
+            elif result["health"]["is_ready"]:
+                startup_until_s = 0.0
+            click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))
+            period_s = _STARTUP_INTERVAL_S if started_s < startup_until_s else interval_s
+            await asyncio.sleep(started_s + period_s - time.monotonic())
+    finally:
+        await probe.close()
+
+
+async def _run(credentials: _OperatorCredentials, interval_s: float) -> None:
+    stdin = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
+    tasks: dict[str, asyncio.Task[None]] = {}
+    while line := await stdin.readline():
+        message = json.loads(line)
+        node, target = message["node"], message["target"]
+        if node in tasks:
+            tasks.pop(node).cancel()
+        if target is not None:
+            tasks[node] = asyncio.create_task(_poll(node, target, credentials, interval_s))
+    await cancel_all(*tasks.values())
+
+
+@click.command()
+@click.option("--ca", type=Path, required=True, help="The trusted certificate authorities.")
+@click.option("--certificate", type=Path, required=True, help="The operator's certificate.")
+@click.option("--key", type=Path, required=True, help="The operator's private key.")
+@click.option("--interval", "interval_s", default=1.0, help="Seconds between two checks of a node.")
+def main(ca: Path, certificate: Path, key: Path, interval_s: float) -> None:
+    """Check the health of the nodes that are named on standard input."""
+    asyncio.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)), interval_s))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,385 @@
+"""The nodes as the daemon sees them: a `ManagedNode` runs here, a `RemoteNode` on another host.
+
+A managed node feeds the restart policy with commands, health checks, exits and timers, performs the resulting
+actions, and records every change of state. Each start has a new instance id, which a health check must return.
+So neither an earlier process nor another program on the same port can pass for the node.
+
+Call every method on the daemon's event loop.
+"""
+
+import asyncio
+import errno
+import random
+import signal
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import uuid4
+
+from nodes.common.failpoints import failpoint
+from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import format_time
+from orchestrator.supervisor.control import Message
+from orchestrator.supervisor.events import RecordEvent
+from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.process import ChildProcess, HelperProcess, ProcessUsage, trim_output
+from orchestrator.supervisor.restart_policy import (
+    CheckFailed,
+    CheckPassed,
+    Exited,
+    NodeState,
+    Paused,
+    PolicyEvent,
+    ProcessAction,
+    ProcessState,
+    Resumed,
+    Start,
+    Stop,
+    TimerExpired,
+    step,
+)
+
+_LAST_LINES = 10
+_BUSY_CPU_SHARE = 0.05
+"""A process that uses more of one core is busy. A hung one uses about 0.01, however often it is called."""
+_CHECKER_TIMEOUT_FACTOR = 6
+"""A health checker that reports nothing for this many times ``hung_after_s`` is hung itself."""
+_RESOURCE_ERRORS = frozenset(
+    {errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS}
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of a node's last health check."""
+
+    is_responding: bool = False
+    is_ready: bool = False
+    reason: str = ""
+    """Why the node is not ready."""
+    version: str = ""
+    counters: dict[str, Any] = field(default_factory=dict)
+    certificate: dict[str, Any] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+
+    def describe(self, spec: NodeSpec) -> Message:
+        """Return the status of a node without a local process, except for its ``state``."""
+        return {
+            "name": spec.name,
+            "role": spec.role,
+            "address": spec.address,
+            "version": self.version,
+            "certificate_ends_at": self.certificate.get("ends_at") or spec.certificate_ends_at,
+            "certificate": self.certificate,
+            "warnings": self.warnings,
+            "is_responding": self.is_responding,
+            "is_ready": self.is_ready,
+            "reason": self.reason,
+            "pid": None,
+            "starts": 0,
+            "restarts": 0,
+            "counters": self.counters,
+            "last_lines": [],
+            "faults": [],
+        }
+
+
+class HealthMonitor:
+    """Runs the health checker (`health_check`), and passes each of its results to ``on_result``."""
+
+    def __init__(self, plan: Plan, on_result: Callable[[Message], None], record: RecordEvent) -> None:
+        self.checker = HelperProcess("health-checker", plan.health_check_command, plan.folder.logs, self._targets)
+        self._on_result = on_result
+        self._record = record
+        self._watched: dict[str, Message] = {}
+        self._idle_s = 0.0
+        self._timeout_s = _CHECKER_TIMEOUT_FACTOR * plan.policy.hung_after_s
+
+    async def run(self) -> None:
+        """Keep a health checker running until cancelled."""
+        await self.checker.run(self._receive, self._record)
+
+    def watch(self, spec: NodeSpec, instance: str) -> None:
+        """Start checking this instance of a node."""
+        target = {"role": spec.role, "address": spec.address, "tls_name": spec.tls_name, "instance": instance}
+        self._watched[spec.name] = {"node": spec.name, "target": target}
+        self.checker.send(self._watched[spec.name])
+
+    def unwatch(self, name: str) -> None:
+        """Stop checking a node."""
+        del self._watched[name]
+        self.checker.send({"node": name, "target": None})
+
+    def restart_if_hung(self, elapsed_s: float) -> bool:
+        """Kill a health checker that has reported nothing for too long, and return whether that was the case.
+
+        Call this every ``elapsed_s``. It counts calls and reads no clock, so a suspended machine is not a timeout.
+        """
+        self._idle_s = self._idle_s + elapsed_s if self._watched else 0.0
+        if self._idle_s <= self._timeout_s:
+            return False
+        self._idle_s = 0.0
+        self.checker.kill()
+        return True
+
+    def _receive(self, result: Message) -> None:
+        self._idle_s = 0.0
+        self._on_result(result)
+
+    def _targets(self) -> Iterable[Message]:
+        failpoint("supervisor.health-check.spawned")
+        return self._watched.values()
+
+
+class RemoteNode:
+    """A node on another host. The daemon only checks its health."""
+
+    def __init__(self, spec: NodeSpec, monitor: HealthMonitor, record: RecordEvent) -> None:
+        self.spec = spec
+        self._monitor = monitor
+        self._record = record
+        self._health = Health(reason="not checked yet")
+
+    def start(self) -> None:
+        """Start checking its health."""
+        self._monitor.watch(self.spec, instance="")
+
+    def on_health_check(self, result: Message) -> None:
+        """Handle a result of the health checker."""
+        if "error" in result:
+            self.mark_unreachable(f"no response: {result['error']}")
+        else:
+            self._set_health(Health(is_responding=True, **result["health"]))
+
+    def mark_unreachable(self, reason: str) -> None:
+        """Discard the last health check, because the node does not respond or cannot be checked."""
+        self._set_health(Health(reason=reason))
+
+    def describe(self) -> Message:
+        """Return the node's status, without what only its own host knows."""
+        return {**self._health.describe(self.spec), "state": "REMOTE"}
+
+    def _set_health(self, health: Health) -> None:
+        was_ready, self._health = self._health.is_ready, health
+        if health.is_ready != was_ready:
+            _record_readiness(self._record, self.spec.name, health.is_ready, health.reason)
+
+
+class ManagedNode:
+    """A node whose process the daemon starts, stops and restarts."""
+
+    def __init__(
+        self, spec: NodeSpec, plan: Plan, monitor: HealthMonitor, record: RecordEvent, lifeline_fd: int
+    ) -> None:
+        self.spec = spec
+        self._policy = plan.policy
+        self._output = plan.folder.logs / f"{spec.name}.stderr"
+        self._monitor = monitor
+        self._record = record
+        self._lifeline_fd = lifeline_fd
+        self._node = NodeState()
+        self._timer: asyncio.TimerHandle | None = None
+        self._starts = 0
+        self._last_code: int | None = None
+        self._last_lines: list[str] = []
+        # The rest describes the current process.
+        self._process: ChildProcess | None = None
+        self._instance = ""
+        self._started_s = 0.0
+        self._health = Health()
+        self._usage = ProcessUsage()
+        self._pause_reason = ""
+        self._is_killed_by_chaos = False
+        self._first_failed_check: tuple[float, float] | None = None
+        """When the process became unresponsive, and its CPU time by then."""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the node has no process."""
+        return self._process is None
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node serves payments."""
+        return self._node.state is ProcessState.RUNNING and self._health.is_ready
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a chaos command has paused the process."""
+        return bool(self._pause_reason)
+
+    def start(self) -> None:
+        """Start the node; if it is stopping, as soon as it has exited."""
+        self._apply(Start())
+
+    def stop(self) -> None:
+        """Stop the node, and disable restarts."""
+        self._apply(Stop())
+
+    def kill(self) -> None:
+        """Send SIGKILL as an injected fault. Raises `CommandError` if the node has no process."""
+        process = self._require_process()
+        self._is_killed_by_chaos = True
+        self._record(self.spec.name, "chaos", f"kill: signal 9 to process {process.pid}")
+        process.send_signal(signal.SIGKILL)
+
+    def pause(self, *, is_held: bool) -> None:
+        """Send SIGSTOP; a held node does not count as hung. Raises `CommandError` if the node has no process."""
+        process = self._require_process()
+        self._pause_reason = "paused and held" if is_held else "paused"
+        self._record(self.spec.name, "chaos", f"{self._pause_reason}: process {process.pid}")
+        process.send_signal(signal.SIGSTOP)
+        self._apply(Paused(is_held))
+
+    def resume(self) -> bool:
+        """Undo `pause`, and return whether the node was paused."""
+        if self._process is None or not self.is_paused:
+            return False
+        self._pause_reason = ""
+        self._record(self.spec.name, "chaos", f"resumed: process {self._process.pid}")
+        self._process.send_signal(signal.SIGCONT)
+        self._apply(Resumed())
+        return True
+
+    def on_health_check(self, result: Message) -> None:
+        """Handle a result of the health checker. Results for an earlier process are ignored."""
+        if self._process is None or result["instance"] != self._instance:
+            return
+        if "error" in result:
+            self.mark_unreachable(f"no response: {result['error']}")
+            self._apply(CheckFailed(result["waited_s"], self._is_busy(self._process)))
+        elif result["responder"] != self._instance:
+            self.mark_unreachable(f"another process responds at {self.spec.address}")
+            self._apply(CheckFailed())
+        else:
+            was_ready = self.is_ready
+            self._first_failed_check = None
+            self._health = Health(is_responding=True, **result["health"])
+            self._apply(CheckPassed())
+            if self.is_ready != was_ready:
+                self.sample()
+                _record_readiness(self._record, self.spec.name, self.is_ready, self._health.reason)
+
+    def mark_unreachable(self, reason: str) -> None:
+        """Discard the last health check, because the node does not respond or cannot be checked."""
+        if self.is_ready:
+            _record_readiness(self._record, self.spec.name, False, reason)
+        self._health = Health(reason=reason, counters=self._health.counters)
+
+    def sample(self) -> None:
+        """Measure the resource usage and trim the output file. Call this every few seconds."""
+        self._usage = self._process.usage() if self._process else ProcessUsage()
+        trim_output(self._output)
+
+    def describe(self) -> Message:
+        """Return the node's status."""
+        process, node = self._process, self._node
+        # From the boot clock: a wall-clock time that was saved at the start would be wrong after a clock change.
+        started_at = format_time(time.time() - (time.clock_gettime(time.CLOCK_BOOTTIME) - self._started_s))
+        return {
+            **self._health.describe(self.spec),
+            "state": node.state.value,
+            "is_ready": self.is_ready,
+            "reason": self._reason(),
+            "pid": process.pid if process else None,
+            "create_time_s": process.create_time_s if process else None,
+            "started_at": started_at if process else None,
+            "starts": self._starts,
+            "restarts": node.restarts,
+            "next_start_in_s": None if node.next_start_s is None else max(0.0, node.next_start_s - _now_s()),
+            "cpu_percent": self._usage.cpu_percent,
+            "rss_bytes": self._usage.rss_bytes,
+            "last_code": self._last_code,
+            "last_lines": self._last_lines if node.state in (ProcessState.FATAL, ProcessState.BACKOFF) else [],
+        }
+
+    def _reason(self) -> str:
+        if self.is_paused:
+            return f"{self._pause_reason} by chaos"
+        if self._node.state in (ProcessState.STARTING, ProcessState.RUNNING):
+            return self._node.reason or self._health.reason
+        return self._node.reason
+
+    def _require_process(self) -> ChildProcess:
+        if self._process is None:
+            raise CommandError(f"{self.spec.name} is not running (it is {self._node.state})")
+        return self._process
+
+    def _is_busy(self, process: ChildProcess) -> bool:
+        """Return whether the process has been using the CPU since it became unresponsive."""
+        now_s, cpu_s = _now_s(), process.cpu_time_s()
+        since_s, cpu_before_s = self._first_failed_check = self._first_failed_check or (now_s, cpu_s)
+        return cpu_s - cpu_before_s > _BUSY_CPU_SHARE * (now_s - since_s)
+
+    def _apply(self, event: PolicyEvent) -> None:
+        previous = self._node.state
+        self._node, action = step(self._node, event, self._policy, _now_s(), random.random())  # noqa: S311 - jitter
+        # STARTING is recorded through its outcome: "started", or a backoff.
+        if self._node.state not in (previous, ProcessState.STARTING):
+            self._record_state()
+        if action is ProcessAction.SPAWN:
+            self._spawn()
+        elif action is ProcessAction.TERMINATE:
+            self._require_process().terminate()
+            failpoint("supervisor.stop.term-sent")
+        elif action is ProcessAction.KILL:
+            self._record(self.spec.name, "killed", self._node.kill_reason or "did not exit in time")
+            self._require_process().send_signal(signal.SIGKILL)
+        self._reset_timer()
+
+    def _record_state(self) -> None:
+        text = self._node.reason
+        if self._node.next_start_s is not None:
+            text += f"; next start in {self._node.next_start_s - _now_s():.1f} s"
+        self._record(self.spec.name, self._node.state.lower(), text)
+
+    def _reset_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._node.deadline_s is not None:
+            failpoint("supervisor.backoff.waiting")
+            self._timer = asyncio.get_running_loop().call_at(self._node.deadline_s, self._apply, TimerExpired())
+
+    def _spawn(self) -> None:
+        self._instance = str(uuid4())
+        self._starts += 1
+        self._health = Health()
+        command = [*self.spec.command, "--instance", self._instance, "--lifeline-fd", str(self._lifeline_fd)]
+        try:
+            failpoint("supervisor.spawn.before-exec")
+            self._process = ChildProcess(command, output=self._output, lifeline_fd=self._lifeline_fd)
+        except OSError as error:
+            message = f"{error.strerror}: {error.filename or command[0]}"
+            self._apply(Exited(None, message, is_out_of_resources=error.errno in _RESOURCE_ERRORS))
+            return
+        self._started_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        failpoint("supervisor.spawn.before-watch")
+        self._process.watch(self._on_exit)
+        self._monitor.watch(self.spec, self._instance)
+        self._record(self.spec.name, "started", f"process {self._process.pid}")
+        failpoint("supervisor.spawn.started")
+
+    def _on_exit(self, code: int) -> None:
+        self._monitor.unwatch(self.spec.name)
+        self._last_code = code
+        self._last_lines = self._require_process().last_lines(_LAST_LINES)
+        message = self._last_lines[-1].strip() if self._last_lines and code > 0 else ""
+        event = Exited(code, message, self._is_killed_by_chaos)
+        self._process = self._first_failed_check = None
+        self._health = Health()
+        self._pause_reason = ""
+        self._is_killed_by_chaos = False
+        self._record(self.spec.name, "terminated", f"signal {-code}" if code < 0 else f"exit code {code}")
+        self._apply(event)
+
+
+def _record_readiness(record: RecordEvent, name: str, is_ready: bool, reason: str) -> None:
+    if is_ready:
+        record(name, "ready", "serving")
+    else:
+        record(name, "not-ready", f"not serving: {reason}")
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

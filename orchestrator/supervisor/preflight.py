@@ -1,0 +1,134 @@
+"""Preflight checks: what must be true of a stopped cluster's files before any node starts.
+
+A bank without a database opens the accounts of users.json with their opening balances. So a lost state folder or
+a renamed bank would create money, and must stop `cluster up`. `cluster doctor` runs the same checks.
+"""
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from interbank.names import is_bank_name
+from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError
+from nodes.storage.sqlite.reader import check_databases, has_payments, unknown_banks_with_payments
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder, has_content
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
+
+
+def require_databases(folder: ClusterFolder) -> None:
+    """Raise `CommandError` if all databases are lost, or a restore was interrupted.
+
+    Call this before anything is created, so that a missing state folder can be moved back.
+    """
+    if explanation := explain_missing_databases(folder):
+        raise CommandError(explanation)
+
+
+def explain_missing_databases(folder: ClusterFolder) -> str:
+    """Return the message of `require_databases`; empty if there are databases, or there never was a payment."""
+    if folder.restoring.exists():
+        return (
+            f"a restore was interrupted, so the databases in {folder.state} may be inconsistent:"
+            " run `cluster restore` again"
+        )
+    has_any = any(path.stem == GATEWAY or is_bank_name(path.stem) for path in folder.state.glob("*.db"))
+    transactions = folder.logs / "transactions.json"
+    if has_any or not transactions.exists() or not transactions.stat().st_size:
+        return ""
+    return (
+        f"there are no databases in {folder.state}, although {transactions} has payments: put the folder back,"
+        " `cluster restore` a backup, or, if banks run elsewhere, rebuild the gateway's database from theirs with"
+        " `cluster recover gateway --reason WHY`; to start again with the balances in users.json, first run"
+        " `cluster down --wipe`"
+    )
+
+
+def require_no_removed_banks(config: ClusterConfig) -> None:
+    """Raise `CommandError` if a bank that has payments is missing from cluster.yaml."""
+    if errors := check_removed_banks(config):
+        raise CommandError("\n".join(errors))
+
+
+def check_removed_banks(config: ClusterConfig) -> list[str]:
+    """Return an error for each bank that has payments but is missing from cluster.yaml.
+
+    Unreadable databases are skipped, since their own node reports them when it starts.
+    """
+    removed: set[str] = set()
+    with suppress(DatabaseError):
+        removed.update(unknown_banks_with_payments(config.folder.database(GATEWAY), config.banks))
+    for path in config.folder.state.glob("*.db"):
+        with suppress(DatabaseError):
+            if is_bank_name(path.stem) and path.stem not in config.banks and has_payments(path):
+                removed.add(path.stem)
+    return [
+        f"{name} has taken part in payments, but is not in {config.folder.config}: put it back, since the audit"
+        " needs its ledger; under another name it would be a new bank, whose accounts are opened again"
+        for name in sorted(removed)
+    ]
+
+
+def nodes_with_lost_database(config: ClusterConfig) -> list[str]:
+    """Return the local nodes whose database is missing: the gateway, or banks that have payments."""
+    present = [name for name in config.local_banks if config.folder.database(name).exists()]
+    gateway = config.folder.database(GATEWAY)
+    if not gateway.exists():
+        return [GATEWAY] if present else []
+    with suppress(DatabaseError):
+        return [name for name in unknown_banks_with_payments(gateway, present) if name in config.local_banks]
+    return []
+
+
+def check_local_databases(config: ClusterConfig) -> Iterator[DatabaseError]:
+    """Yield the errors with which the local nodes would reject their existing databases."""
+    banks = [config.folder.database(name) for name in config.local_banks]
+    return check_databases(config.folder.database(GATEWAY), banks)
+
+
+def require_current_schemas(config: ClusterConfig) -> None:
+    """Raise `SchemaVersionError` if a database is from another version, before any node writes to the others."""
+    for error in check_local_databases(config):
+        if isinstance(error, SchemaVersionError):
+            raise error
+
+
+def restrict_access(config: ClusterConfig) -> Iterator[str]:
+    """Protect the cluster's files from other users of the machine, and yield a description of each change."""
+    folder = config.folder
+    for path in (folder.root, folder.config):
+        yield from _clear_mode_bits(path, stat.S_IWOTH, "writable")
+    if config.users.exists():
+        yield from _clear_mode_bits(config.users.parent, stat.S_IWOTH, "writable")
+        # Others could attack its password hashes offline.
+        yield from _clear_mode_bits(config.users, stat.S_IROTH | stat.S_IWOTH, "readable")
+    folder.logs.mkdir(mode=0o700, exist_ok=True)
+    for directory in filter(Path.is_dir, (folder.certs, folder.logs, folder.state)):
+        if directory.stat().st_uid != os.geteuid() and not has_content(directory):
+            _take_ownership(directory)
+        if directory.stat().st_mode & 0o077:
+            directory.chmod(0o700)
+            if has_content(directory):  # git creates the empty ones world-readable, which exposes nothing
+                yield f"{directory}: was accessible to others; access removed"
+
+
+def _clear_mode_bits(path: Path, bits: int, access: str) -> Iterator[str]:
+    """Skip another user's path, such as a volume, and a sticky folder such as /tmp, where files are safe."""
+    status = path.stat()
+    if status.st_mode & bits and not status.st_mode & stat.S_ISVTX and status.st_uid == os.geteuid():
+        path.chmod(stat.S_IMODE(status.st_mode) & ~bits)
+        yield f"{path}: was world-{access}; access removed"
+
+
+def _take_ownership(directory: Path) -> None:
+    """Take over an unused folder of a checkout that another user has cloned. Only root can."""
+    try:
+        os.chown(directory, os.geteuid(), -1, follow_symlinks=False)
+    except PermissionError:
+        raise CommandError(
+            f"{directory} belongs to another user: have it given to you with `chown`, or create a cluster in a"
+            " folder of your own with `cluster init`"
+        ) from None

@@ -1,0 +1,239 @@
+"""Child processes: nodes (`ChildProcess`), helpers (`HelperProcess`), and the files that take their output.
+
+Invariants:
+
+- A signal goes only to a child that is not yet reaped, so its pid cannot have been reused.
+- A node's process group is killed before its leader is reaped, so nothing that it started is left behind.
+- No child outlives this process. A node exits at the end of its `Lifeline`, a helper at the end of its input.
+- A crash loop cannot grow an output file without bound.
+
+This needs Linux for pidfd_open(2). Spawn from the main thread only: the nodes set PR_SET_PDEATHSIG, which fires
+when the spawning thread ends.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+import psutil
+
+from nodes.common.failpoints import failpoint
+from orchestrator.supervisor.control import Message
+from orchestrator.supervisor.events import RecordEvent
+from orchestrator.supervisor.restart_policy import RestartPolicy
+
+OUTPUT_MAX_BYTES = 256 * 1024
+_OUTPUT_KEPT_BYTES = 64 * 1024
+_TAIL_BYTES = 8 * 1024
+_DISK_FULL_BYTES = 4096
+_HELPER_STABLE_S = 10.0
+"""A helper that ran this long is restarted with the shortest backoff."""
+_HELPER_LINE_MAX_BYTES = 16 * 1024 * 1024
+"""A node's status grows with every revoked certificate."""
+
+
+def module_command(module: str, **flags: object) -> list[str]:
+    """Return the command line that runs a Python module. ``token_key=path`` becomes ``--token-key path``."""
+    # -P keeps a file in the working directory from shadowing a module.
+    command = [sys.executable, "-P", "-m", module]
+    for name, value in flags.items():
+        command += [f"--{name.replace('_', '-')}", str(value)]
+    return command
+
+
+def child_environment() -> dict[str, str]:
+    """Return this process's environment without the user's password."""
+    return {name: value for name, value in os.environ.items() if name != "CLUSTER_PASSWORD"}
+
+
+def open_output(path: Path) -> BinaryIO:
+    """Open a private file to append a child's output to, after trimming it.
+
+    Creates the file's folder, but not the one above: if the cluster was moved, a new folder would be in its way.
+    """
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    trim_output(path)
+    return os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab")
+
+
+def trim_output(path: Path) -> None:
+    """Reduce an output file to its last lines if it exceeds `OUTPUT_MAX_BYTES`. Ignores IO errors."""
+    with suppress(OSError), path.open("r+b") as file:
+        if file.seek(0, os.SEEK_END) > OUTPUT_MAX_BYTES:
+            file.seek(-_OUTPUT_KEPT_BYTES, os.SEEK_END)
+            _, _, tail = file.read().partition(b"\n")
+            # In place, because the child has the file open for appending.
+            file.seek(0)
+            file.truncate()
+            file.write(tail)
+
+
+class Lifeline:
+    """A pipe whose only writer is this process. A child that reads end of file knows that its parent is gone."""
+
+    def __init__(self) -> None:
+        self.read_fd, self._write_fd = os.pipe()
+
+    def close(self) -> None:
+        """Close both ends, which makes every remaining child exit."""
+        os.close(self.read_fd)
+        os.close(self._write_fd)
+
+
+class ProcessUsage(NamedTuple):
+    """The resources that a process uses."""
+
+    cpu_percent: float = 0.0
+    """Of one core, since the previous measurement."""
+    rss_bytes: int = 0
+
+
+class ChildProcess:
+    """One run of ``command`` in its own session, with stdout and stderr appended to ``output``.
+
+    The constructor spawns it, and raises OSError if that fails.
+    """
+
+    def __init__(self, command: Sequence[str], *, output: Path, lifeline_fd: int) -> None:
+        self._output = output
+        with open_output(output) as file:
+            self._output_offset = file.tell()
+            self._popen = subprocess.Popen(  # noqa: S603 - the command comes from the plan
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=subprocess.STDOUT,
+                pass_fds=(lifeline_fd,),
+                start_new_session=True,
+                env=child_environment(),
+            )
+        self.pid = self._popen.pid
+        self._pidfd = os.pidfd_open(self.pid)
+        self._stats = psutil.Process(self.pid)
+        self._stats.cpu_percent()  # the first call only starts the measurement
+        self.create_time_s = self._stats.create_time()
+
+    def watch(self, on_exit: Callable[[int], None]) -> None:
+        """Reap the child when it exits, then call ``on_exit`` with its exit code (negative for a signal)."""
+        asyncio.get_running_loop().add_reader(self._pidfd, self._reap, on_exit)
+
+    def terminate(self) -> None:
+        """Send SIGTERM, and SIGCONT so that a paused child can handle it."""
+        self.send_signal(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Signal the child's process group, unless the child was reaped."""
+        if self._popen.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.pid, number)
+
+    def usage(self) -> ProcessUsage:
+        """Return the child's resource usage; zeros if it has exited."""
+        try:
+            return ProcessUsage(self._stats.cpu_percent(), self._stats.memory_info().rss)
+        except psutil.Error:
+            return ProcessUsage()
+
+    def cpu_time_s(self) -> float:
+        """Return the CPU time that the child has used; 0 if it has exited."""
+        try:
+            times = self._stats.cpu_times()
+        except psutil.Error:
+            return 0.0
+        return float(times.user + times.system)
+
+    def last_lines(self, count: int) -> list[str]:
+        """Return the last lines that this run printed, or a note if the disk could not take any."""
+        with suppress(OSError), self._output.open("rb") as file:
+            size = file.seek(0, os.SEEK_END)
+            start = self._output_offset if self._output_offset <= size else 0  # else it was trimmed
+            file.seek(max(start, size - _TAIL_BYTES))
+            if lines := file.read().decode(errors="replace").splitlines():
+                return lines[-count:]
+            logs = self._output.parent
+            if os.statvfs(logs).f_flag & os.ST_RDONLY or shutil.disk_usage(logs).free < _DISK_FULL_BYTES:
+                return [f"(no output: the disk of {logs} is full or read-only)"]
+        return []
+
+    def _reap(self, on_exit: Callable[[int], None]) -> None:
+        failpoint("supervisor.reap.before-wait")
+        self.send_signal(signal.SIGKILL)
+        asyncio.get_running_loop().remove_reader(self._pidfd)
+        code = self._popen.wait()
+        os.close(self._pidfd)
+        failpoint("supervisor.reap.after-wait")
+        on_exit(code)
+
+
+class HelperProcess:
+    """A child that exchanges JSON lines with the daemon, and is restarted whenever it exits.
+
+    Each new process is first sent ``initial_messages()``, the current state. Its stderr goes to ``output``.
+    """
+
+    def __init__(
+        self, name: str, command: Sequence[str], logs: Path, initial_messages: Callable[[], Iterable[Message]]
+    ) -> None:
+        self.output = logs / f"{name}.stderr"
+        self._name = name
+        self._command = command
+        self._initial_messages = initial_messages
+        self._process: asyncio.subprocess.Process | None = None
+
+    def send(self, message: Message) -> None:
+        """Send a message. It is dropped between two processes, since the next one receives the current state."""
+        if self._process is not None and self._process.stdin is not None:
+            self._process.stdin.write(json.dumps(message).encode() + b"\n")
+
+    def kill(self) -> None:
+        """Kill the current process; `run` starts another."""
+        if self._process is not None and self._process.returncode is None:
+            self._process.kill()
+
+    async def run(self, on_message: Callable[[Message], None], record: RecordEvent) -> None:
+        """Keep a process running until cancelled, and pass its messages to ``on_message``."""
+        failures = 0
+        while True:
+            started_s = time.monotonic()
+            try:
+                cause = f"exit code {await self._run_once(on_message)}"
+            except OSError as error:
+                cause = f"cannot be started: {error}"
+            except ValueError as error:
+                cause = f"invalid output: {error}"
+            failures = 1 if time.monotonic() - started_s > _HELPER_STABLE_S else failures + 1
+            record("", f"{self._name}-exited", f"{cause}; restarting it")
+            await asyncio.sleep(RestartPolicy().delay_s(failures, jitter=1.0))
+
+    async def _run_once(self, on_message: Callable[[Message], None]) -> int:
+        with open_output(self.output) as output:
+            process = self._process = await asyncio.create_subprocess_exec(
+                *self._command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=output,
+                start_new_session=True,
+                env=child_environment(),
+                limit=_HELPER_LINE_MAX_BYTES,
+            )
+        assert process.stdout is not None
+        try:
+            for message in self._initial_messages():
+                self.send(message)
+            while (line := await process.stdout.readline()).endswith(b"\n"):
+                on_message(json.loads(line))
+            return await process.wait()
+        finally:
+            self.kill()
+            self._process = None
+            await process.wait()

@@ -1,0 +1,345 @@
+"""Starting a cluster, applying changes to one that runs, and restarting its nodes.
+
+`bring_up` is `cluster up`. If no daemon runs, it calls `prepare` and starts one. Otherwise it calls `refresh`,
+adds new banks and restarts FATAL nodes. Messages for the user go to stderr.
+"""
+
+import json
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import asdict
+
+import click
+
+from nodes.common.failpoints import failpoint
+from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import bind_error
+from orchestrator.config.users import ensure_accounts, read_users
+from orchestrator.output.console import Progress
+from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import summarize_names
+from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
+from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves
+from orchestrator.proxy.addresses import GATEWAY, Link
+from orchestrator.supervisor.control import (
+    PROGRAM_CHANGED,
+    Node,
+    Nodes,
+    SupervisorNotRunning,
+    all_ready,
+    fetch_nodes,
+    has_program_changed,
+    is_responding,
+    require_nodes,
+    send_command,
+    wait_for_nodes,
+)
+from orchestrator.supervisor.daemon import EventListener, supervise
+from orchestrator.supervisor.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
+from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.planner import addable_banks, make_plan
+from orchestrator.supervisor.preflight import require_current_schemas, require_no_removed_banks, restrict_access
+from orchestrator.supervisor.process import child_environment, module_command, open_output
+
+_DAEMON_START_TIMEOUT_S = 15.0
+_PORT_RELEASE_TIMEOUT_S = 1.5
+"""The nodes of a killed daemon may still be exiting."""
+_RELOAD_DELAY_S = 0.5
+"""The longest that a node takes to notice a changed file."""
+
+
+def bring_up(config: ClusterConfig, timeout_s: float, lifeline_fd: int | None = None) -> tuple[Nodes, bool]:
+    """Start the cluster or update the running one, and wait at most ``timeout_s`` until it `is_settled`.
+
+    Returns the nodes, and whether this call started the daemon. Raises `CommandError` and `ConfigError`.
+    """
+    folder = config.folder
+    while not (
+        is_new := join_or_start(
+            folder, lambda: prepare(config, _notify), timeout_s=timeout_s, lifeline_fd=lifeline_fd
+        )
+    ):
+        # A `down` may have come in between. Then start again, as if this call had come after it.
+        with suppress(SupervisorNotRunning):
+            _update_running_cluster(config)
+            break
+    try:
+        return _wait_with_progress(folder, is_settled, timeout_s), is_new
+    except KeyboardInterrupt:
+        _notify("The cluster is still starting: `cluster status -w` shows its progress, `cluster down` stops it.")
+        raise
+
+
+def run_in_foreground(
+    config: ClusterConfig, timeout_s: float, on_event: EventListener, lifeline_fd: int | None
+) -> None:
+    """Be the daemon until the cluster is stopped. Waits at most ``timeout_s`` for an earlier daemon to exit."""
+    with cluster_lock(config.folder.state):
+        if _is_up_after_transition(config.folder, timeout_s):
+            raise CommandError("the cluster is already running in the background; `cluster down` stops it")
+        plan = prepare(config, _notify)
+        _require_ports(plan.nodes, plan.links)
+    supervise(plan, on_event, lifeline_fd)
+
+
+def is_settled(nodes: Nodes) -> bool:
+    """Return whether every local node is ready, or cannot become ready without an operator.
+
+    A bank never becomes ready if the gateway is FATAL or rejects it.
+    """
+    is_gateway_fatal = any(node["role"] == "gateway" and node["state"] == "FATAL" for node in nodes)
+    rejected = {bank for node in nodes for bank in node["counters"].get("diverged_banks", ())}
+    return all(
+        node["is_ready"]
+        or node["state"] in ("FATAL", "REMOTE")
+        or (node["state"] == "RUNNING" and (is_gateway_fatal or node["name"] in rejected))
+        for node in nodes
+    )
+
+
+def format_last_output(node: Node) -> str:
+    """Return the last output of a node that failed to start, indented, without the line in its ``reason``."""
+    return "".join(f"  {line}\n" for line in node["last_lines"] if line.strip() not in node["reason"])
+
+
+def _notify(message: str) -> None:
+    click.echo(message, err=True)
+
+
+def _wait_with_progress(folder: ClusterFolder, condition: Callable[[Nodes], bool], timeout_s: float) -> Nodes:
+    with Progress() as progress:
+
+        def show(nodes: Nodes) -> None:
+            pending = [node for node in nodes if not node["is_ready"] and node["state"] != "REMOTE"]
+            progress.update("waiting for " + summarize_names([f"{n['name']} ({n['state']})" for n in pending]))
+
+        return wait_for_nodes(folder.control_socket, condition, timeout_s=timeout_s, watch=show)
+
+
+# -- the files that nodes need ------------------------------------------------------
+
+
+def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: None) -> Plan:
+    """Create whatever a stopped cluster needs to start, and return its plan. ``notify`` receives each change.
+
+    Raises `CommandError`, `ConfigError` and `SchemaVersionError`.
+    """
+    folder = config.folder
+    require_current_schemas(config)
+    require_no_removed_banks(config)
+    for change in restrict_access(config):
+        notify(change)
+    for bank in ensure_accounts(config):
+        if bank in config.remote_banks and folder.certificate(bank).exists():
+            notify(f"accounts: updated the list for {bank}; {export_hint(bank)}")
+    _write_bank_list(config)
+    is_first_start = not folder.has_certificates
+    for renewed in ensure_certificates(config):
+        if not is_first_start:
+            notify(f"certificates: {renewed}")
+    if is_first_start:
+        notify(f"certificates: created in {folder.certs.name}, with a new certificate authority")
+    return make_plan(config)
+
+
+def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
+    """Update the files that running nodes reload, and yield ``(node, description)`` for each change.
+
+    These are the accounts, the bank list, the token key and the certificates. A broken certificate authority
+    is only reported, because its repair needs every node stopped.
+    """
+    folder = config.folder
+    for bank in ensure_accounts(config):
+        effect = export_hint(bank) if bank in config.remote_banks else "new accounts will be opened"
+        yield bank, f"accounts: updated the list for {bank}; {effect}"
+    try:
+        json.loads(folder.bank_list.read_bytes())
+    except (OSError, ValueError):
+        _write_bank_list(config)
+        yield GATEWAY, f"{folder.bank_list.name}: missing or corrupt; replaced"
+    for change in ensure_token_key(folder):
+        yield GATEWAY, f"certificates: {change}"
+    if fault := diagnose_authority(config):
+        yield "ca", f"certificates: {explain_unusable_authority(folder, fault)}"
+        return
+    for change in renew_leaves(config):
+        yield change.path.stem, f"certificates: {change}"
+
+
+def _write_bank_list(config: ClusterConfig) -> None:
+    """Write the banks that the gateway admits, with their addresses.
+
+    A remote bank has no address here and registers itself, so that a copy of this cluster never contacts it.
+    """
+    banks = {
+        name: None if name in config.remote_banks else config.address_for(GATEWAY, name) for name in config.banks
+    }
+    atomic_write(config.folder.bank_list, json.dumps(banks).encode())
+
+
+# -- starting the daemon ------------------------------------------------------------
+
+
+def join_or_start(
+    folder: ClusterFolder, get_plan: Callable[[], Plan], *, timeout_s: float, lifeline_fd: int | None = None
+) -> bool:
+    """Make sure that a daemon runs in ``folder``, and return whether this call started it.
+
+    ``get_plan`` is called under the cluster lock, and only if no daemon runs. With ``lifeline_fd``, a new daemon
+    stops when that pipe is closed. Raises `CommandError` and what ``get_plan`` raises, and then starts nothing.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    if is_responding(folder.control_socket):
+        return False
+    with cluster_lock(folder.state, timeout_s=timeout_s):
+        if _is_up_after_transition(folder, deadline_s - time.monotonic()):
+            return False
+        failpoint("up.start.before-prepare")
+        plan = get_plan()
+        failpoint("up.start.after-prepare")
+        _require_ports(plan.nodes, plan.links)
+        _start_daemon(plan, lifeline_fd)
+        return True
+
+
+def _is_up_after_transition(folder: ClusterFolder, timeout_s: float) -> bool:
+    """Wait while a daemon is starting or shutting down, then return whether one runs."""
+    deadline_s = time.monotonic() + timeout_s
+    while not is_responding(folder.control_socket):
+        if not is_held(folder.supervisor_lock):
+            return False
+        if time.monotonic() >= deadline_s:
+            raise CommandError(
+                f"the supervisor (process {owner_pid(folder.supervisor_lock) or 'unknown'}) neither responds"
+                " nor exits: run `cluster down`, then `cluster up`"
+            )
+        time.sleep(POLL_INTERVAL_S)
+    return True
+
+
+def _require_ports(nodes: Iterable[NodeSpec], links: Iterable[Link] = ()) -> None:
+    deadline_s = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
+    listeners = [(node.name, node.address) for node in nodes if node.command]
+    listeners += [(f"the proxy for {link.name}", link.address) for link in links]
+    for name, address in listeners:
+        while (error := bind_error(address)) is not None:
+            if time.monotonic() >= deadline_s:
+                raise CommandError(
+                    f"{name} cannot listen at {address}: {error}; "
+                    "fix that or change the address in cluster.yaml, then run `cluster up` again"
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _start_daemon(plan: Plan, lifeline_fd: int | None) -> None:
+    """Spawn a daemon that outlives this process, and return when it responds."""
+    flags = {} if lifeline_fd is None else {"lifeline_fd": lifeline_fd}
+    output = plan.folder.logs / "supervisor.stderr"
+    with open_output(output) as file:
+        output_offset = file.tell()
+        daemon = subprocess.Popen(  # noqa: S603 - a module of this program
+            module_command("orchestrator.supervisor.daemon", **flags),
+            stdin=subprocess.PIPE,
+            stdout=file,
+            stderr=file,
+            pass_fds=tuple(flags.values()),
+            start_new_session=True,
+            env=child_environment(),
+            cwd="/",
+        )
+    assert daemon.stdin is not None
+    try:
+        failpoint("up.supervisor.before-plan")
+        with suppress(BrokenPipeError), daemon.stdin as stdin:  # an early exit is reported below
+            stdin.write(plan.to_json())
+        failpoint("up.supervisor.after-plan")
+        deadline_s = time.monotonic() + _DAEMON_START_TIMEOUT_S
+        while not is_responding(plan.folder.control_socket):
+            if (code := daemon.poll()) is not None:
+                lines = output.read_bytes()[output_offset:].decode(errors="replace").strip().splitlines()
+                raise CommandError(f"the supervisor exited with code {code}: {lines[-1] if lines else output}")
+            if time.monotonic() >= deadline_s:
+                raise CommandError(f"the supervisor did not start in {_DAEMON_START_TIMEOUT_S:g} s; see {output}")
+            time.sleep(POLL_INTERVAL_S)
+    except BaseException:  # including Ctrl-C, after which nobody expects the cluster to start
+        daemon.kill()
+        daemon.wait()
+        raise
+    daemon.returncode = 0  # keeps Popen from warning that its process is still running
+
+
+# -- a cluster that is already running ----------------------------------------------
+
+
+def _update_running_cluster(config: ClusterConfig) -> None:
+    socket = config.folder.control_socket
+    if has_program_changed(socket):
+        return  # nodes of two versions must not run side by side
+    with cluster_lock(config.folder.state):
+        nodes = fetch_nodes(socket)
+        running = {node["name"] for node in nodes}
+        new_banks = addable_banks(config, nodes)
+        changes = list(refresh(config))
+        for name, description in changes:
+            # A bank that cannot be added now is reported later, as drift.
+            if name in running or name in new_banks or name not in config.banks:
+                _notify(description)
+        if new_banks:
+            _add_banks(config, new_banks)
+    if any(name in running for name, _ in changes):
+        # Otherwise the status that `up` prints would still describe the old files.
+        time.sleep(_RELOAD_DELAY_S + config.liveness.interval)
+    for node in fetch_nodes(socket):
+        if node["state"] == "FATAL":
+            send_command(socket, {"do": "restart", "node": node["name"]})
+
+
+def _add_banks(config: ClusterConfig, banks: list[str]) -> None:
+    specs = [spec for spec in make_plan(config).nodes if spec.name in banks]
+    _require_ports(specs)
+    _write_bank_list(config)
+    for spec in specs:
+        send_command(config.folder.control_socket, {"do": "add", "spec": asdict(spec)})
+    _notify(f"added to the running cluster: {', '.join(banks)}")
+
+
+def restart_nodes(folder: ClusterFolder, name: str | None, timeout_s: float) -> Iterator[Node]:
+    """Restart the node ``name``, or all local nodes one at a time, and yield each when it is ready again.
+
+    Raises `CommandError` unless every node that was ready before is ready again within ``timeout_s``.
+    """
+    socket = folder.control_socket
+    if has_program_changed(socket):
+        raise CommandError(PROGRAM_CHANGED)
+    if name in (None, GATEWAY):
+        read_users(load_config(folder.config))  # with an invalid file the gateway would not come back
+    before = {node["name"]: node for node in fetch_nodes(socket)}
+    # The gateway last: without it every payment fails, without a bank only that bank's payments.
+    local = [each for each in reversed(before) if before[each]["state"] != "REMOTE"]
+    for each in local if name is None else [name]:
+        send_command(socket, {"do": "restart", "node": each})
+        yield _wait_for_restart(folder, before[each], timeout_s)
+    # After a restart of the gateway, the banks are ready only once they have reconnected.
+    was_ready = {each for each, node in before.items() if node["is_ready"]}
+    require_nodes(
+        socket, lambda nodes: all_ready([n for n in nodes if n["name"] in was_ready]), timeout_s=timeout_s
+    )
+
+
+def _wait_for_restart(folder: ClusterFolder, before: Node, timeout_s: float) -> Node:
+    def select(nodes: Nodes) -> Node:
+        return next(node for node in nodes if node["name"] == before["name"])
+
+    def has_restarted(nodes: Nodes) -> bool:
+        node = select(nodes)
+        return bool(node["starts"] > before["starts"] and (node["is_ready"] or node["state"] == "FATAL"))
+
+    node = select(_wait_with_progress(folder, has_restarted, timeout_s))
+    if not node["is_ready"]:
+        click.echo(format_last_output(node), err=True, nl=False)
+        raise CommandError(f"{node['name']} is {node['state']}, not serving: {node['reason']}".removesuffix(": "))
+    return node

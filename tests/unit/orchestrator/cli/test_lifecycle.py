@@ -1,0 +1,122 @@
+"""What init, up and down print, and what they refuse to do."""
+
+import io
+import json
+from pathlib import Path
+
+import pytest
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.users import read_users
+from orchestrator.supervisor import down, up
+from tests.unit.orchestrator.described import node
+
+ROOT = Path(__file__).parents[4]
+
+
+@pytest.fixture
+def configured(tmp_path):
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}")
+    (tmp_path / "users.json").write_text('{"users": []}')
+    (tmp_path / "state").mkdir()
+
+
+@pytest.fixture
+def up_with(run, monkeypatch, configured):
+    """Return a function that runs `up` as if it had started the gateway and these banks."""
+
+    def up_with(*banks, output="table"):
+        monkeypatch.setattr(up, "bring_up", lambda *_: ([node("gateway"), *banks], True))
+        return run("up", "-o", output)
+
+    return up_with
+
+
+def interrupt(*_, **__):
+    raise KeyboardInterrupt
+
+
+def test_init_writes_private_copies_of_the_default_files(run, tmp_path):
+    code, stdout, stderr = run("init", "new/shop")
+    assert (code, stdout, "cluster up" in stderr) == (0, "", True)
+    shop = tmp_path / "new" / "shop"
+    for name in ("cluster.yaml", "users.json"):
+        assert (shop / name).read_bytes() == (ROOT / name).read_bytes()
+        assert (shop / name).stat().st_mode & 0o077 == 0
+    assert read_users(load_config(shop / "cluster.yaml"))[0].name == "alice"
+
+
+@pytest.mark.parametrize("name", ["cluster.yaml", "users.json"])
+def test_init_keeps_an_existing_file_and_writes_nothing(run, tmp_path, name):
+    (tmp_path / name).write_text("mine")
+    code, _, stderr = run("init")
+    assert (code, f"{name} already exists; nothing was written" in stderr) == (1, True)
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: "mine"}
+
+
+@pytest.mark.parametrize(("state", "code"), [("RUNNING", 0), ("FATAL", 2)])
+def test_an_unavailable_remote_bank_does_not_fail_up(up_with, state, code):
+    remote = node("SBI", state="REMOTE", is_ready=False, is_responding=False)
+    result = up_with(node(state=state, is_ready=state == "RUNNING", last_lines=[]), remote, output="json")
+    assert result.code == json.loads(result.stdout)["exit_code"] == code
+    assert "run `cluster export SBI`" in result.stderr
+
+
+def test_up_shows_the_reason_for_a_failed_start_once(up_with):
+    failure = {"reason": "exit code 78: error: no such key", "last_lines": ["reading", "error: no such key"]}
+    stderr = up_with(node(state="FATAL", is_ready=False, **failure)).stderr
+    assert "\nHDFC could not be started: exit code 78: error: no such key\n  reading\n" in stderr
+    assert stderr.count("no such key") == 1
+
+
+@pytest.mark.parametrize(
+    ("home", "program"), [(".", "./cluster"), ("..", "../cluster"), ("/srv", "/srv/cluster"), (None, "cluster")]
+)
+def test_the_suggested_commands_work_from_the_current_folder(up_with, tmp_path, monkeypatch, home, program):
+    if home:
+        monkeypatch.setenv("CLUSTER_HOME", str((tmp_path / home).resolve()))
+    assert f"  {program} shell " in up_with(node()).stderr
+
+
+def test_up_in_the_foreground_shows_events_as_json(run, monkeypatch, configured):
+    event = {"event": "ready", "node": "HDFC"}
+    monkeypatch.setattr(up, "bind_error", lambda _: None)
+    monkeypatch.setattr(up, "supervise", lambda _, on_event, __: on_event(event))
+    assert json.loads(run("up", "--foreground", "-o", "json").stdout) == event
+
+
+def test_up_in_the_foreground_refuses_a_cluster_that_is_already_up(run, monkeypatch, configured):
+    monkeypatch.setattr(up, "is_responding", lambda _: True)
+    assert "already running in the background" in run("up", "--foreground").stderr
+
+
+def test_an_interrupted_up_or_down_says_that_the_cluster_continues(run, monkeypatch, configured):
+    monkeypatch.setattr(up, "join_or_start", lambda *_, **__: True)
+    monkeypatch.setattr(up, "wait_for_nodes", interrupt)
+    monkeypatch.setattr(down, "stop_cluster", interrupt)
+    assert "is still starting" in run("up").stderr
+    assert "is still shutting down" in run("down").stderr
+
+
+@pytest.mark.parametrize(
+    ("reply", "message"), [("n\n", "nothing was stopped or deleted"), ("", "--yes deletes without asking")]
+)
+def test_wipe_does_nothing_without_confirmation(run, tmp_path, monkeypatch, configured, reply, message):
+    monkeypatch.setattr("sys.stdin", io.StringIO(reply))
+    code, _, stderr = run("down", "--wipe")
+    assert (code, message in stderr, (tmp_path / "state").exists()) == (1, True, True)
+
+
+def test_wipe_with_yes_removes_only_the_cluster_of_this_folder(run, tmp_path):
+    (tmp_path / "cluster.yaml").write_text("banks: {}")
+    (tmp_path / "state").mkdir()
+    below = tmp_path / "below"
+    below.mkdir()
+    rejected = run("down", "--wipe", "--yes", folder=below)
+    assert (rejected.code, (tmp_path / "state").exists()) == (1, True)
+    assert (
+        f"there is no cluster.yaml here: to delete the databases in {tmp_path}, run this command there"
+        in rejected.stderr
+    )
+    assert run("down", "--wipe", "--yes").code == 0
+    assert not (tmp_path / "state").exists()

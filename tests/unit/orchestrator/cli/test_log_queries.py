@@ -1,0 +1,32 @@
+"""Commands that find payments in the logs."""
+
+import json
+
+
+def test_logs_about_a_payment_are_found_by_its_id_in_any_case_and_never_by_a_part_of_it(run, tmp_path):
+    (tmp_path / "cluster.yaml").write_text("banks: {}")
+    (tmp_path / "logs").mkdir()
+    payment_id = "01890a5d-ac96-774b-bcce-b302099a8057"
+    line = {"ts": "2026-12-01T00:00:00.000000Z", "node": "gateway", "event": "paid", "payment_id": payment_id}
+    (tmp_path / "logs" / "gateway.log").write_text(json.dumps(line) + "\n")
+    assert payment_id in run("logs", "--payment", payment_id.upper(), "-o", "json").stdout
+    rejected = run("logs", "--payment", payment_id[:8])
+    assert (rejected.code, "is not a payment id" in rejected.stderr) == (2, True)
+
+
+def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}\n")
+    assert run("payment", "ls").stdout == "No payments.\n"
+    (tmp_path / "logs").mkdir()
+    with (tmp_path / "logs" / "transactions.json").open("w") as file:
+        for number, payer in enumerate(["alice", "malice", "alice", "alice"]):
+            line = {"payment_id": f"id-{number}", "payer": f"{payer}@HDFC", "payee": "bob@HDFC"}
+            line |= {"amount_minor": 100, "currency": "INR", "decided_at": "2026-03-01T12:00:00Z"}
+            line |= {"outcome": "declined", "reason": "insufficient_funds"}
+            file.write(json.dumps(line) + "\n")
+        file.write('{"payment_id": "id-4", "payer": "alice@HD')
+    _, *rows = run("payment", "ls", "--of", "alice", "-n", "2").stdout.splitlines()
+    assert [row.split()[2] for row in rows] == ["id-3", "id-2"]
+    assert rows[0].endswith("₹1.00  declined: insufficient funds")
+    listed = json.loads(run("payment", "ls", "--of", "bob", "-o", "json").stdout)["payments"]
+    assert [each["payment_id"] for each in listed] == ["id-3", "id-2", "id-1", "id-0"]

@@ -1,0 +1,172 @@
+"""Every error in cluster.yaml is reported at once, with its line and key."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from nodes.common.errors import ConfigError
+from orchestrator.config.cluster_yaml import load_config, require_test_profile
+from orchestrator.output.errors import CommandError
+
+ROOT = Path(__file__).parents[4]
+MINIMAL = "banks:\n  HDFC: {address: localhost:1001}\n"
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(text):
+        path = tmp_path / "cluster.yaml"
+        path.write_text(text)
+        return load_config(path)
+
+    return read
+
+
+def errors(read, text):
+    with pytest.raises(ConfigError) as caught:
+        read(text)
+    return str(caught.value).splitlines()
+
+
+def test_the_commented_values_are_the_defaults(read):
+    """Every key is in the file. Those that are commented out show their default."""
+    text = (ROOT / "cluster.yaml").read_text()
+    lines = [line.removeprefix("# ") if _is_a_commented_key(line) else line for line in text.splitlines()]
+    uncommented = re.sub("  # (payment_timeout)", r"  \1", "\n".join(lines))
+    assert read(uncommented) == read(text)
+    keys = "currency payment_timeout profile clients users restart give_up_after liveness hung_after"
+    for key in keys.split():
+        assert f"\n{key}:" in uncommented or f" {key}:" in uncommented
+
+
+def _is_a_commented_key(line):
+    return line.startswith("# ") and line[2:].lstrip().partition(":")[0].replace("_", "").isalpha() and ":" in line
+
+
+def test_durations_are_read_in_their_units(read):
+    config = read(MINIMAL + "restart: {backoff: 50ms, max_backoff: 1m, give_up_after: 3 starts in 2s}\n")
+    assert (config.restart.backoff, config.restart.max_backoff) == (0.05, 60.0)
+    assert config.restart.give_up_after == (3, 2.0)
+
+
+def test_only_its_file_can_make_a_cluster_a_test_cluster(read, monkeypatch):
+    for name in ("PROFILE", "CLUSTER_PROFILE", "CHAOS", "CLUSTER_CHAOS", "FAILPOINTS"):
+        monkeypatch.setenv(name, "test")
+    config = read(MINIMAL)
+    assert (config.profile, config.is_test) == ("standard", False)
+    with pytest.raises(CommandError, match=f"need a test cluster: .* into {config.folder.config}, "):
+        require_test_profile(config, "failpoints")
+
+
+def test_the_test_profile_makes_a_test_cluster(read):
+    config = read(MINIMAL + "profile: test\n")
+    assert config.is_test
+    require_test_profile(config, "failpoints")
+
+
+def test_a_bank_runs_here_by_default_and_one_elsewhere_may_have_the_same_port(read):
+    remote = "  SBI: {address: sbi.example.org:1001, runs: elsewhere}\ngateway: {address: pay.example.org:1002}\n"
+    assert read(MINIMAL + remote).remote_banks == {"SBI": "sbi.example.org:1001"}
+    assert read(MINIMAL).remote_banks == {}
+
+
+def test_a_bank_may_be_called_no(read):
+    assert list(read("banks: {NO: {address: localhost:1}}").banks) == ["NO"]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("banks: {}", "cluster.yaml:1: banks: needs at least one bank"),
+        ("", "cluster.yaml:1: banks: is missing"),
+        ("a: [", "cluster.yaml:1: is not YAML: expected the node content"),
+        ("a: \x01", "cluster.yaml: is not YAML: unacceptable character #x0001"),
+        ("[" * 100_000, "cluster.yaml: is nested too deeply"),
+        (MINIMAL + "restart: &x {}\nliveness: *x", "cluster.yaml:4: liveness: is an alias"),
+        (MINIMAL + "? [a]\n: b", "cluster.yaml:3: a key must be plain text"),
+        (MINIMAL + "name: NO", "cluster.yaml:3: name: 'NO' is not a valid name for a cluster"),
+        (MINIMAL + "users:", "cluster.yaml:3: users: '' is not the path of a file"),
+        (MINIMAL + "profile: debug", "cluster.yaml:3: profile: must be 'standard' or 'test', not 'debug'"),
+        (MINIMAL + "profile: {}", "cluster.yaml:3: profile: must be 'standard' or 'test', not '{}'"),
+        (MINIMAL + "profile: yes", "cluster.yaml:3: profile: must be 'standard' or 'test', not 'yes'"),
+        (MINIMAL + "bancs: 5", "cluster.yaml:3: bancs: there is no such key; did you mean banks?"),
+        (
+            MINIMAL + "gateway: {adress: localhost:1}",
+            "gateway.adress: there is no such key; did you mean address?",
+        ),
+        (
+            MINIMAL + "colour: 5",
+            "cluster.yaml:3: colour: there is no such key; `cluster init` writes a cluster.yaml",
+        ),
+        (MINIMAL + "banks: {}", "cluster.yaml:3: banks: is a duplicate of line 1"),
+        (MINIMAL + "name: Payments", "cluster.yaml:3: name: 'Payments' is not a valid name for a cluster"),
+        (MINIMAL + "currency: EURO", "cluster.yaml:3: currency: 'EURO' is not a known ISO 4217 code"),
+        (MINIMAL + "gateway: 5", "cluster.yaml:3: gateway: must be a block of keys, not '5'"),
+        (MINIMAL + "gateway: {address: localhost}", "gateway.address: 'localhost' is not host:port"),
+        (MINIMAL + "gateway: {address: localhost:0}", "gateway.address: 'localhost:0' is not host:port"),
+        (
+            MINIMAL + "gateway: {address: localhost:65536}",
+            "gateway.address: 'localhost:65536' is not host:port with a port from 1",
+        ),
+        (
+            MINIMAL + "gateway: {address: localhost:1001}",
+            "banks.HDFC.address: port 1001 is also the port of gateway.address",
+        ),
+        (MINIMAL + "gateway: {payment_timeout: 12:30}", "gateway.payment_timeout: '12:30' is not a duration"),
+        (MINIMAL + "gateway: {payment_timeout: 0s}", "gateway.payment_timeout: must be more than 0"),
+        (MINIMAL + "gateway: {payment_timeout: 2h}", "must be more than 0 and at most 1h"),
+        (MINIMAL + "restart: {give_up_after: often}", "restart.give_up_after: 'often' is not of the form"),
+        (MINIMAL + "restart: {backoff: 9s}", "restart.max_backoff: must not be less than backoff"),
+        (MINIMAL + "liveness: {hung_after: 600ms}", "liveness.hung_after: must be at least twice the interval"),
+        ("profile: test\nbanks: {HDFC: {address: [a]}}", "banks.HDFC.address: must be plain text"),
+        (MINIMAL + "profile: test\ngateway: {address: {a: b}}", "gateway.address: must be plain text"),
+        (MINIMAL + 'users: "a\\0b"', r"users: 'a\x00b' is not the path of a file"),
+        (MINIMAL + 'users: "\\ud800"', r"users: '\ud800' is not the path of a file"),
+        (
+            MINIMAL + "  SBI: {address: localhost:2, runs: there}",
+            "banks.SBI.runs: must be 'here' or 'elsewhere', not 'there'",
+        ),
+        (
+            MINIMAL + "  SBI: {address: localhost:2, run: here}",
+            "banks.SBI.run: there is no such key; did you mean runs?",
+        ),
+        (
+            MINIMAL + "  SBI: {address: a.example:2, runs: elsewhere}\ngateway: {address: 0.0.0.0:3}",
+            "cluster.yaml:4: gateway.address: SBI runs elsewhere and must be able to reach it: write this",
+        ),
+        (
+            MINIMAL + "  SBI: {address: localhost:2, runs: elsewhere}\nprofile: test",
+            "cluster.yaml:3: banks.SBI.runs: in a test cluster, every bank runs here: remove this",
+        ),
+        ("banks: {hdfc: {address: localhost:1}}", "banks.hdfc: 'hdfc' is not a valid name for a bank"),
+        ("banks: {../X: {address: localhost:1}}", "'../X' is not a valid name for a bank"),
+        ("banks: [HDFC]", "banks: must be a block of keys"),
+        (MINIMAL + "clients: till", "cluster.yaml:3: clients: must be a list, such as [till], not 'till'"),
+        (
+            MINIMAL + "clients: [till, Shop]",
+            "clients.1: 'Shop' is not a valid name for a client: 1 to 32 characters from a-z",
+        ),
+        (MINIMAL + "clients: [operator]", "clients.0: 'operator' is the name of another certificate"),
+    ],
+)
+def test_an_error_is_named_with_line_and_key(read, text, expected):
+    [line] = errors(read, text)
+    assert expected in line
+
+
+def test_duplicate_keys_and_port_clashes_are_reported_with_all_other_errors(read):
+    text = MINIMAL + "gateway: {address: localhost:1001}\nname: X\nname: Y\nrestart: {backoff: 1, backoff: 2s}\n"
+    keys = [line.split(": ")[1] for line in errors(read, text)]
+    assert keys == ["banks.HDFC.address", "name", "name", "restart.backoff", "restart.backoff"]
+
+
+def test_all_errors_are_reported_at_once_in_line_order(read):
+    text = "name: X\nbanks:\n  hdfc: {address: localhost:1}\n  SBI: {adress: localhost:2}\ncurrency: X\n"
+    keys = [line.split(": ")[1] for line in errors(read, text)]
+    assert keys == ["name", "banks.hdfc", "banks.SBI.address", "banks.SBI.adress", "currency"]
+
+
+def test_a_missing_file_is_named(tmp_path):
+    with pytest.raises(ConfigError, match=r"nowhere\.yaml: cannot be read: No such file"):
+        load_config(tmp_path / "nowhere.yaml")

@@ -1,0 +1,61 @@
+"""Which cluster.yaml a command uses."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from orchestrator.config.paths import find_config
+from tests.support.powers import WITHOUT_POWERS
+
+ROOT = Path(__file__).parents[4]
+
+
+def test_the_configuration_is_found_here_or_in_a_folder_above(tmp_path, monkeypatch):
+    deep = tmp_path / "a" / "b"
+    deep.mkdir(parents=True)
+    monkeypatch.chdir(deep)
+    assert find_config() == deep / "cluster.yaml"
+    (tmp_path / "cluster.yaml").touch()
+    assert find_config() == tmp_path / "cluster.yaml"
+    (deep / "cluster.yaml").touch()
+    assert find_config() == deep / "cluster.yaml"
+
+
+def test_another_users_configuration_in_a_folder_above_is_ignored(tmp_path, monkeypatch):
+    (tmp_path / "below").mkdir()
+    (tmp_path / "cluster.yaml").touch()
+    another = os.getuid() + 1
+    if os.getuid():
+        monkeypatch.setattr(os, "getuid", lambda: another)
+    else:
+        os.chown(tmp_path / "cluster.yaml", 65534, -1)
+    monkeypatch.chdir(tmp_path / "below")
+    assert find_config() == tmp_path / "below" / "cluster.yaml"
+    monkeypatch.chdir(tmp_path)
+    assert find_config() == tmp_path / "cluster.yaml"
+
+
+def test_in_an_unreadable_folder_the_checkouts_cluster_is_used(tmp_path):
+    # As when root calls `sudo -u payments /srv/payments/cluster` in its home folder.
+    below = tmp_path / "closed" / "below"
+    below.mkdir(parents=True)
+    code = "from orchestrator.config.paths import find_config; print(find_config())"
+    command = ["sh", "-c", 'chmod 0 .. && exec "$@"', "sh", *WITHOUT_POWERS, sys.executable, "-P", "-c", code]
+    environment = {**os.environ, "CLUSTER_HOME": str(ROOT)}
+    try:
+        found = subprocess.run(command, cwd=below, env=environment, capture_output=True, text=True, check=False)
+    finally:
+        below.parent.chmod(0o700)
+    assert found.stdout == f"{ROOT / 'cluster.yaml'}\n", found.stderr
+
+
+def test_a_deleted_current_folder_is_named(tmp_path, monkeypatch):
+    deleted = tmp_path / "deleted"
+    deleted.mkdir()
+    monkeypatch.chdir(deleted)
+    deleted.rmdir()
+    with pytest.raises(FileNotFoundError, match=r"No such file or directory: '\.'"):
+        find_config()

@@ -1,0 +1,54 @@
+"""The folder that a remote bank runs from."""
+
+import os
+
+import pytest
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.deploy.export import export_bank
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.up import prepare
+
+BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: 127.0.0.2:1002, runs: elsewhere}\n"
+
+
+@pytest.fixture
+def config(tmp_path):
+    (tmp_path / "cluster.yaml").write_text(BANKS)
+    (tmp_path / "users.json").write_text('{"users": []}')
+    (tmp_path / "certs").mkdir()
+    (tmp_path / "certs" / "README.md").touch()
+    return load_config(tmp_path / "cluster.yaml")
+
+
+def test_an_export_has_only_the_banks_own_files_and_relative_paths(config, tmp_path):
+    prepare(config)
+    script = export_bank(config, "SBI", tmp_path / "export").read_text()
+    assert str(tmp_path) not in script
+    for flag in ("--listen 127.0.0.2:1002", "--gateway localhost:50052", "--database state/SBI.db"):
+        assert flag in script
+    files = {path.name for path in (tmp_path / "export").rglob("*") if path.is_file()}
+    assert files == {"start", "SBI.crt", "SBI.key", "ca.crt", "revoked.json", "SBI.accounts.json"}
+
+
+def test_only_a_remote_bank_with_certificates_can_be_exported(config, tmp_path):
+    with pytest.raises(CommandError, match="no bank 'HDFC' with `runs: elsewhere`; remote banks: SBI"):
+        export_bank(config, "HDFC", tmp_path / "export")
+    with pytest.raises(CommandError, match="has no certificates yet"):
+        export_bank(config, "SBI", tmp_path / "export")
+    assert not (tmp_path / "export").exists()
+
+
+def test_a_key_is_never_written_into_a_folder_or_file_that_others_control(config, tmp_path):
+    prepare(config)
+    shared = tmp_path / "shared"
+    keys = shared / "certs" / "bank"
+    keys.mkdir(parents=True)
+    shared.chmod(0o777)
+    with pytest.raises(CommandError, match="is writable by others"):
+        export_bank(config, "SBI", shared)
+    shared.chmod(0o700)
+    with (keys / f".SBI.key.{os.getpid()}.part").open("w+") as planted:
+        export_bank(config, "SBI", shared)
+        assert planted.read() == ""
+    assert "PRIVATE KEY" in (keys / "SBI.key").read_text()

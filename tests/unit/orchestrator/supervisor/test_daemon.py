@@ -1,0 +1,245 @@
+"""The daemon with real processes: fake nodes that misbehave on request."""
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import asdict, replace
+
+import pytest
+
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor import daemon
+from orchestrator.supervisor.control import stream_command
+from orchestrator.supervisor.lock import is_held
+from tests.support.fake_cluster import POLICY, TIMEOUT_S
+from tests.support.watching import is_alive, until, wait_until, words_of
+
+pytestmark = pytest.mark.cluster
+
+IMPATIENT = replace(POLICY, hung_after_s=0.5)
+
+
+def test_sigterm_stops_the_gateway_then_the_banks_and_leaves_nothing_behind(make_cluster, tmp_path):
+    long_path = tmp_path / ("long" * 20) / ("path" * 20)  # more than a socket address holds
+    long_path.mkdir(parents=True)
+    cluster = make_cluster(long_path)
+    assert cluster.up()["gateway"]["counters"] == {"committed": 3, "declined": 1}
+    assert cluster.daemon().num_threads() == 1
+    children = cluster.daemon().children(recursive=True)
+    cluster.daemon().terminate()
+    assert cluster.daemons[0].wait(TIMEOUT_S) == 0
+    assert (len(children), any(map(is_alive, children)), cluster.socket.exists()) == (3, False, False)
+    assert [node for node, _, _ in cluster.events("stopped")] == ["gateway", "HDFC"]
+    assert cluster.events()[-1][1] == "supervisor-stopped"
+
+
+def test_the_daemon_loads_no_grpc():
+    code = "import sys, orchestrator.supervisor.daemon; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"grpc", "cryptography", "pydantic", "yaml"} & set(modules)
+
+
+def test_a_deleted_lock_and_socket_are_recreated(make_cluster):
+    cluster = make_cluster()
+    cluster.up()
+    pids, lock = cluster.pids(), cluster.folder.supervisor_lock
+    shutil.rmtree(cluster.folder.state)
+    wait_until(lambda: len(cluster.events("file-recreated")) == 2, "both are recreated")
+    assert (cluster.pids(), is_held(lock)) == (pids, True)
+    cluster.down()
+    assert not is_held(lock)
+
+
+def test_nodes_are_added_while_the_others_keep_running(make_cluster):
+    cluster = make_cluster(SBI=[], AXIS=None)
+    cluster.plan = replace(cluster.plan, nodes=cluster.plan.nodes[:2])
+    cluster.up()
+    pids = cluster.pids()
+    for name in ("gateway", "SBI", "AXIS"):
+        cluster.send("add", spec=asdict(cluster.specs[name]))
+    nodes = cluster.wait(lambda nodes: nodes["SBI"]["is_ready"] and "no response" in nodes["AXIS"]["reason"])
+    assert [node["state"] for node in nodes.values()] == ["RUNNING", "RUNNING", "RUNNING", "REMOTE"]
+    assert pids.items() <= cluster.pids().items()
+
+
+def test_a_remote_node_is_checked_but_never_controlled(make_cluster):
+    cluster = make_cluster(SBI=[])
+    *local, sbi = cluster.plan.nodes
+    cluster.plan = replace(cluster.plan, nodes=[*local, replace(sbi, command=[])])
+    assert cluster.up()["SBI"]["pid"] is None
+    with subprocess.Popen(
+        [*sbi.command, "--instance", "x", "--lifeline-fd", "0"], stdin=subprocess.PIPE
+    ) as remote:
+        cluster.wait(lambda nodes: nodes["SBI"]["is_ready"])
+        for request in ("restart", "kill", "pause", "resume"):
+            with pytest.raises(CommandError, match=f"SBI runs elsewhere, at {sbi.address}"):
+                cluster.send(request, node="SBI")
+        cluster.down()
+        assert remote.poll() is None
+    assert next(event for event in cluster.events() if event[0] == "SBI") == ("SBI", "ready", "serving")
+
+
+def test_a_crash_loop_ends_in_fatal_with_the_last_output(make_cluster):
+    cluster = make_cluster(HDFC=["--exit", "3"])
+    cluster.start()
+    node = cluster.wait(lambda nodes: nodes["HDFC"]["state"] == "FATAL")["HDFC"]
+    assert node["reason"] == "gave up after 5 starts in 10 s: exit code 3: cannot continue"
+    assert (node["starts"], node["last_lines"]) == (5, ["loading", "cannot continue"])
+
+
+def test_nothing_is_started_during_a_shutdown(make_cluster):
+    cluster = make_cluster(HDFC=["--ignore-term"], policy=replace(POLICY, stop_grace_s=TIMEOUT_S))
+    cluster.up()
+    stopping = stream_command(cluster.socket, {"do": "stop"})
+    next(stopping)
+    with pytest.raises(CommandError, match="the cluster is shutting down"):
+        cluster.send("restart", node="gateway")
+    cluster.send("kill", node="HDFC")
+    assert all(node["pid"] is None for node in list(stopping)[-1]["nodes"])
+
+
+def test_a_timed_pause_ends_on_time_or_with_its_client_or_its_process(make_cluster):
+    cluster = make_cluster()
+    pid = cluster.up()["HDFC"]["pid"]
+    pause = {"do": "pause", "node": "HDFC", "for_s": 600}
+    assert list(stream_command(cluster.socket, {**pause, "for_s": 0.1})) == [{"done": True}]
+
+    client = stream_command(cluster.socket, pause)
+    next(client)
+    assert cluster.nodes()["HDFC"]["reason"] == "paused and held by chaos"
+    with pytest.raises(CommandError, match="HDFC is already paused"):
+        cluster.send(**pause)
+    client.close()
+    assert cluster.wait(lambda nodes: not nodes["HDFC"]["reason"])["HDFC"]["pid"] == pid
+
+    client = stream_command(cluster.socket, pause, timeout_s=TIMEOUT_S)
+    next(client)
+    cluster.send("kill", node="HDFC")
+    assert all(response == {"done": True} for response in client)
+
+
+def test_a_paused_node_is_restarted_as_hung_unless_it_is_held(make_cluster):
+    cluster = make_cluster(policy=IMPATIENT)
+    cluster.up()
+    cluster.send("pause", node="HDFC", hold=True)
+    cluster.send("pause", node="gateway")
+    pids = cluster.pids()
+    # By the time the gateway is killed, HDFC has been unresponsive for at least as long.
+    nodes = cluster.wait(lambda nodes: nodes["gateway"]["pid"] not in (None, pids["gateway"]))
+    assert (nodes["HDFC"]["pid"], nodes["HDFC"]["reason"]) == (pids["HDFC"], "paused and held by chaos")
+    assert ("gateway", "killed", "hung: no response for 0.5 s") in cluster.events()
+    assert cluster.send("heal", id="*") == {"healed": ["pause HDFC"]}
+    cluster.wait(lambda nodes: nodes["HDFC"]["is_ready"])
+
+
+def test_no_process_outlives_a_killed_daemon(make_cluster):
+    cluster = make_cluster()
+    cluster.up()
+    children = cluster.daemon().children(recursive=True)
+    cluster.daemon().kill()
+    wait_until(lambda: not any(map(is_alive, children)), "all children have exited")
+    cluster.up()
+
+
+def test_a_second_daemon_exits_and_names_the_first(make_cluster):
+    cluster = make_cluster()
+    cluster.up()
+    second = cluster.start()
+    assert second.wait(TIMEOUT_S) == os.EX_TEMPFAIL
+    assert f"supervisor.lock is held by process {cluster.daemons[0].pid}" in second.stderr.read().decode()
+    assert len(cluster.events("started")) == 2
+
+
+def test_a_hung_health_checker_is_replaced_and_no_node_is_killed(make_cluster):
+    cluster = make_cluster(policy=IMPATIENT)
+    cluster.up()
+    pids = cluster.pids()
+    children = cluster.daemon().children()
+    next(child for child in children if "fake_health_check" in " ".join(words_of(child))).suspend()
+    wait_until(lambda: cluster.events("health-checker-exited"), "the health checker is killed")
+    assert "its state is unknown: see " in cluster.events("not-ready")[-1][2]
+    cluster.wait(lambda nodes: all(node["is_ready"] for node in nodes.values()))
+    assert cluster.pids() == pids
+
+
+def test_a_daemon_started_by_nohup_ignores_sighup(make_cluster):
+    cluster = make_cluster()
+    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        cluster.up()
+    finally:
+        signal.signal(signal.SIGHUP, previous)
+    cluster.daemon().send_signal(signal.SIGHUP)
+    assert not cluster.send("status")["supervisor"]["is_stopping"]
+
+
+def test_an_invalid_request_is_rejected_with_the_reason(make_cluster):
+    cluster = make_cluster()
+    cluster.up()
+    for request, message in [
+        ({"do": "dance"}, "unknown request 'dance'"),
+        ({"do": "restart", "node": "NOBANK"}, "there is no node 'NOBANK'; known nodes: gateway, HDFC"),
+        ({"do": "kill"}, "there is no node"),
+        ({"do": "pause", "node": "HDFC", "for_s": 0}, "more than 0"),
+        ({"do": "inject", "source": "HDFC", "target": "gateway"}, "need a test cluster"),
+    ]:
+        with pytest.raises(CommandError, match=message):
+            cluster.send(**request)
+
+
+async def test_a_job_that_fails_is_reported_and_restarted(monkeypatch):
+    monkeypatch.setattr(daemon, "_TASK_RESTART_DELAY_S", 0.0)
+    errors, events = [ZeroDivisionError("first"), KeyError("second")], []
+
+    async def job():
+        if errors:
+            raise errors.pop(0)
+
+    await daemon.restart_on_error(job, lambda _, event, text: events.append((event, text)))
+    assert [event for event, _ in events] == ["internal-error"] * 2
+    assert "ZeroDivisionError('first')" in events[0][1]
+
+
+async def renewal_output(command, count, **options):
+    """Return the first ``count`` lines that periodic renewals record."""
+    lines = []
+    job = daemon.renew_periodically(
+        command, lambda *event: lines.append(event[2]), clock_check_interval_s=0.01, **options
+    )
+    task = asyncio.create_task(job)
+    await until(lambda: len(lines) >= count)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    return lines[:count]
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        (["echo", "HDFC: renewed"], "HDFC: renewed"),
+        (["sh", "-c", "echo 'error: no CA' >&2; exit 1"], "error: no CA"),
+        (["/nowhere/cluster"], "certificates were not renewed: [Errno 2]"),
+    ],
+)
+async def test_every_renewal_is_recorded_and_a_failed_one_is_retried(command, expected):
+    assert all(line.startswith(expected) for line in await renewal_output(command, 2, interval_s=0.01))
+
+
+async def test_a_renewal_that_hangs_times_out(monkeypatch):
+    monkeypatch.setattr(daemon, "_RENEWAL_TIMEOUT_S", 0.05)
+    assert "timed out" in (await renewal_output(["sleep", "600"], 1, interval_s=0.01))[0]
+
+
+@pytest.mark.parametrize("jump_s", [400 * 86_400, -7_200])
+async def test_a_clock_jump_triggers_a_renewal_even_during_another(jump_s, tmp_path):
+    renewed, offsets = tmp_path / "renewed", iter([0])
+
+    def wall_clock():
+        return time.time() + next(offsets, jump_s) + jump_s * renewed.exists()
+
+    command = ["sh", "-c", f"touch {renewed}; echo renewed"]
+    assert await renewal_output(command, 2, wall_clock=wall_clock) == ["renewed"] * 2

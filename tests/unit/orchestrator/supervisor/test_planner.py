@@ -1,0 +1,47 @@
+"""The plan that follows from cluster.yaml."""
+
+import pytest
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.supervisor.plan import Plan
+from orchestrator.supervisor.planner import addable_banks, make_plan
+
+BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: localhost:1002}\n"
+
+
+@pytest.fixture
+def config(tmp_path):
+    def config(extra=""):
+        (tmp_path / "cluster.yaml").write_text(BANKS + extra)
+        return load_config(tmp_path / "cluster.yaml")
+
+    return config
+
+
+def test_a_remote_bank_has_no_command(config):
+    plan = make_plan(config("  AXIS: {address: 127.0.0.2:1003, runs: elsewhere}"))
+    assert [node.name for node in plan.nodes if node.command] == ["gateway", "HDFC", "SBI"]
+    assert plan.nodes[-1].name == "AXIS"
+
+
+def test_no_environment_variable_enables_failpoints_or_the_proxy(config, monkeypatch):
+    for name in ("CLUSTER_PROFILE", "PROFILE", "FAILPOINTS", "CLUSTER_FAILPOINTS"):
+        monkeypatch.setenv(name, "test")
+    plan = make_plan(config())
+    assert (plan.is_test, plan.links) == (False, [])
+    assert not any("--failpoints" in node.command for node in plan.nodes)
+
+
+def test_each_node_of_a_test_cluster_has_its_own_failpoint_file(config):
+    plan = make_plan(config("profile: test"))
+    files = {node.command[node.command.index("--failpoints") + 1] for node in plan.nodes}
+    assert (plan.is_test, len(files)) == (True, 3)
+    assert Plan.from_json(plan.to_json()) == plan
+
+
+@pytest.mark.parametrize(
+    ("running", "extra", "addable"),
+    [(["HDFC"], "", ["SBI"]), (["HDFC", "RENAMED"], "", []), (["HDFC"], "profile: test", [])],
+)
+def test_a_bank_cannot_be_added_after_a_rename_or_to_a_test_cluster(config, running, extra, addable):
+    assert addable_banks(config(extra), [{"name": name} for name in ("gateway", *running)]) == addable

@@ -1,0 +1,135 @@
+"""No node starts if accounts would be opened a second time, and other users get no access to the files."""
+
+import os
+
+import pytest
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.preflight import nodes_with_lost_database, require_databases, restrict_access
+from orchestrator.supervisor.up import prepare
+from tests.support.in_process_cluster import InProcessCluster
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "users.json").write_text('{"users": []}')
+    (tmp_path / "users.json").chmod(0o600)
+    return ClusterFolder(tmp_path)
+
+
+@pytest.fixture
+def paid(folder):
+    """Return the folder of a stopped cluster in which ICICI has paid HDFC, and SBI has no payments."""
+    folder.state.mkdir()
+    cluster = InProcessCluster(folder.state)
+    for name in cluster.banks:
+        cluster.gateway.save_bank(name, "localhost:1")
+    cluster.pay(payer_bank="ICICI", payee_bank="HDFC")
+    cluster.stop()
+    return folder
+
+
+def configure(folder, *banks, extra=""):
+    lines = "".join(f"  {name}: {{address: 'localhost:{port}'}}\n" for port, name in enumerate(banks, 9000))
+    folder.config.write_text(f"banks:\n{lines}{extra}")
+    return load_config(folder.config)
+
+
+def mode(path):
+    return path.stat().st_mode & 0o7777
+
+
+@pytest.mark.parametrize("lost", [None, "gateway", "ICICI"])
+def test_a_bank_with_payments_cannot_be_renamed(paid, lost):
+    if lost:
+        paid.database(lost).unlink()
+    with pytest.raises(CommandError, match=r"^ICICI has taken part in payments, but is not in .*: put it back.*$"):
+        prepare(configure(paid, "HDFC", "ICICI2", "SBI"))
+    assert not paid.has_certificates
+    assert not paid.accounts("ICICI2").exists()
+
+
+def test_a_dry_run_reports_a_removed_bank_with_payments(paid, run):
+    configure(paid, "HDFC", "SBI")
+    code, _, stderr = run("up", "--dry-run")
+    assert (code, "ICICI has taken part in payments" in stderr) == (1, True)
+
+
+def test_a_bank_without_payments_can_be_removed(paid):
+    prepare(configure(paid, "HDFC", "ICICI"))
+
+
+def test_an_unreadable_database_is_left_for_its_node_to_report(paid):
+    paid.database("gateway").write_bytes(b"no database" * 1000)
+    prepare(configure(paid, "HDFC", "ICICI", "SBI"))
+
+
+@pytest.mark.parametrize(("removed", "lost"), [("ICICI", ["ICICI"]), ("SBI", []), ("gateway", ["gateway"])])
+def test_a_missing_database_is_lost_only_if_it_had_payments(paid, removed, lost):
+    paid.database(removed).unlink()
+    assert nodes_with_lost_database(configure(paid, "HDFC", "ICICI", "SBI")) == lost
+
+
+def test_the_database_of_a_remote_bank_is_not_expected_here(paid):
+    paid.database("ICICI").unlink()
+    config = configure(paid, "HDFC", "SBI", extra="  ICICI: {address: 'localhost:1', runs: elsewhere}")
+    assert nodes_with_lost_database(config) == []
+
+
+def test_accounts_are_not_opened_again_if_all_databases_are_gone(paid, run):
+    configure(paid, "HDFC", "ICICI", "SBI")
+    paid.logs.mkdir()
+    (paid.logs / "transactions.json").write_text('{"sequence": 1}\n')
+    moved = paid.state.rename(paid.root / "moved")
+    code, _, stderr = run("up")
+    assert (code, "there are no databases in " in stderr) == (1, True)
+    assert not paid.state.exists(), "or `mv` would put the old folder inside it"
+    moved.rename(paid.state)
+    require_databases(paid)
+
+
+def test_world_readable_password_hashes_are_made_private(folder):
+    config = configure(folder, "HDFC")
+    config.users.chmod(0o644)
+    assert list(restrict_access(config)) == [f"{config.users}: was world-readable; access removed"]
+    assert mode(config.users) == 0o640
+
+
+@pytest.mark.parametrize(("before", "after"), [(0o777, 0o775), (0o1777, 0o1777), (0o775, 0o775)])
+def test_others_cannot_replace_cluster_yaml_or_users_json(folder, before, after):
+    shared = folder.root / "shared"
+    shared.mkdir()
+    (folder.root / "users.json").rename(shared / "users.json")
+    config = configure(folder, "HDFC", extra="users: shared/users.json")
+    for directory in (folder.root, shared):
+        directory.chmod(before)
+    folder.config.chmod(0o666)
+    assert len(list(restrict_access(config))) == (1 if before == after else 3)
+    assert [mode(folder.root), mode(shared), mode(folder.config)] == [after, after, 0o664]
+
+
+def test_the_folders_of_a_fresh_checkout_become_private_and_the_start_counts_as_the_first(folder):
+    for directory in (folder.certs, folder.logs):
+        directory.mkdir(mode=0o755)
+        (directory / "README.md").write_text("")
+    messages = []
+    prepare(configure(folder, "HDFC"), messages.append)
+    assert messages == ["certificates: created in certs, with a new certificate authority"]
+    assert [mode(folder.certs), mode(folder.logs), mode(folder.state)] == [0o700] * 3
+
+
+def test_a_used_folder_that_others_can_enter_is_made_private_and_reported(folder):
+    folder.logs.mkdir(mode=0o755)
+    (folder.logs / "gateway.log").touch()
+    changes = list(restrict_access(configure(folder, "HDFC")))
+    assert (changes, mode(folder.logs)) == ([f"{folder.logs}: was accessible to others; access removed"], 0o700)
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can change a folder's owner")
+def test_root_takes_over_the_unused_folders_of_another_users_checkout(folder):
+    folder.certs.mkdir()
+    os.chown(folder.certs, 65534, -1)
+    list(restrict_access(configure(folder, "HDFC")))
+    assert folder.certs.stat().st_uid == 0

@@ -1,0 +1,150 @@
+"""Spawning, signalling and reaping, with small real processes."""
+
+import asyncio
+import os
+import shutil
+import signal
+import sys
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from orchestrator.supervisor.process import OUTPUT_MAX_BYTES, ChildProcess, HelperProcess, Lifeline, trim_output
+from tests.support.watching import count_open, is_alive, until, wait_until
+
+pytestmark = pytest.mark.cluster
+
+SLEEP = ["sleep", "600"]
+
+
+@pytest.fixture
+def output(tmp_path):
+    return tmp_path / "node.stderr"
+
+
+@pytest.fixture
+def lifeline(closed_at_end):
+    return closed_at_end(Lifeline())
+
+
+@pytest.fixture
+def spawn(output, lifeline):
+    return lambda command: ChildProcess(command, output=output, lifeline_fd=lifeline.read_fd)
+
+
+def python(code):
+    return [sys.executable, "-S", "-c", code]
+
+
+async def exit_code(process):
+    exited = asyncio.get_running_loop().create_future()
+    process.watch(exited.set_result)
+    return await exited
+
+
+async def test_the_exit_code_is_reported_and_no_zombie_or_descriptor_remains(spawn):
+    descriptors = count_open()
+    process = spawn(python("raise SystemExit(78)"))
+    assert await exit_code(process) == 78
+    assert (psutil.pid_exists(process.pid), count_open(), process.usage()) == (False, descriptors, (0.0, 0))
+
+
+async def test_a_paused_process_can_be_terminated(spawn):
+    process = spawn(SLEEP)
+    process.send_signal(signal.SIGSTOP)
+    wait_until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_STOPPED, "it is paused")
+    assert process.usage().rss_bytes > 0
+    process.terminate()
+    assert await exit_code(process) == -signal.SIGTERM
+
+
+async def test_a_reaped_process_is_never_signalled(spawn, monkeypatch):
+    process = spawn(["true"])
+    await exit_code(process)
+    monkeypatch.setattr(os, "killpg", lambda *_: pytest.fail("its pid may have been reused"))
+    process.send_signal(signal.SIGKILL)
+    process.terminate()
+
+
+async def test_the_process_group_ends_with_its_leader(spawn):
+    process = spawn(["sh", "-c", "sleep 600 & echo $!"])
+    assert await exit_code(process) == 0
+    grandchild = int(process.last_lines(1)[0])
+    wait_until(lambda: not is_alive(grandchild), "the grandchild has exited")
+
+
+async def test_a_child_inherits_only_its_lifeline_and_no_password(spawn, lifeline, monkeypatch):
+    monkeypatch.setenv("CLUSTER_PASSWORD", "alice123")
+    with open(os.devnull) as secret:  # noqa: ASYNC230, PTH123
+        os.set_inheritable(secret.fileno(), True)
+        process = spawn(
+            python("import os; print(*os.listdir('/proc/self/fd')); print(os.getenv('CLUSTER_PASSWORD'))")
+        )
+    await exit_code(process)
+    descriptors, password = process.last_lines(2)
+    # The fifth descriptor is that of the listing itself.
+    assert (len(descriptors.split()), str(lifeline.read_fd) in descriptors.split(), password) == (5, True, "None")
+
+
+def test_a_spawn_does_not_recreate_a_cluster_folder_that_was_moved(lifeline, tmp_path):
+    with pytest.raises(FileNotFoundError):
+        ChildProcess(["true"], output=tmp_path / "moved/logs/HDFC.stderr", lifeline_fd=lifeline.read_fd)
+    assert not (tmp_path / "moved").exists()
+
+
+async def test_the_last_lines_are_those_of_this_run(spawn, output):
+    output.write_text("of an earlier run\n")
+    process = spawn(["seq", "3"])
+    await exit_code(process)
+    assert (process.last_lines(2), process.last_lines(9)) == (["2", "3"], ["1", "2", "3"])
+    assert output.read_text().startswith("of an earlier run")
+
+
+async def test_a_full_disk_is_named_if_a_child_printed_nothing(spawn, output, monkeypatch):
+    process = spawn(["false"])
+    await exit_code(process)
+    assert process.last_lines(10) == []
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    assert f"the disk of {output.parent} is full" in process.last_lines(10)[0]
+
+
+async def test_a_crash_loop_cannot_fill_the_disk(spawn, output):
+    for _ in range(6):
+        await exit_code(spawn(python(f"print('\\n' * {OUTPUT_MAX_BYTES // 2})")))
+        assert output.stat().st_size < 2 * OUTPUT_MAX_BYTES
+
+
+def test_a_trimmed_file_keeps_its_last_lines_and_its_writer(output):
+    with output.open("ab", buffering=0) as writer:
+        writer.write(b"a whole line\n" * OUTPUT_MAX_BYTES + b"before\n")
+        trim_output(output)
+        writer.write(b"after\n")
+    lines = output.read_bytes().splitlines()
+    assert (lines[0], lines[-2:]) == (b"a whole line", [b"before", b"after"])
+    assert output.stat().st_size < OUTPUT_MAX_BYTES / 2
+
+
+async def run_helper(command, logs, initial_messages=()):
+    """Run a helper until it has exited twice, and return its messages and the reasons for its exits."""
+    messages, exits = [], []
+    helper = HelperProcess("helper", command, logs, lambda: initial_messages)
+    task = asyncio.create_task(helper.run(messages.append, lambda *event: exits.append(event[2])))
+    await until(lambda: len(exits) >= 2)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    return messages, exits
+
+
+async def test_each_run_of_a_helper_receives_the_current_state_however_large(tmp_path):
+    state = {"text": "x" * 500_000}
+    messages, _ = await run_helper(["head", "-n", "1"], tmp_path / "logs", [state])
+    assert messages[:2] == [state, state]
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"), [(["echo", "no JSON"], "invalid output"), (["/nowhere"], "cannot be started")]
+)
+async def test_a_helper_that_fails_is_restarted(tmp_path, command, reason):
+    _, exits = await run_helper(command, tmp_path)
+    assert all(text.startswith(reason) for text in exits)

@@ -1,0 +1,217 @@
+"""Starting a cluster, updating one that runs, and restarting its nodes."""
+
+import os
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from nodes.common.errors import ConfigError
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.authority import stage_next, trust_next
+from orchestrator.proxy.addresses import split_address
+from orchestrator.supervisor import control, up
+from orchestrator.supervisor.control import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes
+from orchestrator.supervisor.lock import file_lock, is_held
+from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
+from tests.support.fake_cluster import TIMEOUT_S
+from tests.support.watching import wait_until
+from tests.unit.orchestrator.described import node
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def cluster(make_cluster):
+    cluster = make_cluster()
+    cluster.write_config()
+    return cluster
+
+
+@pytest.fixture
+def config(cluster):
+    return load_config(cluster.folder.config)
+
+
+def start(cluster):
+    return join_or_start(cluster.folder, lambda: cluster.plan, timeout_s=TIMEOUT_S)
+
+
+@pytest.mark.parametrize(
+    ("gateway", "hdfc", "diverged", "expected"),
+    [
+        ("READY", "READY", [], True),
+        ("READY", "STARTING", [], False),
+        ("READY", "RUNNING", [], False),
+        ("READY", "BACKOFF", [], False),
+        ("READY", "FATAL", [], True),
+        ("READY", "REMOTE", [], True),
+        ("FATAL", "RUNNING", [], True),
+        ("FATAL", "STARTING", [], False),
+        ("BACKOFF", "RUNNING", [], False),
+        ("STOPPED", "STOPPED", [], False),
+        ("READY", "RUNNING", ["HDFC"], True),
+        ("READY", "STARTING", ["HDFC"], False),
+        ("READY", "RUNNING", ["SBI"], False),
+    ],
+)
+def test_up_waits_only_for_nodes_that_may_still_become_ready(gateway, hdfc, diverged, expected):
+    def status(name, state, **fields):
+        return node(name, state=state.replace("READY", "RUNNING"), is_ready=state == "READY", **fields)
+
+    nodes = [status("gateway", gateway, counters={"diverged_banks": diverged}), status("HDFC", hdfc)]
+    assert is_settled(nodes) is expected
+
+
+def test_new_certificates_are_reported_together_and_replaced_ones_by_name(config):
+    first, second = [], []
+    prepare(config, first.append)
+    config.folder.certificate("HDFC").unlink()
+    prepare(config, second.append)
+    assert sum(line.startswith("certificates") for line in first) == 1
+    assert second == ["certificates: bank/HDFC.crt: missing; replaced"]
+
+
+def test_a_bank_that_is_added_during_a_ca_rotation_gets_a_certificate(cluster, config):
+    prepare(config)
+    stage_next(config)
+    trust_next(config.folder)
+    cluster.write_config("AXIS")
+    assert ("AXIS", "certificates: bank/AXIS.crt: missing; replaced") in refresh(load_config(config.folder.config))
+
+
+def test_refresh_replaces_the_bank_list_and_the_token_key_but_never_the_ca(config):
+    folder = config.folder
+    prepare(config)
+    banks = folder.bank_list.read_text()
+    folder.bank_list.write_text(banks[:10])
+    folder.token_key.unlink()
+    folder.ca_certificate.unlink()
+    assert [name for name, _ in refresh(config)] == ["gateway", "gateway", "ca"]
+    assert folder.bank_list.read_text() == banks
+    assert (folder.token_key.exists(), folder.ca_certificate.exists()) == (True, False)
+
+
+def test_of_concurrent_starts_one_starts_the_daemon_and_the_others_join(cluster):
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(start, [cluster] * 8)) == [False] * 7 + [True]
+    assert len(cluster.events("supervisor-started")) == 1
+
+
+def test_a_start_waits_for_a_daemon_that_is_still_exiting(cluster, monkeypatch):
+    is_waiting = threading.Event()
+    monkeypatch.setattr(up, "is_held", lambda path: is_held(path) and not is_waiting.set())
+    with ThreadPoolExecutor() as pool, ExitStack() as exiting_daemon:
+        exiting_daemon.enter_context(file_lock(cluster.folder.supervisor_lock))
+        starting = pool.submit(start, cluster)
+        assert is_waiting.wait(TIMEOUT_S)
+        exiting_daemon.close()
+        assert starting.result()
+
+
+def test_a_port_in_use_is_reported_before_anything_is_started(cluster, monkeypatch):
+    monkeypatch.setattr(up, "_PORT_RELEASE_TIMEOUT_S", 0.0)
+    address = cluster.specs["HDFC"].address
+    with (
+        socket.create_server(split_address(address)),
+        pytest.raises(CommandError, match=f"HDFC cannot listen at {address}: .* by process {os.getpid()}"),
+    ):
+        start(cluster)
+    assert not cluster.folder.logs.exists()
+
+
+def test_the_error_of_a_daemon_that_exits_before_reading_its_plan_is_shown(cluster, monkeypatch):
+    monkeypatch.setattr(up, "module_command", lambda *_: ["sh", "-c", "echo out of memory; exit 1"])
+    cluster.plan = replace(cluster.plan, settings={"more than a pipe holds": "x" * 1_000_000})
+    with pytest.raises(CommandError, match="the supervisor exited with code 1: out of memory"):
+        start(cluster)
+
+
+def test_ctrl_c_during_the_start_of_the_daemon_leaves_nothing_running(cluster, monkeypatch):
+    def interrupt(name):
+        if name == "up.supervisor.after-plan":
+            wait_until(lambda: is_responding(cluster.socket), "the daemon responds")
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(up, "failpoint", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        start(cluster)
+    assert not is_held(cluster.folder.supervisor_lock)
+
+
+def test_a_wait_ends_when_the_daemon_exits(cluster):
+    cluster.up()
+    with pytest.raises(SupervisorNotRunning):
+        wait_for_nodes(
+            cluster.socket, lambda _: False, timeout_s=TIMEOUT_S, watch=lambda _: cluster.daemons[0].kill()
+        )
+
+
+def test_a_cluster_that_is_stopped_while_up_joins_it_is_started_again(config, monkeypatch):
+    is_started = iter([False, True])
+    monkeypatch.setattr(up, "join_or_start", lambda *_, **__: next(is_started))
+    monkeypatch.setattr(up, "wait_for_nodes", lambda *_, **__: [])
+    assert bring_up(config, 1.0) == ([], True)
+
+
+def test_a_fatal_node_fails_a_restart_with_its_output_and_the_next_up_starts_it(make_cluster, tmp_path, capsys):
+    broken = tmp_path / "broken"
+    cluster = make_cluster(HDFC=["--exit", "78", "--exit-if", str(broken)])
+    cluster.write_config()
+    config = load_config(cluster.folder.config)
+    prepare(config)
+    cluster.up()
+    broken.touch()
+    with pytest.raises(CommandError, match="HDFC is FATAL, not serving: exit code 78: cannot continue"):
+        list(restart_nodes(cluster.folder, "HDFC", TIMEOUT_S))
+    assert capsys.readouterr().err.endswith("  loading\n")
+    broken.unlink()
+    nodes, is_new = bring_up(config, TIMEOUT_S)
+    assert ([each["is_ready"] for each in nodes], is_new) == ([True, True], False)
+
+
+def test_a_rolling_restart_takes_the_local_banks_first(make_cluster):
+    cluster = make_cluster(SBI=None)
+    cluster.write_config()
+    before = cluster.up()
+    restarted = list(restart_nodes(cluster.folder, None, TIMEOUT_S))
+    assert [each["name"] for each in restarted] == ["HDFC", "gateway"]
+    assert all(each["is_ready"] and each["pid"] != before[each["name"]]["pid"] for each in restarted)
+
+
+def test_a_restart_fails_if_another_node_is_no_longer_ready(make_cluster, tmp_path, monkeypatch):
+    cluster = make_cluster(HDFC=["--not-ready-if", str(tmp_path / "disconnected")])
+    cluster.write_config()
+    cluster.up()
+    restart = restart_nodes(cluster.folder, "gateway", TIMEOUT_S)
+    next(restart)
+    (tmp_path / "disconnected").touch()
+    cluster.wait(lambda nodes: nodes["HDFC"]["reason"] == "warming up")
+    monkeypatch.setattr(control, "wait_for_nodes", lambda path, *_, **__: control.fetch_nodes(path))
+    with pytest.raises(CommandError, match=r"not serving within 60 s: HDFC \(warming up\)"):
+        next(restart)
+
+
+@pytest.mark.parametrize("name", ["gateway", None])
+def test_a_gateway_that_could_not_start_again_is_not_stopped(config, name):
+    config.users.write_text('{"users": [,]}')
+    with pytest.raises(ConfigError, match=r"users\.json"):
+        next(restart_nodes(config.folder, name, TIMEOUT_S))
+
+
+def test_no_node_is_restarted_or_added_after_the_program_has_changed(cluster, tmp_path, monkeypatch):
+    cluster.up()
+    pids = cluster.pids()
+    cluster.write_config("SBI")
+    assert not control.has_program_changed(cluster.socket)
+    (tmp_path / "new.py").write_text("answer = 42\n")
+    monkeypatch.setattr(control.nodes_package, "__path__", [*control.nodes_package.__path__])
+    control.nodes_package.__path__.insert(0, str(tmp_path))
+    with pytest.raises(CommandError, match=PROGRAM_CHANGED):
+        next(restart_nodes(cluster.folder, "HDFC", TIMEOUT_S))
+    bring_up(load_config(cluster.folder.config), TIMEOUT_S)
+    assert cluster.pids() == pids
