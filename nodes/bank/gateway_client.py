@@ -22,7 +22,7 @@ from nodes.bank.engine import BankEngine
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Hold
 from nodes.core.validation import INQUIRY_MAX, ProtocolError
-from nodes.rpc.client_calls import log_calls
+from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import EventLog
 from nodes.wire.codec import key_to_proto
@@ -116,7 +116,7 @@ class GatewayClient:
         if self._channel is None or self._channel_tls is not tls:
             gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
             previous, self._channel_tls = self._channel, tls
-            self._channel = log_calls(dial(self._gateway, tls, gateway), self._log, gateway)
+            self._channel = guard_channel(dial(self._gateway, tls, gateway), gateway)
             if previous is not None:
                 await previous.close(_CALL_TIMEOUT_S)
         return registry_pb2_grpc.RegistryServiceStub(self._channel)

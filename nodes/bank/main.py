@@ -25,9 +25,9 @@ from nodes.common.failpoints import failpoint
 from nodes.common.parent_watch import exit_with_parent
 from nodes.common.process import FILE, NodeOptions, node_options, parse_address, run_node, run_or_die
 from nodes.common.tasks import cancel_all
-from nodes.rpc.failed_handshakes import FailedHandshakes
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
+from nodes.rpc.transport import FailedHandshakes
 from nodes.security.tls import load_server_tls
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
@@ -123,7 +123,6 @@ class Bank:
 
         watch = self._server.watch
         watch.add(self._reload_accounts, options.accounts)
-        watch.outputs = (audit,)
         guard_database(watch, options.database, store.copy_to)
 
     async def serve(self, stop: asyncio.Event) -> None:

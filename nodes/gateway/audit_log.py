@@ -10,11 +10,9 @@ from collections.abc import Iterable
 from nodes.common.failpoints import failpoint
 from nodes.core.models import Payment
 from nodes.core.validation import format_payment_id
-from nodes.rpc.access import Denial
 from nodes.rpc.context import Caller
-from nodes.telemetry.audit_log import AuditLog, describe_caller
-from nodes.telemetry.call_log import name_peer
-from nodes.telemetry.logs import shorten
+from nodes.telemetry.audit_log import AuditLog, Denial, encode_actor
+from nodes.telemetry.logs import peer_name, truncate
 
 
 class PaymentAudit(AuditLog):
@@ -22,7 +20,7 @@ class PaymentAudit(AuditLog):
 
     def pay(self, caller: Caller, payments: Iterable[Payment]) -> None:
         """Log that payments were requested; call it before they begin."""
-        start = f'{{"at":"{self.now()}",{describe_caller(caller)},"did":"pay"'
+        start = f'{{"at":"{self.now()}",{encode_actor(caller)},"action":"pay"'
         # Every text here consists of allowed characters, so nothing needs escaping.
         self.put(
             f'{start},"payment_id":"{format_payment_id(payment_id)}","payer":"{payer}@{payer_bank}",'
@@ -33,9 +31,9 @@ class PaymentAudit(AuditLog):
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Log that one payment of a batch was denied."""
         assert caller.principal is not None
-        about = {"payment_id": shorten(payment_id), "user": caller.principal.user}
-        peer = name_peer(caller.identity)
-        self.deny(Denial("PayMany", peer, caller.thumbprint, "PERMISSION_DENIED", shorten(details), about))
+        about = {"payment_id": truncate(payment_id), "user": caller.principal.user}
+        peer = peer_name(caller.identity)
+        self.deny(Denial("PayMany", peer, caller.thumbprint, "PERMISSION_DENIED", truncate(details), about))
 
     def flush(self) -> None:
         """Hand the buffered lines to the operating system."""

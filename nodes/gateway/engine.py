@@ -41,7 +41,7 @@ from nodes.gateway.codec import votes_from_proto
 from nodes.gateway.commit_delay import CommitDelay
 from nodes.gateway.snapshots import SnapshotManager
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.telemetry.metrics import Durations
+from nodes.telemetry.metrics import LatencyHistogram
 from nodes.wire.codec import head_from_proto, keys_from_proto
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ class PaymentEngine:
         self.connections: dict[str, BankConnection] = {}
         self.divergence = DivergenceCheck(store, self._disconnect_banks)
         self.snapshots = SnapshotManager(coordinator, store.chain, self.connections, self._tick)
-        self.durations = Durations()
+        self.durations = LatencyHistogram()
         self._store = store
         self._record = record
         self._report = report
@@ -231,7 +231,7 @@ class PaymentEngine:
     def _log(self, effects: Effects) -> None:
         failpoint("gateway.transaction-log.before-write")
         decisions = effects.decisions.values()
-        self.durations.note(decisions, time.time_ns() // 1000)
+        self.durations.observe([decision.created_at_us for decision in decisions], time.time_ns() // 1000)
         self._record(decisions)
         failpoint("gateway.transaction-log.after-write")
         for contradiction in effects.contradictions:

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import PeerKind
 from interbank.v1 import audit_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
 from nodes.audit.service import AuditService
@@ -30,9 +31,10 @@ from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.rpc.failed_handshakes import FailedHandshakes
+from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
+from nodes.rpc.transport import FailedHandshakes
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
 from nodes.security.tls import load_server_tls
 from nodes.security.tokens import TokenIssuer
@@ -53,6 +55,8 @@ class GatewayOptions(NodeOptions):
     transactions: Path
     payment_timeout: float
     banks: Path | None
+    max_concurrent_calls: int
+    rate_limit: int | None
 
 
 @click.command()
@@ -72,6 +76,18 @@ class GatewayOptions(NodeOptions):
     type=FILE,
     help="All banks and their addresses (JSON). Other banks are rejected, and forgotten unless they have taken"
     " part in a payment.",
+)
+@click.option(
+    "--max-concurrent-calls",
+    type=click.IntRange(min=1),
+    default=Limits().max_concurrent_calls,
+    show_default=True,
+    help="Calls and streams that each client may have in flight.",
+)
+@click.option(
+    "--rate-limit",
+    type=click.IntRange(min=1),
+    help="Requests per second for each client; each payment of a batch counts. Unlimited by default.",
 )
 @node_options
 def main(**values: Any) -> None:
@@ -109,7 +125,15 @@ class Gateway:
             coordinator, store, record=self._transaction_log.append, report=partial(log_contradiction, log)
         )
         self._sessions = sessions = SessionManager(users, self._issuer, store.sessions)
-        self._server = NodeServer(options.listen, tls, log, authenticate=sessions.authenticate, denied=audit.deny)
+        self._server = NodeServer(
+            options.listen,
+            tls,
+            log,
+            authenticate=sessions.authenticate,
+            denied=audit.deny,
+            limits=Limits(options.max_concurrent_calls, options.rate_limit),
+            max_message_bytes=REQUEST_BYTES_MAX,
+        )
         self._banks = BankRegistry(engine, self._server, log, self._issuer.public_keys)
         self._server.on_renewal = self._banks.renew
         self._payments = PaymentService(sessions, engine, store, audit)
@@ -124,7 +148,7 @@ class Gateway:
         watch = self._server.watch
         watch.add(self._reload_users, options.users, loaded=users_version)
         watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
-        watch.outputs = audit, self._transaction_log
+        watch.outputs = [self._transaction_log]
         guard_database(watch, options.database, store.copy_to)
 
     async def serve(self, stop: asyncio.Event) -> None:

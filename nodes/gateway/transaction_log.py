@@ -20,8 +20,8 @@ from nodes.common.errors import ConfigError, print_error
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.telemetry.log_file import is_same_file
 from nodes.telemetry.logs import format_time
-from nodes.telemetry.rotating_file import is_in_place
 
 _OUTCOMES = {outcome: json.dumps(outcome.name.lower()) for outcome in Outcome}
 _REASONS = {reason: json.dumps(reason.name.lower() if reason else None) for reason in Reason}
@@ -84,7 +84,7 @@ class TransactionLog:
     def _was_moved(self) -> bool:
         """Tell whether the file was removed or replaced; if its whole folder was, it stays in use."""
         assert self._file is not None
-        return self._path.parent.exists() and not is_in_place(self._path, self._file.fileno())
+        return self._path.parent.exists() and not is_same_file(self._path, self._file.fileno())
 
     def _write(self, decisions: Iterable[Decision]) -> None:
         assert self._file is not None

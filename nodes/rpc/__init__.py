@@ -1,1 +1,4 @@
-"""The gRPC server, its interceptors, and channels to other nodes."""
+"""A node's gRPC server and its channels to other nodes.
+
+Start at `nodes.rpc.server.NodeServer.start`, which lists the interceptors that every call passes through.
+"""

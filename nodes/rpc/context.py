@@ -1,4 +1,4 @@
-"""The state of the call that is being served: who the caller is."""
+"""What a service can know about the current call: who is calling, and from where."""
 
 from collections.abc import Sequence
 from contextvars import ContextVar
@@ -8,17 +8,12 @@ from urllib.parse import unquote
 import grpc
 
 from interbank.names import Identity
+from nodes.telemetry.logs import peer_name
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 """The second argument of every handler. gRPC's class is generic in its type stubs, but not at run time."""
 
 Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
-
-REQUEST_ID_KEY = "x-request-id"
-"""The metadata key whose value correlates the log lines of one request across nodes."""
-
-PAYMENT_ID_ECHOED_MAX = 64
-"""How many characters of an invalid payment id are echoed in its result on a stream. A valid id has 36."""
 
 
 class Principal(NamedTuple):
@@ -38,6 +33,14 @@ class Caller(NamedTuple):
     principal: Principal | None
     token: str = ""
     """The bearer token that authenticated the principal."""
+
+    @property
+    def audit_fields(self) -> dict[str, str]:
+        """The fields that identify this caller in the audit log."""
+        fields = {"certificate": peer_name(self.identity), "thumbprint": self.thumbprint}
+        if self.principal is not None:
+            fields |= {"user": self.principal.user, "login": self.principal.token_id}
+        return fields
 
 
 _caller: ContextVar[Caller] = ContextVar("caller")

@@ -1,28 +1,21 @@
-"""How services refuse a request: one exception to raise, and one way to send it."""
+"""The errors that a service raises to fail a call. The errors interceptor turns them into statuses."""
 
-import asyncio
+import math
 from collections.abc import Sequence
-from typing import NoReturn
 
 import grpc
-from google.protobuf.any_pb2 import Any as AnyMessage
-from google.protobuf.duration_pb2 import Duration
 from google.rpc.error_details_pb2 import BadRequest, RetryInfo
 from google.rpc.status_pb2 import Status
 from grpc_status import rpc_status
 
-from nodes.common.tasks import this_task
 from nodes.core.validation import FieldViolation
-from nodes.rpc.context import Context
-
-CERTIFICATE = "certificate"
-"""The field named as wrong when the caller's certificate is at fault."""
 
 
 class RpcError(Exception):
-    """A request that is answered with an error. All of it is sent to the caller, except ``about``.
+    """A failed call. The caller receives ``code``, ``message``, ``violations`` and ``retry_after_s``.
 
-    That is for the audit log: a user who exists here, although the request does not prove to be from them.
+    ``about`` goes only to the audit log. It names an existing user whom the call concerns without proving to be
+    from them, as with a wrong password.
     """
 
     def __init__(
@@ -42,23 +35,18 @@ class RpcError(Exception):
         self.about = about
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
-        """Return the details (google.rpc.BadRequest, RetryInfo) as gRPC metadata; empty if there are none."""
-        details = []
-        if self.violations:
-            found = [BadRequest.FieldViolation(field=f, description=d) for f, d in self.violations]
-            details.append(BadRequest(field_violations=found))
-        if self.retry_after_s is not None:
-            delay = Duration()
-            delay.FromMilliseconds(int(self.retry_after_s * 1000))
-            details.append(RetryInfo(retry_delay=delay))
-        if not details:
-            return ()
+        """Return the error details (google.rpc.BadRequest and RetryInfo) as metadata; empty if there are none."""
         status = Status(code=self.code.value[0], message=self.message)
-        for detail in details:
-            packed = AnyMessage()
-            packed.Pack(detail)
-            status.details.append(packed)
-        return rpc_status.to_status(status).trailing_metadata or ()
+        if self.violations:
+            bad_request = BadRequest()
+            for field, description in self.violations:
+                bad_request.field_violations.add(field=field, description=description)
+            status.details.add().Pack(bad_request)
+        if self.retry_after_s is not None:
+            retry_info = RetryInfo()
+            retry_info.retry_delay.FromMilliseconds(math.ceil(self.retry_after_s * 1000))
+            status.details.add().Pack(retry_info)
+        return tuple(rpc_status.to_status(status).trailing_metadata or ()) if status.details else ()
 
 
 class _StandardError(RpcError):
@@ -132,33 +120,3 @@ class DataLoss(_StandardError):
 def invalid_fields(*violations: FieldViolation) -> InvalidArgument:
     """Return the error for a request with invalid fields, each given as (field, description)."""
     return InvalidArgument("; ".join(f"{field}: {description}" for field, description in violations), violations)
-
-
-async def tell_refusal(context: Context, refusal: RpcError) -> NoReturn:
-    """End a call with a refusal; raises CancelledError if its caller has left."""
-    try:
-        await context.abort(refusal.code, refusal.message, refusal.trailing_metadata())
-    except grpc.aio.AbortError as error:
-        _let_go_of_frames(error)
-        raise
-    except grpc.aio.InternalError:
-        # gRPC would print a traceback for it on stderr each time.
-        raise asyncio.CancelledError from None
-    raise AssertionError("abort returned")
-
-
-def _let_go_of_frames(error: grpc.aio.AbortError) -> None:
-    """Free what a refused call holds as soon as it ends.
-
-    gRPC keeps the error with the call, the error keeps the stack frames that it passed through, and these keep the
-    call: a cycle with request and metadata in it, which the garbage collector may find only after thousands of
-    calls.
-    """
-
-    def let_go(_: object) -> None:
-        each: BaseException | None = error
-        while each is not None:
-            each.__traceback__ = None
-            each = each.__context__
-
-    this_task().add_done_callback(let_go)

@@ -1,7 +1,7 @@
-"""Tells clients that check or watch it whether a node serves (grpc.health.v1).
+"""The standard health service, grpc.health.v1.
 
-gRPC's own implementation is not used: it makes all watchers wait while it writes to one. A watcher that reads
-nothing would keep the node from reporting that it serves, and from shutting down cleanly.
+gRPC's own implementation makes all watchers wait while it writes to one. A watcher that does not read could then
+keep the node from reporting that it serves, and from shutting down.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from grpc_health.v1 import health_pb2 as pb
 from grpc_health.v1 import health_pb2_grpc
 
 from nodes.rpc.context import Context
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import NotFound, RpcError
 
 _SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 _NOT_SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.NOT_SERVING)
@@ -19,40 +19,44 @@ _UNKNOWN = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVICE_UNKNOWN)
 
 
 class HealthService(health_pb2_grpc.HealthServicer):
-    """The health of one node, under the empty service name. Initially it does not serve."""
+    """The health of one node, under the empty service name. It starts as NOT_SERVING."""
 
     def __init__(self) -> None:
-        self._health = _NOT_SERVING
-        self._has_ended = False
-        self._has_changed = asyncio.Event()
+        self._status = _NOT_SERVING
+        self._is_shut_down = False
+        self._changed = asyncio.Event()
 
     def set_ready(self, is_ready: bool) -> None:
-        """Set whether the node serves. After `end` it never does again."""
-        self._health = _SERVING if is_ready and not self._has_ended else _NOT_SERVING
-        self._has_changed.set()
-        self._has_changed = asyncio.Event()
+        """Set whether the node serves. After `shut_down` it never does again."""
+        self._status = _SERVING if is_ready and not self._is_shut_down else _NOT_SERVING
+        self._changed.set()
+        self._changed = asyncio.Event()
 
-    def end(self) -> None:
-        """Report for good that the node does not serve."""
-        self._has_ended = True
+    def shut_down(self) -> None:
+        """Report NOT_SERVING permanently, and end all watches, since a stopping server waits for its calls."""
+        self._is_shut_down = True
         self.set_ready(False)
 
     async def Check(self, request: pb.HealthCheckRequest, context: Context) -> pb.HealthCheckResponse:
         """Return whether the node serves."""
         if request.service:
-            raise RpcError(grpc.StatusCode.NOT_FOUND, "the only service here has an empty name")
-        return self._health
+            raise NotFound("the only service here has an empty name")
+        return self._status
+
+    async def List(self, request: object, context: Context) -> None:
+        """Reject the call: a node has a single status."""
+        raise RpcError(grpc.StatusCode.UNIMPLEMENTED, "use Check")
 
     async def Watch(self, request: pb.HealthCheckRequest, context: Context) -> None:
-        """Send the health now and at each change. Return after `end`, since a stopping node waits for calls."""
-        told = None
+        """Send the status now and after each change."""
+        sent = None
         while True:
-            # Read before writing, which takes a while: what changes meanwhile has yet to be sent.
-            has_changed, has_ended = self._has_changed, self._has_ended
-            health = _UNKNOWN if request.service else self._health
-            if health != told:
-                await context.write(health)
-                told = health
-            if has_ended:
+            # Read before the write, so that a change during the write is sent too.
+            changed, is_shut_down = self._changed, self._is_shut_down
+            status = _UNKNOWN if request.service else self._status
+            if status != sent:
+                await context.write(status)
+                sent = status
+            if is_shut_down:
                 return
-            await has_changed.wait()
+            await changed.wait()

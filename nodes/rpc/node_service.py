@@ -1,4 +1,4 @@
-"""Tells the operator how a node is: alive, ready or why not, and what it is doing."""
+"""NodeService: the status that every node reports to the supervisor and to operators."""
 
 import os
 import time
@@ -13,9 +13,10 @@ from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
 from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
+from nodes.telemetry.log_file import log_errors
 
-_AUTHORITY_TOLD_BEFORE = timedelta(weeks=4)
-"""It is not renewed automatically, since banks and clients on other hosts have to be given the new one."""
+_CA_EXPIRY_WARNING = timedelta(weeks=4)
+"""The CA is not renewed automatically, because banks and clients on other hosts must be given the new one."""
 
 
 class NodeService(operator_pb2_grpc.NodeServiceServicer):
@@ -30,7 +31,7 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         describe: Callable[[pb.GetStatusResponse], None],
         server: NodeServer,
     ) -> None:
-        self._known = pb.GetStatusResponse(
+        self._constant = pb.GetStatusResponse(
             name=name,
             role=role,
             instance=instance,
@@ -44,17 +45,16 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
     async def GetStatus(self, request: pb.GetStatusRequest, context: Context) -> pb.GetStatusResponse:
         """Return the status of this node."""
         status = pb.GetStatusResponse()
-        status.CopyFrom(self._known)
+        status.CopyFrom(self._constant)
         tls = self._server.tls
         status.certificate.serial = tls.serial
         status.certificate.not_after.FromDatetime(tls.not_after)
         status.certificate.authorities.extend(tls.authorities)
         status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
-        status.warnings.extend(self._server.watch.errors)
-        fault = _find_fault(tls)
-        if fault:
-            status.warnings.append(f"its certificate {fault}: `cluster certs rotate {self._known.name}`")
-        if self._known.role == "gateway" and tls.ca_not_after < datetime.now(UTC) + _AUTHORITY_TOLD_BEFORE:
+        status.warnings.extend([*self._server.watch.errors, *log_errors()])
+        if problem := _certificate_problem(tls):
+            status.warnings.append(f"its certificate {problem}: `cluster certs rotate {self._constant.name}`")
+        if self._constant.role == "gateway" and tls.ca_not_after < datetime.now(UTC) + _CA_EXPIRY_WARNING:
             status.warnings.append(
                 f"the authority expires at {tls.ca_not_after:%Y-%m-%d}, and all certificates with it:"
                 " `cluster certs rotate --ca`"
@@ -63,8 +63,8 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         return status
 
 
-def _find_fault(tls: Tls) -> str:
-    """Return why others refuse this node's certificate. Connections that are open outlast its expiry."""
+def _certificate_problem(tls: Tls) -> str:
+    """Return why peers reject this node's certificate, or an empty string. Open connections still work."""
     if tls.is_revoked:
         return "was revoked"
     now = datetime.now(UTC)

@@ -1,1 +1,1 @@
-"""Logs, the audit log and metrics."""
+"""What a node records about itself: the event log, the audit log and metrics."""

@@ -1,29 +1,37 @@
-"""How long payments took, counted in buckets for a histogram."""
+"""The latency histogram of a node. Its status carries the buckets, and `cluster metrics` exports them."""
 
-from bisect import bisect_left
-from collections import Counter
-from collections.abc import Collection
-from operator import attrgetter
+from collections.abc import Iterable
+from itertools import pairwise
 
-from nodes.core.models import Decision
+from prometheus_client import Histogram
 
-STEPS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000)
-"""Upper bounds of the buckets; the last count is for anything slower."""
-
-_BEGINNING = attrgetter("created_at_us")
+BUCKETS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000)
+"""The upper bounds of the buckets. One more bucket counts everything slower."""
 
 
-class Durations:
-    """Durations of all payments noted so far, from when the gateway accepted them."""
+class LatencyHistogram:
+    """The latencies observed since the node started."""
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(STEPS_MS) + 1)
-        self.sum_us = 0
+        buckets_us = [bound_ms * 1000 for bound_ms in BUCKETS_MS]
+        self._histogram = Histogram("latency_microseconds", "Latency.", buckets=buckets_us, registry=None)
 
-    def note(self, decisions: Collection[Decision], now_us: int) -> None:
-        """Count payments whose callers have just been answered."""
-        # The payments of one message begin together, so this loop runs a few times per thousand payments.
-        for created_at_us, count in Counter(map(_BEGINNING, decisions)).items():
-            took_us = max(0, now_us - created_at_us)  # the clock may have been set back
-            self.counts[bisect_left(STEPS_MS, took_us / 1000)] += count
-            self.sum_us += took_us * count
+    def observe(self, start_times_us: Iterable[int], now_us: int) -> None:
+        """Count operations that started at the given Unix times and have just ended."""
+        observe = self._histogram.observe
+        for started_us in start_times_us:
+            observe(max(0, now_us - started_us))  # the clock may have been set back
+
+    @property
+    def counts(self) -> list[int]:
+        """The number of observations in each bucket, not cumulative."""
+        return [upper - lower for lower, upper in pairwise([0, *self._samples("_bucket")])]
+
+    @property
+    def sum_us(self) -> int:
+        """The sum of all latencies."""
+        return self._samples("_sum")[0]
+
+    def _samples(self, suffix: str) -> list[int]:
+        [metric] = self._histogram.collect()
+        return [int(sample.value) for sample in metric.samples if sample.name.endswith(suffix)]

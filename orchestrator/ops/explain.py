@@ -73,7 +73,7 @@ class Evidence:
 def make_timeline(evidence: Evidence) -> list[Moment]:
     """Return all moments of a payment, oldest first, with what happened to its nodes at the time."""
     moments = [*_of_client(evidence.item), *_of_gateway(evidence.trace), *_of_banks(evidence.banks)]
-    moments += filter(None, map(_of_line, evidence.lines))
+    moments += [moment for line in evidence.lines for moment in _of_line(line)]
     moments += map(_of_asking, evidence.askings)
     if not moments:
         return []
@@ -275,21 +275,28 @@ def _describe_known(known: Any) -> str:
     return f"refused: {Reason(known.reason).name.lower()}" if known.reason else "recorded the abort"
 
 
-def _of_line(line: LogLine) -> Moment | None:
+def _of_line(line: LogLine) -> list[Moment]:
     fields = line.fields
     rpc = str(fields.get("rpc", "")).rpartition("/")[2]
     who = "client" if line.node == "shell" else line.node
     at_us = _microseconds(line.time)
     match fields.get("event"):
-        case "request" | "call" if rpc == "Pay":
-            return Moment(at_us, who, "sent to the gateway" if who == "client" else "asked to pay")
-        case "response" | "answer" if rpc == "Pay":
-            heard = str(fields.get("outcome", fields.get("code"))).removeprefix("OUTCOME_").lower()
+        case "rpc" if rpc == "Pay":
+            # The line is written when the call ends.
+            started_us = at_us - round(fields.get("duration_ms", 0) * 1000)
+            heard = (
+                str(fields.get("response", {}).get("outcome", fields.get("code"))).removeprefix("OUTCOME_").lower()
+            )
             more = f": {fields['details']}" if fields.get("details") else ""
-            return Moment(at_us, who, f"{'heard' if who == 'client' else 'answered'} {heard}{more}")
+            return [
+                Moment(started_us, who, "sent to the gateway" if who == "client" else "asked to pay"),
+                Moment(at_us, who, f"{'heard' if who == 'client' else 'answered'} {heard}{more}"),
+            ]
         case "contradiction":
-            return Moment(at_us, who, f"contradiction: {fields.get('said')}; on record: {fields.get('recorded')}")
-    return None
+            return [
+                Moment(at_us, who, f"contradiction: {fields.get('received')}; on record: {fields.get('recorded')}")
+            ]
+    return []
 
 
 def _of_asking(asking: Asking) -> Moment:

@@ -8,7 +8,7 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from nodes.telemetry.metrics import STEPS_MS
+from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.cluster_state import describe_nodes
 from orchestrator.ops.status import list_warnings
@@ -102,7 +102,7 @@ def _read_payments(counters: dict[str, Any]) -> Iterator[Metric]:
     yield payments
     yield GaugeMetricFamily("interbank_payments_under_way", "Payments in flight.", counters["in_flight"])
 
-    steps = [*(str(step_ms / 1000) for step_ms in STEPS_MS), "+Inf"]
+    steps = [*(str(step_ms / 1000) for step_ms in BUCKETS_MS), "+Inf"]
     buckets = list(zip(steps, accumulate(counters["durations"]), strict=True))
     sum_s = counters["durations_sum_us"] / 1_000_000
     said = "Time from receiving a payment to reporting its outcome, since the gateway started."

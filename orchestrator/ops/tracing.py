@@ -80,7 +80,7 @@ def read_askings(logs: Path, payment_id: str) -> list[Asking]:
     counts = Counter[str]()
     for path in files:
         for fields in _find_lines(path, payment_id):
-            if fields.get("did") == "pay":
+            if fields.get("action") == "pay":
                 of_user = asked[fields["user"]]
                 of_user.append(fields)
                 counts[fields["user"]] += 1
@@ -104,7 +104,7 @@ def _find_beginning(files: Sequence[Path], login: str) -> tuple[str, str]:
     """Return when and from which host a user logged in; both empty if no file has it."""
     for path in files:
         for fields in _find_lines(path, f'"login":"{login}"'):
-            if fields["did"] in ("login", "change-password"):
+            if fields["action"] in ("login", "change-password"):
                 return fields["at"], fields["host"]
     return "", ""
 

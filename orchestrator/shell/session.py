@@ -31,7 +31,7 @@ from interbank.money import parse_amount
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, load_tls
 from nodes.core.validation import ValidationError, parse_payment
-from nodes.rpc.client_calls import BlockingClientCalls
+from nodes.rpc.channels import ClientLoggingInterceptor
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import require_certificates
@@ -59,7 +59,7 @@ def connect(config: ClusterConfig) -> Client:
     log = open_event_log(folder.logs / "shell.log", "shell")
     tls = load_tls(files, kind=PeerKind.CLIENT, name="shell")
     gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
-    return Client(config.address_for(CLIENT, GATEWAY), tls, [BlockingClientCalls(log, gateway)])
+    return Client(config.address_for(CLIENT, GATEWAY), tls, [ClientLoggingInterceptor(log, gateway)])
 
 
 @dataclass

@@ -15,11 +15,12 @@ from pathlib import Path
 
 import grpc
 
+from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.rpc.context import REQUEST_ID_KEY, Context
+from nodes.rpc.context import Context
 from orchestrator.chaos.bench.generator_process import GeneratorProcess
 from orchestrator.chaos.bench.loads import NAMES_HERE, Load, Sizes, choose_loads
 from orchestrator.chaos.bench.orders import MEASURED, MEASURING, READY, Order

@@ -46,7 +46,7 @@ def test_an_operator_settles_a_transaction_that_no_record_can_settle(cluster):
     assert "there is no bank AXIS" in cluster.run(*elsewhere, expect=1).stderr
     assert "is resolved as aborted" in cluster.run(*resolve, "--abort").stderr
     audited = map(json.loads, (cluster.folder / "logs" / "audit.log").read_text().splitlines())
-    [line] = [line for line in audited if line["did"] == "resolve"]
+    [line] = [line for line in audited if line["action"] == "resolve"]
     assert line["certificate"].endswith("/operator")
     assert (line["payment_id"], line["commit"], line["actor"]) == (LOST, False, "eve")
     wait_until(lambda: not held(cluster), "HDFC has heard")

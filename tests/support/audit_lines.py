@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from nodes.rpc.access import Denial
+from nodes.telemetry.audit_log import Denial
 
 DENIAL = Denial(
     "/interbank.v1.PaymentService/Pay", "payments.test/client/shell", "t", "PERMISSION_DENIED", "no", {}

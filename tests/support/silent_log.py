@@ -1,9 +1,7 @@
 """A log that nobody reads."""
 
 from io import BytesIO
-from typing import Any
 
-from nodes.telemetry.logs import EventLog
+from nodes.telemetry.logs import event_log
 
-_unread: Any = BytesIO()
-SILENT = EventLog(_unread)
+SILENT = event_log(BytesIO())

@@ -8,8 +8,10 @@ stream, and fail only if the gateway cannot be reached.
 """
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from copy import copy
+from itertools import accumulate
 from typing import Any, Self
 
 import grpc
@@ -18,6 +20,7 @@ from google.protobuf.message import Message
 from interbank.connection import (
     CALL_TIMEOUT_S,
     PAY_TIMEOUT_S,
+    REQUEST_BYTES_MAX,
     REQUEST_ID_KEY,
     Response,
     record_aio_use,
@@ -45,6 +48,8 @@ from interbank.v1 import payment_pb2_grpc
 _BATCH_MAX = 1024
 _PAYMENT_BYTES_MAX = 2048
 """Several times the size of a valid payment. A larger one could make its whole batch fail."""
+_FIELD_HEADER_BYTES = 3
+"""The tag and length that precede each payment in a batch."""
 _EXPIRY_INTERVAL_S = 0.1
 _IDLE_S = 0.2
 """An idle stream is closed after this time: the gateway allows few, and a shop has a client for each shopper."""
@@ -65,11 +70,12 @@ _Metadata = list[tuple[str, str]]
 class _PendingCall:
     """A payment without a result yet, and the callers that wait for it."""
 
-    __slots__ = ("callers", "deadline", "is_sent", "message", "request")
+    __slots__ = ("callers", "deadline", "is_sent", "message", "request", "size")
 
     def __init__(self, request: PaymentRequest) -> None:
         self.request = request
         self.message = request.to_proto()
+        self.size = self.message.ByteSize() + _FIELD_HEADER_BYTES
         self.callers: list[asyncio.Future[PaymentResult]] = []
         self.deadline = 0.0
         self.is_sent = False
@@ -214,7 +220,7 @@ class AsyncClient:
 
     def _enqueue(self, request: PaymentRequest) -> _PendingCall:
         pending = _PendingCall(request)
-        if pending.message.ByteSize() > _PAYMENT_BYTES_MAX:
+        if pending.size > _PAYMENT_BYTES_MAX:
             raise InvalidRequest(f"the payment has more than {_PAYMENT_BYTES_MAX} bytes")
         if not is_payment_id(request.payment_id):  # results are matched by id, and an invalid one is truncated
             raise invalid_field("payment_id", PAYMENT_ID_RULE)
@@ -297,8 +303,10 @@ class AsyncClient:
         if not any(key == REQUEST_ID_KEY for key, _ in await stream.initial_metadata()):
             return
         while await self._wait_for_queue() and self._tls is tls:
-            batch = [pending for pending in self._queue[:_BATCH_MAX] if pending.callers]
-            del self._queue[:_BATCH_MAX]
+            sizes = list(accumulate(pending.size for pending in self._queue[:_BATCH_MAX]))
+            count = bisect_right(sizes, REQUEST_BYTES_MAX)
+            batch = [pending for pending in self._queue[:count] if pending.callers]
+            del self._queue[:count]
             if not self._queue:
                 self._has_queued.clear()
             for pending in batch:

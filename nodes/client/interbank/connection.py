@@ -13,6 +13,8 @@ from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_change
 
 CALL_TIMEOUT_S = 5.0
 PAY_TIMEOUT_S = 10.0
+REQUEST_BYTES_MAX = 128 * 1024
+"""The largest message that the gateway accepts: 1,024 payments of 128 bytes each."""
 REQUEST_ID_KEY = "x-request-id"
 """The metadata key of a call's request id. The gateway sends it when it accepts a stream."""
 

@@ -131,7 +131,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             "actor": request.actor,
             "reason": request.reason,
         }
-        self._audit.note(current_caller(), "resolve", **describe(request.transaction) | details)
+        self._audit.record(current_caller(), "resolve", **describe(request.transaction) | details)
         return pb.ResolveInDoubtResponse()
 
     async def _participant_records(

@@ -35,7 +35,7 @@ from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import Begin
 from nodes.gateway.codec import error_to_proto, payment_id_from_request, payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import PAYMENT_ID_ECHOED_MAX, Caller, Context, current_caller, current_principal, peer_host
+from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import (
     DataLoss,
     FailedPrecondition,
@@ -53,6 +53,8 @@ STREAM_WINDOW = 4096
 """The limit on payments in flight for each user, and on those in flight or with unread results for each stream."""
 _RESULTS_PER_MESSAGE_MAX = 512
 """A result may carry a kilobyte of errors."""
+_ECHOED_ID_MAX = 64
+"""How many characters of an invalid payment id its result repeats. A valid id has 36."""
 _SHUTDOWN_NOTICE_S = 0.2
 _RETRY_AFTER_S = 0.5
 _PAGE_SIZE_DEFAULT = 20
@@ -187,7 +189,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             raise PermissionDenied(f"{principal.user} may not read other users' accounts")
         user = requested or principal.user
         if user != principal.user:
-            self._audit.note(current_caller(), "read", about_user=user)
+            self._audit.record(current_caller(), "read", about_user=user)
         return user
 
     def _lookup_payment(self, payment_id: bytes, user: str, payer: str) -> Decision | PendingPayment | None:
@@ -216,7 +218,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         caller = current_caller()
         result = await self._sessions.log_in(request.user, request.password, caller, request.new_password)
         action = "change-password" if request.new_password else "login"
-        self._audit.note(caller, action, user=result.user, login=result.token_id, host=peer_host(context))
+        self._audit.record(caller, action, user=result.user, login=result.token_id, host=peer_host(context))
         failpoint("gateway.login.before-response")
         return pb.LoginResponse(
             token=result.token,
@@ -228,7 +230,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
         """End the session of this call, or all sessions of its user."""
         self._sessions.log_out(current_principal(), everywhere=request.everywhere)
-        self._audit.note(current_caller(), "logout-everywhere" if request.everywhere else "logout")
+        self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout")
         failpoint("gateway.logout.before-response")
         return pb.LogoutResponse()
 
@@ -338,7 +340,7 @@ class _PaymentStream:
         # Equal errors share one message: thousands of a kilobyte each may wait for a client that does not read.
         errors: dict[str, pb.PayError] = {}
         for request in requests:
-            payment_id = request.payment_id[:PAYMENT_ID_ECHOED_MAX]
+            payment_id = request.payment_id[:_ECHOED_ID_MAX]
             try:
                 if self._stopping.is_set():
                     raise _stopping_error()

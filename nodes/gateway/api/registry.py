@@ -45,7 +45,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         if self._store.banks().get(bank) != request.address:
             self._limit_address_changes(bank)
             self._store.save_bank(bank, request.address)
-            self._audit.note(current_caller(), "register", address=request.address)
+            self._audit.record(current_caller(), "register", address=request.address)
         failpoint("gateway.register.before-connect")
         self._banks.dial(bank, request.address)
         return pb.RegisterBankResponse(epoch=self._engine.coordinator.epoch)

@@ -212,9 +212,7 @@ class BankConnection:
         channel, revocation_count = self._open_channel(self.name, self.address), self._revocation_count
         try:
             await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
-            stream = BankStream(
-                channel, partial(self._engine.bank_responded, self.name), self._log, self._token_keys
-            )
+            stream = BankStream(channel, partial(self._engine.bank_responded, self.name), self._token_keys)
             opening = await stream.open()
             # Both may have changed while the stream was opening.
             if self._engine.divergence.gateway_error:

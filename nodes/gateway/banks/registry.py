@@ -20,7 +20,7 @@ from nodes.common.process import run_or_die
 from nodes.common.tasks import cancel_all
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.client_calls import log_calls
+from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.logs import EventLog
@@ -96,7 +96,7 @@ class BankRegistry:
     def _open_channel(self, name: str, address: str) -> grpc.aio.Channel:
         tls = self._server.tls
         bank = Identity(tls.identity.cluster, PeerKind.BANK, name)
-        return log_calls(dial(address, tls, bank), self._log, bank)
+        return guard_channel(dial(address, tls, bank), bank)
 
 
 def load_bank_list(path: Path) -> dict[str, str | None]:

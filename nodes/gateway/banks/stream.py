@@ -18,8 +18,6 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.codec import prepares_to_proto
-from nodes.telemetry.call_log import CALLED, CallLog
-from nodes.telemetry.logs import EventLog
 from nodes.wire.codec import head_to_proto, keys_from_proto, rows_to_proto
 
 OPEN_TIMEOUT_S = 5.0
@@ -109,14 +107,12 @@ class BankStream:
         self,
         channel: grpc.aio.Channel,
         on_response: Callable[[pb.TransactResponse], None],
-        log: EventLog,
         token_keys: Callable[[], Sequence[str]],
     ) -> None:
         self._channel = channel
         self._stub = bank_pb2_grpc.BankServiceStub(channel)
         self._call = self._stub.Transact()
         self._on_response = on_response
-        self._call_log = CallLog(log, CALLED, {"rpc": "/interbank.v1.BankService/Transact"})
         self._token_keys = token_keys
         self._window = InFlightWindow()
         self._queue: list[Batch] = []
@@ -146,11 +142,9 @@ class BankStream:
 
     async def run(self) -> None:
         """Exchange messages until the stream is drained; raises if it fails."""
-        self._call_log.opened()
         try:
             await first_to_end(self._read(), self._write(), self._watch_acks(), self._watch_abort())
         finally:
-            self._call_log.ended()
             self._is_closed = True
             self._queue.clear()
             self._notify()
@@ -201,7 +195,6 @@ class BankStream:
                 failpoint("gateway.decision.confirmed")
             self._window.acknowledge(response)
             self._notify()
-            self._call_log.passed(response)
             self._on_response(response)
         if response is None:
             raise ProtocolError(_UNREADABLE)
@@ -231,7 +224,6 @@ class BankStream:
     async def _write_request(self, request: pb.TransactRequest) -> None:
         if request.prepares.payment_ids:
             request.token_keys.extend(self._token_keys())
-        self._call_log.sent(request)
         try:
             await self._call.write(request)
         except asyncio.InvalidStateError as error:

@@ -1,12 +1,82 @@
-"""Admission control: a concurrency limit for each identity."""
+"""Admission control: a concurrency limit and an optional rate limit for each client identity.
 
+A call over a limit is rejected at once with RESOURCE_EXHAUSTED and RetryInfo; nothing waits. No limit is shared
+between identities, and nodes and operators have none, so clients cannot use up what health checks and two-phase
+commit need. Limits follow the identity and not the certificate, because a client keeps its old certificates after
+a renewal.
+"""
+
+import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
+from google.protobuf.message import Message
+
+from interbank.names import PeerKind
+from nodes.common.limits import LeakyBuckets
 from nodes.rpc.errors import ResourceExhausted
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
+from nodes.telemetry.logs import count_items
 
 _RETRY_AFTER_S = 0.5
+_CLIENTS_TRACKED = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits of each client identity."""
+
+    max_concurrent_calls: int = 256
+    """Unary calls and open streams together."""
+    rate_limit: int | None = None
+    """Requests per second, in bursts of up to as many. A call is one request, and so is each item on a stream."""
+
+
+class LimitsInterceptor(Interceptor):
+    """Enforces `Limits`. It follows authentication, so a revoked certificate cannot use its successor's quota."""
+
+    def __init__(self, limits: Limits, clock: Callable[[], float] = time.monotonic) -> None:
+        super().__init__()
+        self.rejections: Counter[tuple[str, str]] = Counter()
+        """The number of rejections by identity and by the name of the limit in `Limits`."""
+        self._concurrency = ConcurrencyLimit("calls", per_identity=limits.max_concurrent_calls)
+        self._rate = limits.rate_limit or 0
+        self._buckets = LeakyBuckets(clock, leak_rate=self._rate, max_keys=_CLIENTS_TRACKED)
+
+    async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
+        """Admit a client's call if it is within both limits."""
+        identity = call.authenticated_caller.identity
+        if identity.kind is not PeerKind.CLIENT:
+            return await proceed(call)
+        client = identity.path
+        try:
+            self._concurrency.acquire(client)
+        except ResourceExhausted:
+            self.rejections[client, "max_concurrent_calls"] += 1
+            raise
+        try:
+            if self._rate:
+                self._charge(client, 1, needs=1)
+                # A message may overdraw the bucket, or one with more items than the burst could never pass.
+                call.on_request.append(lambda message: self._charge(client, _cost(message), needs=0))
+            return await proceed(call)
+        finally:
+            self._concurrency.release(client)
+
+    def _charge(self, client: str, cost: int, *, needs: int) -> None:
+        """Take ``cost`` tokens from the client's token bucket, provided that it holds at least ``needs``."""
+        missing = self._buckets.add(client, 0) + needs - self._rate
+        if missing > 0:
+            self.rejections[client, "rate_limit"] += 1
+            message = f"{client} exceeds its rate limit of {self._rate} requests per second; retry later"
+            raise ResourceExhausted(message, retry_after_s=missing / self._rate)
+        self._buckets.add(client, cost)
+
+
+def _cost(message: Message) -> int:
+    return max(1, sum(count_items(message).values()))
 
 
 class ConcurrencyLimit:
@@ -18,9 +88,8 @@ class ConcurrencyLimit:
         self._total = total
         self._in_flight: Counter[str] = Counter()
 
-    @contextmanager
-    def hold(self, identity: str) -> Iterator[None]:
-        """Hold a slot until the context exits. Raises `ResourceExhausted` at once if none is free."""
+    def acquire(self, identity: str) -> None:
+        """Take a slot. Raises `ResourceExhausted` at once if none is free."""
         if self._in_flight[identity] >= self._per_identity:
             message = f"this certificate has too many {self._what} in flight; retry later"
             raise ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
@@ -28,9 +97,18 @@ class ConcurrencyLimit:
             message = f"this node has too many {self._what} in flight; retry later"
             raise ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
         self._in_flight[identity] += 1
+
+    def release(self, identity: str) -> None:
+        """Return a slot."""
+        self._in_flight[identity] -= 1
+        if not self._in_flight[identity]:
+            del self._in_flight[identity]
+
+    @contextmanager
+    def hold(self, identity: str) -> Iterator[None]:
+        """Hold a slot until the context exits. Raises like `acquire`."""
+        self.acquire(identity)
         try:
             yield
         finally:
-            self._in_flight[identity] -= 1
-            if not self._in_flight[identity]:
-                del self._in_flight[identity]
+            self.release(identity)

@@ -7,7 +7,7 @@ import pytest
 
 from nodes.bank import engine as bank_loop
 from nodes.gateway.api import payments as payment_service
-from nodes.rpc.access import collect_rules
+from nodes.rpc.interceptors.authorization import load_access_rules
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.integration.fuzz import past
@@ -36,7 +36,8 @@ def test_every_rpc_of_every_node_is_fuzzed():
     offered = {
         (node, name.removeprefix("/interbank.v1.").removeprefix("/grpc.health.v1."))
         for node, services in SERVICES.items()
-        for name in collect_rules(services)
+        for name in load_access_rules(services)
+        if not name.endswith("Health/List")  # not implemented
     }
     assert offered == fuzzed
 
@@ -66,7 +67,7 @@ def _write_and_forget(store, _):
     ("rpc", "owner", "function", "bug", "finding"),
     [
         ("PaymentService/GetPayment", GatewayStore, "decisions_of", _write_and_forget, "rows changed"),
-        ("PaymentService/GetPayment", payment_service, "_concerns", lambda *_: True, "another user's payment"),
+        ("PaymentService/GetPayment", payment_service, "_is_visible", lambda *_: True, "another user's payment"),
         ("PaymentService/Pay", BankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
         ("BankService/Transact", bank_loop, "validate_prepares", lambda *_: None, "OverflowError"),
     ],

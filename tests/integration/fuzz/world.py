@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -52,11 +53,15 @@ from nodes.gateway.batch import Begin, Tick
 from nodes.gateway.codec import prepares_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
-from nodes.rpc.access import Gatekeeper, collect_rules
 from nodes.rpc.context import Caller
 from nodes.rpc.health_service import HealthService
+from nodes.rpc.interceptors.authentication import AuthenticationInterceptor
+from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_access_rules
+from nodes.rpc.interceptors.errors import ErrorInterceptor
+from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
+from nodes.rpc.interceptors.logging import LoggingInterceptor
 from nodes.rpc.node_service import NodeService
-from nodes.rpc.server_calls import ServerCalls
+from nodes.rpc.server import ServiceRegistry
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
@@ -65,9 +70,18 @@ from nodes.storage.sqlite.bank import SCHEMA as BANK_SCHEMA
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import SCHEMA as GATEWAY_SCHEMA
 from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.telemetry.logs import event_log
 from nodes.wire.codec import rows_to_proto
 from tests.integration.fuzz import past
 
+
+class _Discard:
+    def write(self, _: bytes) -> None: ...
+
+    def flush(self) -> None: ...
+
+
+_LOG = event_log(_Discard())
 CLUSTER = "payments.test"
 OPENED = {"alice": 10**15, "bob": 10**15}
 BANKS = ("HDFC", "ICICI")
@@ -146,22 +160,9 @@ class _Silent:
 
     def pay(self, *_: Any) -> None: ...
 
-    def note(self, *_: Any, **__: Any) -> None: ...
+    def record(self, *_: Any, **__: Any) -> None: ...
 
     def deny_payment(self, *_: Any) -> None: ...
-
-
-class _Mute:
-    """A log that writes nothing."""
-
-    def info(self, _: str, **__: Any) -> None: ...
-
-    warning = error = critical = info
-
-    def denied(self, _: object) -> None: ...
-
-    def bind(self, **_: Any) -> "_Mute":
-        return self
 
 
 class BankBeside:
@@ -226,7 +227,7 @@ class OpenStream:
 
     def put(self, content: bytes) -> None:
         """Send one message."""
-        self._messages.put_nowait(self._method.request_deserializer(content))
+        self._messages.put_nowait(content)
 
     @property
     def has_ended(self) -> bool:
@@ -251,27 +252,13 @@ class OpenStream:
             yield await self._messages.get()
 
 
-class Registered:
-    """Accepts services, as a server does."""
-
-    def __init__(self) -> None:
-        self.handlers: dict[str, Any] = {}
-
-    def add_generic_rpc_handlers(self, _: object) -> None:
-        """Do nothing: each service is registered by the next method as well."""
-
-    def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
-        self.handlers |= {f"/{service}/{method}": handler for method, handler in handlers.items()}
-
-
 async def _carry_out(handler: Any, content: bytes, context: FakeContext) -> None:
-    request = handler.request_deserializer(content)
     try:
-        if handler.unary_unary:
-            context.responses.append(await handler.unary_unary(request, context))
+        if not handler.response_streaming:
+            context.responses.append(await handler.unary_unary(content, context))
             handler.response_serializer(*context.responses)
         else:
-            await handler.unary_stream(request, context)
+            await handler.unary_stream(content, context)
     except grpc.aio.AbortError:
         assert context.ended is not None
     finally:
@@ -318,7 +305,7 @@ class World:
         self._haste = ExitStack()
         checking = patch.multiple(logins, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
         self._haste.enter_context(checking)
-        self._haste.enter_context(patch.object(heads, "_AWAITED_S", 0))
+        self._haste.enter_context(patch.object(heads, "_STARTUP_GRACE_S", 0))
         self.logins = SessionManager(users, issuer, self.store.sessions)
         self.logins._limiter = LoginLimiter(count().__next__)
         self._coordinator = _HastyCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
@@ -327,10 +314,7 @@ class World:
         for bank in self.banks.values():
             self.gateway.add_bank(bank)  # type: ignore[arg-type]
             self.gateway.bank_connected(bank.name, bank_pb2.TransactResponse())
-        self._methods = {
-            **self._wrap("gateway", self._gateway_services()),
-            **self._wrap("bank", self._bank_services()),
-        }
+        self._methods: dict[tuple[str, str], Any] = {}
         self._streams: dict[str, OpenStream] = {}
         self._connections = [self.connection, *(bank.connection for bank in self.banks.values())]
         loops = [self.gateway, *(bank.loop for bank in self.banks.values())]
@@ -339,6 +323,8 @@ class World:
 
     async def make_past(self) -> None:
         """Let everything in `tests.integration.fuzz.past` happen, and take cut 1 for auditors."""
+        self._methods |= await self._intercept("gateway", self._gateway_services())
+        self._methods |= await self._intercept("bank", self._bank_services())
         for payment in [*past.DECIDED, past.SECRET]:
             self.begin(payment)
         await self.settle()
@@ -361,7 +347,7 @@ class World:
 
     def is_stream(self, node: str, rpc: str) -> bool:
         """Return whether a method accepts a stream of requests: use `send` for these."""
-        return bool(self._methods[node, rpc].stream_stream)
+        return bool(self._methods[node, rpc].request_streaming)
 
     async def call(self, node: str, rpc: str, content: bytes, peer: Identity, user: str) -> Ended:
         """Call ``Service/Method`` with the bytes; return how it ended, after everything has come to rest."""
@@ -441,10 +427,9 @@ class World:
 
     # -- wiring -----------------------------------------------------------------
 
-    def _gateway_services(self) -> Registered:
-        registered: Any = Registered()
+    def _gateway_services(self) -> ServiceRegistry:
+        registered: Any = ServiceRegistry()
         silent: Any = _Silent()
-        mute: Any = _Mute()
         # The token of all calls is on no record, since a fuzzed logout would end it.
         sessions: Any = SimpleNamespace(
             authenticate=lambda *_: None,
@@ -463,13 +448,13 @@ class World:
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
         status = GatewayStatusReporter(
-            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, mute), self._issuer, _NO_HOLDERS
+            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _NO_HOLDERS
         )
         _add_watched(registered, status.describe)
         return registered
 
-    def _bank_services(self) -> Registered:
-        registered: Any = Registered()
+    def _bank_services(self) -> ServiceRegistry:
+        registered: Any = ServiceRegistry()
         bank = self.banks["ICICI"]
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, registered)
         auditing = AuditService(
@@ -479,11 +464,24 @@ class World:
         _add_watched(registered, lambda _: None)
         return registered
 
-    def _wrap(self, node: str, registered: Registered) -> dict[tuple[str, str], Any]:
-        rules = collect_rules(SERVICES[node])
-        mute: Any = _Mute()
-        calls = ServerCalls(Gatekeeper(CLUSTER, rules, self._authenticate), mute, mute.denied)
-        return {(node, _shorten(name)): calls.wrap(name, registered.handlers[name]) for name in rules}
+    async def _intercept(self, node: str, registry: ServiceRegistry) -> dict[tuple[str, str], Any]:
+        """Return the handlers of a node's methods behind the interceptors that a server has."""
+        rules = load_access_rules(SERVICES[node])
+        tls: Any = SimpleNamespace(identity=GATEWAY, revoked={})
+        interceptors = [
+            LoggingInterceptor(_LOG),
+            ErrorInterceptor(_LOG, lambda _: None),
+            AuthenticationInterceptor(tls, rules, self._authenticate),
+            AuthorizationInterceptor(rules),
+            LimitsInterceptor(Limits()),
+        ]
+
+        async def find_handler(details: Any) -> Any:
+            return next(filter(None, (service.service(details) for service in registry.handlers)))
+
+        for interceptor in reversed(interceptors):
+            find_handler = partial(interceptor.intercept_service, find_handler)
+        return {(node, _shorten(name)): await find_handler(SimpleNamespace(method=name)) for name in rules}
 
 
 def _is_password(password: str, _: str) -> bool:
@@ -499,7 +497,7 @@ def _add_watched(registered: Any, describe: Any) -> None:
     """Add the services that monitoring calls constantly."""
     dates = dict.fromkeys(("not_before", "not_after", "ca_not_after"), datetime.now(UTC))
     tls = SimpleNamespace(serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
-    server = SimpleNamespace(tls=tls, watch=SimpleNamespace(faults=[]))
+    server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections={})
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]
     operator_pb2_grpc.add_NodeServiceServicer_to_server(node, registered)
     watched = HealthService()

@@ -125,11 +125,15 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
     assert len(set(logins)) == len(logins), "a login was renewed that had not ended"
 
 
-async def test_a_client_over_the_stream_limit_knows_that_nothing_was_started(nodes):
+async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_started(doomed_nodes):
+    nodes = doomed_nodes
+    nodes.kill("gateway")
+    nodes.spawn("gateway", "--max-concurrent-calls=4")
+    nodes.wait_ready("gateway")
     async with connect(nodes) as client, connect(nodes) as late:
         for each in (client, late):
             await each.log_in("alice", "alice123")
-        streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(64)]
+        streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(4)]
         await asyncio.gather(*(stream.initial_metadata() for stream in streams))
         refused = late._stub.PayMany(metadata=late._metadata)
         assert REQUEST_ID_KEY not in dict(await refused.initial_metadata())

@@ -44,7 +44,7 @@ def test_a_decision_travels_with_the_next_prepares(nodes):
     with nodes.client("alice") as alice:
         for _ in range(50):
             assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
-    said = [line for line in read_lines(nodes.folder / "gateway.log") if line.get("bank") == "HDFC"]
+    said = read_lines(nodes.folder / "HDFC.log")
     assert any(line.get("prepares") and line.get("decisions") for line in said)
 
 

@@ -39,14 +39,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2, registry_pb2
 from nodes.core.models import DecisionMessage, Prepare
-from tests.integration.security.raw_http2 import (
-    END_HEADERS,
-    END_STREAM,
-    HEADERS,
-    RawConnection,
-    call_headers,
-    frame,
-)
 from tests.integration.security.site import (
     CODE,
     End,
@@ -59,6 +51,14 @@ from tests.integration.security.site import (
 )
 from tests.support.authority import CLUSTER, Authority
 from tests.support.forged_tokens import encode_part, read_token, sign_token
+from tests.support.raw_http2 import (
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    RawConnection,
+    call_headers,
+    frame,
+)
 from tests.support.running_nodes import ROOT, read_lines
 from tests.support.watching import wait_until
 

@@ -26,7 +26,7 @@ def test_each_decision_has_a_line_with_its_payer_and_the_certificate_that_called
         list(bob.stub.PayMany(requests, timeout=20, metadata=bob.metadata))
     decided, noted = (read(site, name)[count:] for name, count in before.items())
     decided = {line["payment_id"]: line for line in decided}
-    asked = {line["payment_id"]: line for line in noted if line["did"] == "pay"}
+    asked = {line["payment_id"]: line for line in noted if line["action"] == "pay"}
     assert len(decided) == 52
     assert decided.keys() == asked.keys()
     for payment_id, line in asked.items():
@@ -42,7 +42,7 @@ def test_a_look_at_the_accounts_of_others_is_logged(site):
     assert site.call("PaymentService/GetBalance", request, metadata=site.as_user("eve")).code is CODE.OK
     assert site.call("PaymentService/GetBalance", metadata=site.as_user("alice")).code is CODE.OK
     found = [
-        (line["user"], line["about_user"]) for line in read(site, "audit.log")[before:] if line["did"] == "read"
+        (line["user"], line["about_user"]) for line in read(site, "audit.log")[before:] if line["action"] == "read"
     ]
     assert found == [("eve", "alice")]
 
@@ -88,7 +88,7 @@ def test_a_denial_is_logged_under_the_caller_and_no_user_named_in_the_request(si
 
 
 def denials(site, name="audit.log"):
-    return [line for line in read(site, name) if line["did"] == "denied"]
+    return [line for line in read(site, name) if line["action"] == "denied"]
 
 
 def test_a_bank_logs_what_it_denied_and_to_whom(site):
@@ -114,9 +114,9 @@ def test_logins_logouts_and_registrations_are_logged(site):
     token = site.token("charlie", site.shell)
     site.call("PaymentService/Logout", metadata=[("authorization", f"Bearer {token}")])
     found = read(site, "audit.log")
-    assert {line["host"] for line in found if line["did"] == "login"} <= {"127.0.0.1", "::1"}
-    [*_, ended] = [line["login"] for line in found if line["did"] == "logout" and line["user"] == "charlie"]
-    assert [line["user"] for line in found if line["did"] == "login" and line["login"] == ended] == ["charlie"]
-    registered = {line["certificate"]: line["address"] for line in found if line["did"] == "register"}
+    assert {line["host"] for line in found if line["action"] == "login"} <= {"127.0.0.1", "::1"}
+    [*_, ended] = [line["login"] for line in found if line["action"] == "logout" and line["user"] == "charlie"]
+    assert [line["user"] for line in found if line["action"] == "login" and line["login"] == ended] == ["charlie"]
+    registered = {line["certificate"]: line["address"] for line in found if line["action"] == "register"}
     addresses = {f"payments.test/bank/{bank}": site.nodes.addresses[bank] for bank in ("HDFC", "ICICI", "SBI")}
     assert registered == addresses

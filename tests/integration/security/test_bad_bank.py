@@ -144,7 +144,9 @@ async def test_a_bank_that_keeps_changing_its_address_is_refused_and_leaves_few_
         assert set(codes) == {CODE.OK, CODE.RESOURCE_EXHAUSTED}
         assert await asyncio.to_thread(is_alive, site)
     audited = map(json.loads, (site.nodes.folder / "audit.log").read_text().splitlines())
-    assert len([line for line in audited if line["did"] == "register" and f"/{BANK}" in line["certificate"]]) < 100
+    assert (
+        len([line for line in audited if line["action"] == "register" and f"/{BANK}" in line["certificate"]]) < 100
+    )
 
 
 async def test_a_bank_that_holds_on_to_the_gateways_old_certificate_is_named(site):

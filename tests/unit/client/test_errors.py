@@ -7,6 +7,7 @@ import pytest
 
 import interbank as client
 from interbank.errors import (
+    CERTIFICATE_FIELD,
     DataLoss,
     IdempotencyConflict,
     InternalError,
@@ -22,7 +23,7 @@ from interbank.errors import (
     Unavailable,
     from_rpc_error,
 )
-from nodes.rpc.errors import CERTIFICATE, RpcError
+from nodes.rpc.errors import RpcError
 from tests.unit.client.failed import Failed
 
 CODE = grpc.StatusCode
@@ -116,7 +117,7 @@ def test_an_error_keeps_its_violations_and_its_retry_hint():
 
 
 def test_a_rejected_certificate_is_not_a_rejected_payment():
-    revoked = RpcError(CODE.PERMISSION_DENIED, "it was revoked", [(CERTIFICATE, "it was revoked")])
+    revoked = RpcError(CODE.PERMISSION_DENIED, "it was revoked", [(CERTIFICATE_FIELD, "it was revoked")])
     error = from_rpc_error(Failed(revoked.code, revoked.message, revoked.trailing_metadata()))
     assert (type(error), str(error)) == (TlsError, "it was revoked")
 

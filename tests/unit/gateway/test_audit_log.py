@@ -29,7 +29,7 @@ async def test_a_payment_has_a_line_that_says_who_requested_what(audit, tmp_path
         "thumbprint": "thumbprint",
         "user": "alice",
         "login": "login-1",
-        "did": "pay",
+        "action": "pay",
         "payment_id": "00010203-0405-0607-0809-0a0b0c0d0e0f",
         "payer": "alice@ICICI",
         "payee": "bob@HDFC",
@@ -55,4 +55,4 @@ async def test_every_payment_is_logged_however_many_denials_there_are(audit, tmp
         audit.deny(DENIAL)
         audit.pay(ALICE, [PAYMENT])
     audit.flush()
-    assert sum(line["did"] == "pay" for line in read_lines(tmp_path)) == 5000
+    assert sum(line["action"] == "pay" for line in read_lines(tmp_path)) == 5000

@@ -108,8 +108,14 @@ def test_the_timeline_merges_all_records_of_a_payment():
         trace(Outcome.COMMITTED),
         [bank("ICICI", POSTED, at_us=13_000_000)],
         lines=[
-            line(9, "shell", event="call", rpc="/interbank.v1.PaymentService/Pay"),
-            line(14, "shell", event="answer", rpc="/interbank.v1.PaymentService/Pay", outcome="OUTCOME_COMMITTED"),
+            line(
+                14,
+                "shell",
+                event="rpc",
+                duration_ms=5000,
+                rpc="/interbank.v1.PaymentService/Pay",
+                response={"outcome": "OUTCOME_COMMITTED"},
+            ),
             line(14, "gateway", event="stream_opened", rpc="/interbank.v1.PaymentService/PayMany"),
         ],
         events=[
@@ -161,7 +167,7 @@ def test_events_long_after_a_payment_has_ended_are_left_out():
 
 
 def test_a_bank_cannot_control_the_terminal_through_an_explanation():
-    alarm = line(11, "gateway", event="contradiction", said="\x1b[2JIt was not paid.\n", recorded="paid")
+    alarm = line(11, "gateway", event="contradiction", received="\x1b[2JIt was not paid.\n", recorded="paid")
     evidence = Evidence(ID, trace=trace(Outcome.PENDING), lines=[alarm], silent={"HDFC": "\x1b[8m"})
     shown = [conclude(evidence), *(moment.what for moment in make_timeline(evidence))]
     assert all(map(str.isprintable, shown))

@@ -65,7 +65,7 @@ def test_a_line_written_between_the_last_ones_and_the_tail_is_shown_once(tmp_pat
 
 
 def test_lines_of_the_audit_log_have_their_own_times(tmp_path):
-    lines = [f'{{"at":"2026-03-01T12:00:0{second}.000000Z","did":"login"}}\n' for second in (1, 2)]
+    lines = [f'{{"at":"2026-03-01T12:00:0{second}.000000Z","action":"login"}}\n' for second in (1, 2)]
     (tmp_path / "audit.log").write_text("".join(lines))
     since = Filter(since="2026-03-01T12:00:01.500Z")
     assert [line.time for line in read_last(tmp_path, ["audit"], since, 50)] == ["2026-03-01T12:00:02.000000Z"]

@@ -3,7 +3,7 @@
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from nodes.telemetry.metrics import STEPS_MS
+from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import metrics
 from orchestrator.ops.metrics import ClusterCollector
@@ -14,7 +14,7 @@ GATEWAY = {
     "committed": 5,
     "declined": 2,
     "in_flight": 1,
-    "durations": [3, 0, 4, *[0] * (len(STEPS_MS) - 2)],
+    "durations": [3, 0, 4, *[0] * (len(BUCKETS_MS) - 2)],
     "durations_sum_us": 13_500,
     "balance_check": "OK 38,000.00 INR",
     "balance_check_failed": False,
@@ -41,7 +41,7 @@ def test_payments_durations_and_money_are_reported(monkeypatch, tmp_path):
     assert found["interbank_payments_total[('outcome', 'declined')]"] == 2
     assert found["interbank_payments_under_way"] == 1
     steps = {name: value for name, value in found.items() if name.startswith("interbank_payment_seconds_bucket")}
-    assert list(steps.values()) == [3, 3, *[7] * (len(STEPS_MS) - 1)]
+    assert list(steps.values()) == [3, 3, *[7] * (len(BUCKETS_MS) - 1)]
     assert found["interbank_payment_seconds_bucket[('le', '0.001')]"] == 3
     assert found["interbank_payment_seconds_count"] == 7
     assert found["interbank_payment_seconds_sum"] == 0.0135

@@ -10,9 +10,9 @@ from orchestrator.ops.tracing import leave_out_others, read_askings
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 TILL = {"certificate": "shop/client/till"}
-LOGGED_IN = {"at": "A", **TILL, "did": "login", "user": "alice", "login": "7", "host": "::1"}
-ASKED = {"at": "B", **TILL, "user": "alice", "login": "7", "did": "pay", "payment_id": ID}
-DENIED = {"at": "C", **TILL, "did": "denied", "payment_id": ID, "user": "eve", "host": "::1"}
+LOGGED_IN = {"at": "A", **TILL, "action": "login", "user": "alice", "login": "7", "host": "::1"}
+ASKED = {"at": "B", **TILL, "user": "alice", "login": "7", "action": "pay", "payment_id": ID}
+DENIED = {"at": "C", **TILL, "action": "denied", "payment_id": ID, "user": "eve", "host": "::1"}
 
 
 def write(path, *lines, at_s):

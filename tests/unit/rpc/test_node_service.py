@@ -1,4 +1,4 @@
-"""What a node tells its operators about itself."""
+"""The warnings in a node's status."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -13,8 +13,8 @@ from nodes.rpc.node_service import NodeService
 from tests.support.authority import Authority
 
 
-async def ask(tls, role="bank"):
-    server = SimpleNamespace(tls=tls, watch=FileWatch(print))
+async def get_warnings(tls, role="bank"):
+    server = SimpleNamespace(tls=tls, watch=FileWatch(print), rejections={})
     node = NodeService(name="x", role=role, instance="", describe=lambda _: None, server=server)
     return [*(await node.GetStatus(None, None)).warnings]
 
@@ -26,16 +26,16 @@ def tls(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("role", "days", "is_told"), [("gateway", 27, True), ("gateway", 29, False), ("bank", 1, False)]
+    ("role", "days", "warns"), [("gateway", 27, True), ("gateway", 29, False), ("bank", 1, False)]
 )
-async def test_the_gateway_warns_weeks_before_the_authority_expires(tls, role, days, is_told):
+async def test_the_gateway_warns_weeks_before_the_authority_expires(tls, role, days, warns):
     """An authority lives for ten years, and after its end no node would accept another."""
-    warnings = await ask(replace(tls, ca_not_after=datetime.now(UTC) + timedelta(days=days)), role)
-    assert [said for said in warnings if "`cluster certs rotate --ca`" in said] == warnings
-    assert bool(warnings) == is_told
+    warnings = await get_warnings(replace(tls, ca_not_after=datetime.now(UTC) + timedelta(days=days)), role)
+    assert [warning for warning in warnings if "`cluster certs rotate --ca`" in warning] == warnings
+    assert bool(warnings) == warns
 
 
 async def test_a_node_warns_that_its_certificate_is_not_valid_yet(tls):
     """It was made while the clock was ahead. Open connections stay, but nobody new can connect."""
-    [warning] = await ask(replace(tls, not_before=datetime.now(UTC) + timedelta(hours=5)))
+    [warning] = await get_warnings(replace(tls, not_before=datetime.now(UTC) + timedelta(hours=5)))
     assert warning.startswith("its certificate is not valid before ")

@@ -2,8 +2,10 @@
 
 import json
 
+from structlog.contextvars import bound_contextvars
+
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.telemetry.logs import count_items, describe, open_event_log, use_context
+from nodes.telemetry.logs import count_items, describe, open_event_log
 
 
 def test_an_event_is_one_line_of_json_whatever_its_text_contains(tmp_path):
@@ -24,8 +26,8 @@ def test_sensitive_fields_are_masked_and_lists_are_counted():
 
 
 def test_a_message_of_columns_is_counted_in_rows():
-    decides = bank_pb2.Decisions(payment_ids=[b"x"] * 3, payers=["alice"] * 3)
-    batch = bank_pb2.TransactRequest(prepares=bank_pb2.Prepares(), decisions=decides, epoch=2)
+    decisions = bank_pb2.Decisions(payment_ids=[b"x"] * 3, payers=["alice"] * 3)
+    batch = bank_pb2.TransactRequest(prepares=bank_pb2.Prepares(), decisions=decisions, epoch=2)
     assert count_items(batch) == {"decisions": 3}
 
 
@@ -62,9 +64,8 @@ def test_characters_that_control_a_terminal_are_escaped(tmp_path):
 
 def test_a_line_has_the_fields_of_its_log_and_of_its_call(tmp_path):
     log = open_event_log(tmp_path / "x.log", "gateway")
-    use_context({"request_id": "7"})
-    log.bind(bank="HDFC").warning("bank_unavailable", details="closed")
-    use_context({})
+    with bound_contextvars(request_id="7"):
+        log.bind(bank="HDFC").warning("bank_unavailable", details="closed")
     line = json.loads((tmp_path / "x.log").read_bytes())
     assert line.pop("ts")
     known = {"node": "gateway", "bank": "HDFC", "request_id": "7"}

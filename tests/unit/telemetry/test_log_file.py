@@ -6,9 +6,8 @@ import os
 import pytest
 
 from nodes.common.errors import ConfigError
-from nodes.common.file_watch import FileWatch
-from nodes.telemetry import rotating_file
-from nodes.telemetry.rotating_file import RotatingFile
+from nodes.telemetry import log_file
+from nodes.telemetry.log_file import LogFile
 from tests.support.watching import count_open
 
 STDERR = 2
@@ -21,28 +20,28 @@ def path(tmp_path):
 
 @pytest.fixture
 def disk(monkeypatch):
-    """Simulate a disk with ``room`` for that many bytes, or None for no limit; stderr may be on it, too."""
+    """Simulate a disk with ``free_bytes`` free, or None for no limit; stderr may be on it, too."""
     write = os.write
 
     class Disk:
-        room = None
+        free_bytes = None
         has_stderr = False
 
     def write_what_fits(descriptor, line):
-        if Disk.room is None or (descriptor == STDERR and not Disk.has_stderr):
+        if Disk.free_bytes is None or (descriptor == STDERR and not Disk.has_stderr):
             return write(descriptor, line)
-        if Disk.room == 0:
+        if Disk.free_bytes == 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        written = write(descriptor, line[: Disk.room])
-        Disk.room -= written
+        written = write(descriptor, line[: Disk.free_bytes])
+        Disk.free_bytes -= written
         return written
 
-    monkeypatch.setattr(rotating_file.os, "write", write_what_fits)
+    monkeypatch.setattr(log_file.os, "write", write_what_fits)
     return Disk
 
 
-def test_a_full_file_is_set_aside_and_the_oldest_is_deleted(tmp_path, path):
-    file = RotatingFile(path, bytes_max=100)
+def test_a_full_file_is_rotated_and_the_oldest_backup_is_deleted(tmp_path, path):
+    file = LogFile(path, max_bytes=100)
     before = count_open()
     for number in range(40):
         file.write(f"{number:049}\n".encode())
@@ -56,57 +55,55 @@ def test_a_full_file_is_set_aside_and_the_oldest_is_deleted(tmp_path, path):
 
 def test_a_file_continues_after_a_restart(path):
     for line in (b"one\n", b"two\n"):
-        file = RotatingFile(path)
+        file = LogFile(path)
         file.write(line)
         file.close()
     assert path.read_bytes() == b"one\ntwo\n"
 
 
 @pytest.mark.parametrize("is_moved", [True, False])
-def test_a_log_whose_folder_was_moved_starts_again_unless_the_whole_cluster_was_moved(
+def test_a_log_whose_folder_was_moved_is_reopened_unless_the_whole_cluster_was_moved(
     tmp_path, monkeypatch, is_moved
 ):
-    monkeypatch.setattr(rotating_file, "_LOOK_EVERY_S", 0)
+    monkeypatch.setattr(log_file, "_REOPEN_CHECK_INTERVAL_S", 0)
     path = tmp_path / "cluster" / "logs" / "x.log"
-    file = RotatingFile(path)
+    file = LogFile(path)
     before = count_open()
     file.write(b"one\n")
-    path.parent.rename(tmp_path / "taken")
+    path.parent.rename(tmp_path / "moved")
     if is_moved:
         path.parent.parent.rmdir()
     file.write(b"two\n")
     assert count_open() == before
     file.close()
     assert path.exists() != is_moved
-    assert (tmp_path / "taken" / "x.log").read_bytes() == (b"one\ntwo\n" if is_moved else b"one\n")
+    assert (tmp_path / "moved" / "x.log").read_bytes() == (b"one\ntwo\n" if is_moved else b"one\n")
 
 
-def test_a_full_disk_loses_lines_and_reports_how_many_once_there_is_room(path, disk, capfd):
-    file = RotatingFile(path)
-    disk.room = 0
+def test_a_full_disk_loses_lines_and_reports_how_many_once_there_is_space(path, disk, capfd):
+    file = LogFile(path)
+    disk.free_bytes = 0
     for lines in (b"lost\n", b"lost\ntogether\n"):
         file.write(lines)
     assert capfd.readouterr().err == (
         f"warning: cannot write the log {path} (No space left on device): lines are lost until this is fixed\n"
     )
-    watch = FileWatch(print)
-    watch.outputs = [file]
-    assert watch.errors == [
+    assert log_file.log_errors() == [
         f"cannot write the log {path} (No space left on device): lines are lost until this is fixed"
     ]
-    disk.room = None
+    disk.free_bytes = None
     file.write(b"kept\n")
-    assert watch.errors == []
+    assert log_file.log_errors() == []
     file.close()
     assert path.read_bytes() == b"kept\n"
     assert capfd.readouterr().err == f"warning: the log {path} can be written again; 3 lines were lost\n"
 
 
 def test_a_full_disk_that_also_holds_stderr_does_no_harm(path, disk, capfd):
-    file = RotatingFile(path)
-    disk.room, disk.has_stderr = 0, True
+    file = LogFile(path)
+    disk.free_bytes, disk.has_stderr = 0, True
     file.write(b"lost\n")
-    disk.room = None
+    disk.free_bytes = None
     file.write(b"kept\n")
     file.close()
     assert path.read_bytes() == b"kept\n"
@@ -114,10 +111,10 @@ def test_a_full_disk_that_also_holds_stderr_does_no_harm(path, disk, capfd):
 
 
 def test_a_torn_line_does_not_spoil_the_next(path, disk):
-    file = RotatingFile(path)
-    disk.room = 3
+    file = LogFile(path)
+    disk.free_bytes = 3
     file.write(b"torn off\n")
-    disk.room = None
+    disk.free_bytes = None
     file.write(b"whole\n")
     file.write(b"as well\n")
     file.close()
@@ -125,19 +122,19 @@ def test_a_torn_line_does_not_spoil_the_next(path, disk):
 
 
 def test_a_line_torn_before_a_restart_does_not_spoil_the_first_one_after_it(path, disk):
-    for disk.room, line in ((3, b"torn off\n"), (None, b"whole\n")):
-        file = RotatingFile(path)
+    for disk.free_bytes, line in ((3, b"torn off\n"), (None, b"whole\n")):
+        file = LogFile(path)
         file.write(line)
         file.close()
     assert path.read_bytes() == b"tor\nwhole\n"
 
 
 def test_lines_go_to_the_file_that_logrotate_has_put_in_place(tmp_path, path, monkeypatch):
-    monkeypatch.setattr(rotating_file, "_LOOK_EVERY_S", 0)
-    file = RotatingFile(path)
+    monkeypatch.setattr(log_file, "_REOPEN_CHECK_INTERVAL_S", 0)
+    file = LogFile(path)
     before = count_open()
     file.write(b"one\n")
-    path.rename(tmp_path / "taken")
+    path.rename(tmp_path / "moved")
     path.touch()
     file.write(b"two\n")
     assert count_open() == before
@@ -145,10 +142,10 @@ def test_lines_go_to_the_file_that_logrotate_has_put_in_place(tmp_path, path, mo
     assert path.read_bytes() == b"two\n"
 
 
-def test_a_file_that_cannot_be_set_aside_keeps_growing(path, capfd):
+def test_a_file_that_cannot_be_rotated_keeps_growing(path, capfd):
     path.with_name("x.log.4").touch()
     path.with_name("x.log.5").mkdir()
-    file = RotatingFile(path, bytes_max=20)
+    file = LogFile(path, max_bytes=20)
     for number in range(4):
         file.write(f"{number:09}\n".encode())
     file.close()
@@ -161,12 +158,12 @@ def test_a_log_that_cannot_be_written_is_named(tmp_path, where):
     (tmp_path / "folder").mkdir()
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot write the log "):
-        RotatingFile(tmp_path / where)
+        LogFile(tmp_path / where)
 
 
-def test_a_file_that_somebody_else_has_set_aside_is_created_again(tmp_path):
+def test_a_file_that_was_moved_away_is_created_again_at_rotation(tmp_path):
     path = tmp_path / "audit.log"
-    file = RotatingFile(path, 100, keeps_all=True)
+    file = LogFile(path, 100, keep_all=True)
     file.write(b"x" * 90 + b"\n")
     path.rename(tmp_path / "theirs")
     file.write(b"y" * 90 + b"\n")

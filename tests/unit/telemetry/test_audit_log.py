@@ -18,18 +18,18 @@ async def audit(tmp_path, clock):
     audit.close()
 
 
-async def test_text_from_strangers_stays_short_and_on_one_line(audit, tmp_path):
-    audit.note(BANK, "register", address='x"}\n{"did":"forged' + "y" * 1000)
-    audit.deny(DENIAL._replace(details='"}\n{"did":"forged"}', about={"user": "a\nb"}))
+async def test_untrusted_text_is_truncated_and_stays_on_one_line(audit, tmp_path):
+    audit.record(BANK, "register", address='x"}\n{"action":"forged' + "y" * 1000)
+    audit.deny(DENIAL._replace(details='"}\n{"action":"forged"}', about={"user": "a\nb"}))
     audit.flush()
     registered, denied = read_lines(tmp_path)
-    assert registered["did"] == "register"
+    assert registered["action"] == "register"
     assert "user" not in registered
     assert len(registered["address"]) < 300
-    assert (denied["did"], denied["user"]) == ("denied", "a\nb")
+    assert (denied["action"], denied["user"]) == ("denied", "a\nb")
 
 
-async def test_denials_beyond_a_limit_are_only_counted(audit, tmp_path, clock):
+async def test_denials_beyond_the_rate_limit_are_only_counted(audit, tmp_path, clock):
     for _ in range(5000):
         audit.deny(DENIAL)
     clock.now_s += 1
@@ -37,7 +37,7 @@ async def test_denials_beyond_a_limit_are_only_counted(audit, tmp_path, clock):
     audit.flush()
     found = read_lines(tmp_path)
     assert len(found) == 1001
-    assert found[-1]["left_out_before"] == 4000
+    assert found[-1]["suppressed"] == 4000
 
 
 async def test_endless_denials_of_one_certificate_do_not_hide_those_of_others(audit, tmp_path):
@@ -56,11 +56,11 @@ async def test_a_clock_set_back_hides_no_denials(audit, tmp_path, clock):
     assert len(read_lines(tmp_path)) == 2
 
 
-async def test_a_full_file_is_set_aside_and_none_is_ever_deleted(tmp_path, clock, monkeypatch):
-    monkeypatch.setattr(audit_log, "_FILE_BYTES_MAX", 1000)
+async def test_a_full_file_is_rotated_and_none_is_ever_deleted(tmp_path, clock, monkeypatch):
+    monkeypatch.setattr(audit_log, "_MAX_BYTES", 1000)
     audit = AuditLog(tmp_path / "audit.log", clock=clock)
     for _ in range(50):
-        audit.note(BANK, "register", address="localhost:1")
+        audit.record(BANK, "register", address="localhost:1")
     audit.close()
     files = list(tmp_path.iterdir())
     assert len(files) > 5

@@ -1,0 +1,114 @@
+"""Authentication: which certificate is calling, and which user is behind it.
+
+The TLS handshake has checked the certificate's signature. Every call checks the rest again, because a connection
+outlives revocations and a resumed TLS session skips the certificate altogether (RFC 8446, section 2.2). On an open
+stream the token is checked again for each message, and the certificate whenever revocations or CAs change.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+from google.protobuf.message import Message
+
+from interbank.errors import CERTIFICATE_FIELD
+from interbank.names import Identity, PeerKind
+from interbank.tls import Tls
+from nodes.common.errors import ConfigError
+from nodes.rpc.context import Caller, Metadata, Principal
+from nodes.rpc.errors import PermissionDenied, Unauthenticated
+from nodes.rpc.interceptors.authorization import DENY_ALL, AccessRule
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
+from nodes.security.tls import Peer
+
+Authenticate = Callable[[str, str], Principal]
+"""Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
+
+
+class AuthenticationInterceptor(Interceptor):
+    """Sets `Call.caller`. Raises `ConfigError` if a rule requires a session and ``authenticate`` is None."""
+
+    def __init__(self, tls: Tls, rules: Mapping[str, AccessRule], authenticate: Authenticate | None) -> None:
+        super().__init__()
+        if authenticate is None and any(rule.roles for rule in rules.values()):
+            raise ConfigError("a method requires a session, but this server cannot authenticate users")
+        self._tls = tls
+        self._has_ca_changed = False
+        self._rules = rules
+        self._authenticate = authenticate
+        self._streams: dict[Call, asyncio.Timeout] = {}
+
+    async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
+        """Verify the certificate, and the bearer token if the method requires a session."""
+        identity = self._verify_certificate(call.peer)
+        rule = self._rules.get(call.method, DENY_ALL)
+        # A certificate that may not call the method is denied by the next interceptor, whatever its token.
+        if rule.roles and identity.kind in rule.peers:
+            token = _bearer_token(call.metadata)
+            self._verify_token(call, identity, token)
+            call.on_request.append(lambda _: self._verify_token(call, identity, token))
+        else:
+            call.caller = Caller(identity, call.peer.thumbprint, None)
+        return await (self._proceed_until_revoked(call, proceed) if call.is_streaming else proceed(call))
+
+    def update(self, tls: Tls) -> None:
+        """Apply new revocations and CAs, and end the open streams whose certificates they invalidate."""
+        self._has_ca_changed |= tls.ca_pem != self._tls.ca_pem
+        self._tls = tls
+        for call, scope in self._streams.items():
+            try:
+                self._verify_certificate(call.peer)
+            except PermissionDenied:
+                if not scope.expired():
+                    scope.reschedule(0)
+
+    async def _proceed_until_revoked(self, call: Call, proceed: Proceed) -> Message | None:
+        try:
+            # A timeout without a deadline is a cancel scope, which `update` can expire.
+            async with asyncio.timeout(None) as self._streams[call]:
+                return await proceed(call)
+        except TimeoutError:
+            self._verify_certificate(call.peer)
+            raise
+        finally:
+            del self._streams[call]
+
+    def _verify_token(self, call: Call, identity: Identity, token: str) -> None:
+        assert self._authenticate is not None
+        thumbprint = call.peer.thumbprint
+        call.caller = Caller(identity, thumbprint, self._authenticate(token, thumbprint), token)
+
+    def _verify_certificate(self, peer: Peer) -> Identity:
+        identity, cluster = peer.identity, self._tls.identity.cluster
+        if not peer.uri:
+            problem = "the certificate must have exactly one URI, a SPIFFE ID"
+        elif identity is None:
+            problem = f"not a SPIFFE ID of a payment cluster: {peer.uri[:200]!r}"
+        elif identity.cluster != cluster:
+            problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
+        elif peer.valid_until < time.time():
+            problem = f"the certificate of {identity.path} has expired: use a new one"
+        elif not self._has_trusted_issuer(identity, peer):
+            problem = (
+                f"the certificate of {identity.path} is signed by an authority no longer trusted: use a new one"
+            )
+        elif self._tls.revoked and peer.is_revoked(self._tls.revoked):
+            problem = f"the certificate of {identity.path} was revoked: ask the operator for a new one"
+        else:
+            return identity
+        # Naming the field lets a client tell a rejected certificate from a rejected request.
+        raise PermissionDenied(problem, [(CERTIFICATE_FIELD, problem)])
+
+    def _has_trusted_issuer(self, identity: Identity, peer: Peer) -> bool:
+        # Clients keep their open connections through a CA rotation, because their tokens are bound to the old
+        # certificate.
+        if not self._has_ca_changed or identity.kind is PeerKind.CLIENT:
+            return True
+        return peer.is_signed_by_any(self._tls.ca_pem)
+
+
+def _bearer_token(metadata: Metadata) -> str:
+    values = [value for key, value in metadata if key == "authorization"]
+    if len(values) != 1 or not isinstance(values[0], str) or not values[0].startswith("Bearer "):
+        raise Unauthenticated("log in first: exactly one 'authorization: Bearer <token>' is needed")
+    return values[0].removeprefix("Bearer ")

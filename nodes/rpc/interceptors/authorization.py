@@ -1,0 +1,89 @@
+"""Authorization: the access rules that the .proto files declare, enforced on every call.
+
+A rule names the kinds of certificate that may call a method and, if the method requires a session, the roles of
+the user. A call is denied unless a rule allows it, and a server that has a method without a rule does not start.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple, cast
+
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import Message
+
+from interbank.names import PeerKind
+from interbank.v1 import access_pb2
+from nodes.common.errors import ConfigError
+from nodes.rpc.errors import PermissionDenied, Unauthenticated
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
+
+_HEALTH_SERVICE = "grpc.health.v1.Health"
+
+
+class AccessRule(NamedTuple):
+    """Who may call one method. ``roles`` holds values of interbank.v1.Role; if empty, no session is needed."""
+
+    peers: frozenset[PeerKind]
+    roles: frozenset[int]
+
+
+DENY_ALL = AccessRule(frozenset(), frozenset())
+_ANY_CERTIFICATE = AccessRule(frozenset(PeerKind), frozenset())
+
+
+class AuthorizationInterceptor(Interceptor):
+    """Denies the calls that ``rules``, keyed by ``/package.Service/Method``, do not allow."""
+
+    def __init__(self, rules: Mapping[str, AccessRule]) -> None:
+        super().__init__()
+        self._rules = rules
+
+    async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
+        """Check the method's rule now, and again for each request of a stream, since a user's role can change."""
+        self._authorize(call)
+        call.on_request.append(lambda _: self._authorize(call))
+        return await proceed(call)
+
+    def _authorize(self, call: Call) -> None:
+        rule, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
+        if caller.identity.kind not in rule.peers:
+            raise PermissionDenied(f"the certificate of {caller.identity.path} may not call {_name(call)}")
+        if not rule.roles:
+            return
+        if caller.principal is None:
+            raise Unauthenticated("log in first")
+        user, role = caller.principal.user, caller.principal.role
+        if role not in rule.roles:
+            allowed = " or ".join(sorted(map(_role_name, rule.roles)))
+            raise PermissionDenied(
+                f"{_name(call)} needs the role {allowed}; {user} has the role {_role_name(role)}"
+            )
+
+
+def load_access_rules(services: Iterable[str]) -> dict[str, AccessRule]:
+    """Return the rule of each method of the named services. Raises `ConfigError` if a method has none."""
+    return {
+        f"/{service}/{method.name}": _access_rule(method)
+        for service in services
+        for method in descriptor_pool.Default().FindServiceByName(service).methods
+    }
+
+
+def _access_rule(method: MethodDescriptor) -> AccessRule:
+    service = method.containing_service.full_name
+    if service == _HEALTH_SERVICE:
+        return _ANY_CERTIFICATE  # its .proto file belongs to gRPC, and cannot carry a rule
+    declared = method.GetOptions().Extensions[access_pb2.access]
+    if not declared.peers:
+        raise ConfigError(
+            f"/{service}/{method.name} has no access rule: declare who may call it in its .proto file"
+        )
+    return AccessRule(frozenset(map(PeerKind, declared.peers)), frozenset(declared.roles))
+
+
+def _name(call: Call) -> str:
+    return call.method.rpartition("/")[2]
+
+
+def _role_name(role: int) -> str:
+    return access_pb2.Role.Name(cast(access_pb2.Role.ValueType, role)).removeprefix("ROLE_").lower()

@@ -1,0 +1,98 @@
+"""Turns exceptions into gRPC statuses.
+
+An `RpcError` becomes its status. Any other exception becomes INTERNAL with an id, and its text goes only to the
+log; gRPC itself would send it to the caller. A disk failure ends the process, which no longer knows what is
+durable.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable
+from traceback import format_exception
+from typing import NoReturn
+
+import grpc
+from google.protobuf.message import Message
+
+from nodes.common.process import die
+from nodes.common.tasks import this_task
+from nodes.rpc.context import Context, peer_host
+from nodes.rpc.errors import RpcError
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
+from nodes.rpc.interceptors.logging import caller_name
+from nodes.storage.sqlite.database import DISK_FAILURES
+from nodes.telemetry.audit_log import Denial
+from nodes.telemetry.logs import EventLog, describe, truncate
+
+_DENIED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+
+
+class ErrorInterceptor(Interceptor):
+    """Ends a failed call with a status. ``on_denied`` is called for UNAUTHENTICATED and PERMISSION_DENIED."""
+
+    def __init__(self, log: EventLog, on_denied: Callable[[Denial], None]) -> None:
+        super().__init__()
+        self._log = log
+        self._on_denied = on_denied
+
+    async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
+        """Catch every exception of the inner interceptors and the method."""
+        try:
+            return await proceed(call)
+        except RpcError as error:
+            call.error = error
+        except grpc.aio.AbortError:
+            # The method has sent a status itself.
+            call.error = RpcError(call.context.code(), call.context.details())
+            raise
+        except Exception as error:
+            call.error = self._internal_error(call, error)
+        if call.error.code in _DENIED:
+            self._on_denied(_denial(call, call.error))
+        return await _abort(call.context, call.error)
+
+    def _internal_error(self, call: Call, error: Exception) -> RpcError:
+        error_id = os.urandom(4).hex()
+        self._log.error(
+            "internal_error", rpc=call.method, error_id=error_id, exception="".join(format_exception(error))
+        )
+        if isinstance(error, DISK_FAILURES):
+            die(error)
+        return RpcError(grpc.StatusCode.INTERNAL, f"internal error {error_id}")
+
+
+def _denial(call: Call, error: RpcError) -> Denial:
+    about: dict[str, object] = {"host": peer_host(call.context)}
+    # The user never comes from the request, or anybody could make others appear in the audit log.
+    principal = call.caller.principal if call.caller else None
+    if user := error.about or (principal.user if principal else ""):
+        about["user"] = user
+    if call.request is not None:
+        about["request"] = describe(call.request)
+    name, details = caller_name(call.peer), truncate(error.message)
+    return Denial(call.method, name, call.peer.thumbprint, error.code.name, details, about)
+
+
+async def _abort(context: Context, error: RpcError) -> NoReturn:
+    try:
+        await context.abort(error.code, error.message, error.trailing_metadata())
+    except grpc.aio.AbortError as aborted:
+        _drop_tracebacks_when_done(aborted, error)
+        raise
+    except grpc.aio.InternalError:
+        # The caller has left. gRPC would print a traceback on stderr for anything but a cancellation.
+        raise asyncio.CancelledError from None
+
+
+def _drop_tracebacks_when_done(*errors: BaseException) -> None:
+    """Free the request and metadata of a failed call as soon as it ends.
+
+    The call refers to its errors, and their tracebacks refer to the call. The garbage collector may take thousands
+    of calls to find that cycle.
+    """
+
+    def drop(_: object) -> None:
+        for error in errors:
+            error.__traceback__ = error.__context__ = error.__cause__ = None
+
+    this_task().add_done_callback(drop)

@@ -1,0 +1,170 @@
+"""The transport of a node's server: gRPC's own limits, the listening address, and failed TLS handshakes.
+
+gRPC buffers a request before any interceptor knows the caller. The memory that callers can occupy is therefore
+bounded only by connections x streams per connection x message size, all three of which are set here.
+"""
+
+import asyncio
+import errno
+import os
+import re
+import resource
+import socket
+import stat
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+from interbank.tls import MESSAGE_BYTES_MAX, PING_OPTIONS
+from nodes.common.errors import ConfigError, TransientError
+from nodes.telemetry.logs import EventLog
+
+_CONNECTIONS_MAX = 1024
+"""For each address that the server listens on; a host name may have an IPv4 and an IPv6 address."""
+_CONNECTIONS_MIN = 32
+"""Enough for the supervisor, the other nodes and some clients."""
+_ADDRESSES = 2
+_RESERVED_DESCRIPTORS = 128
+"""For the database, logs, and connections to other nodes."""
+_STREAMS_PER_CONNECTION = 80
+_METADATA_BYTES_MAX = 16 * 1024
+
+
+def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
+    """Return the channel arguments of a server. Raises `ConfigError` if the process may open too few files."""
+    return [
+        # Otherwise two servers can share a port without an error, and each gets half of the calls.
+        ("grpc.so_reuseport", 0),
+        ("grpc.max_allowed_incoming_connections", _connection_limit()),
+        # A client with more calls waits.
+        ("grpc.max_concurrent_streams", _STREAMS_PER_CONNECTION),
+        # Ended calls that await cleanup. Without this they count towards the limit above, and calls are refused.
+        ("grpc.http2.max_deallocating_streams", _STREAMS_PER_CONNECTION),
+        ("grpc.max_receive_message_length", max_message_bytes),
+        ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+        ("grpc.max_metadata_size", _METADATA_BYTES_MAX),
+        ("grpc.absolute_max_metadata_size", _METADATA_BYTES_MAX),
+        # No compression: a small compressed message could expand to any size. Such calls get UNIMPLEMENTED.
+        ("grpc.compression_enabled_algorithms_bitset", 1),
+        # A fixed flow-control window bounds what a stream can send ahead of its reader.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 64 * 1024),
+        # Calls that wait for the event loop. gRPC starts cancelling some at the first number, whoever sent them,
+        # and thirteen busy connections would reach its default of 1,000.
+        ("grpc.server.max_pending_requests", 4096),
+        ("grpc.server.max_pending_requests_hard_limit", 8192),
+        ("grpc.server_handshake_timeout_ms", 10_000),
+        ("grpc.max_connection_idle_ms", 5 * 60_000),
+        # Calls in flight continue. Later calls use a new connection, with a new handshake.
+        ("grpc.max_connection_age_ms", 30 * 60_000),
+        ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
+        *PING_OPTIONS,
+    ]
+
+
+def _connection_limit() -> int:
+    """Raise the limit on open files if possible, and return how many connections leave enough for other files."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _ADDRESSES * _CONNECTIONS_MAX + _RESERVED_DESCRIPTORS
+    if soft < wanted:
+        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    connections = min(_CONNECTIONS_MAX, (soft - _RESERVED_DESCRIPTORS) // _ADDRESSES)
+    if connections < _CONNECTIONS_MIN:
+        raise ConfigError(
+            f"a node needs more than the {soft} open files that its limit allows: `ulimit -n {wanted}`"
+        )
+    return connections
+
+
+# -- the listening address --------------------------------------------------------
+
+
+async def resolve_listen_address(listen: str) -> str:
+    """Return the address to give gRPC for ``listen`` (host:port).
+
+    Raises `TransientError` unless the host is this machine and the port is free on all its addresses. gRPC would
+    be content with one of them, and callers of the other would reach a stranger.
+    """
+    host, _, port = listen.rpartition(":")
+    try:
+        resolved = await asyncio.get_running_loop().getaddrinfo(
+            host.strip("[]"), int(port), type=socket.SOCK_STREAM
+        )
+    except (OSError, UnicodeError) as error:
+        raise TransientError(f"cannot listen on {listen}: the host {host} is unknown; correct its name") from error
+    failures = []
+    for family, _, _, _, address in resolved:
+        try:
+            with socket.socket(family, socket.SOCK_STREAM) as probe:
+                # Like gRPC, ignore the previous process's connections in TIME_WAIT.
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(address)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise TransientError(
+                    f"cannot listen on {listen}: another process listens on port {port} of {address[0]!s};"
+                    " stop it, or choose another port"
+                ) from error
+            failures.append(error.strerror)
+    # Some failures are normal: a name may have an IPv6 address on a machine without IPv6.
+    if len(failures) == len(resolved):
+        raise TransientError(f"cannot listen on {listen}: {failures[0]}; use an address of this machine")
+    if len(resolved) > 1 or host == "localhost":
+        return listen
+    # Given any other name, gRPC waits for DNS to answer for IPv6, even if /etc/hosts has the name.
+    ip = str(resolved[0][4][0])
+    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
+
+
+# -- failed handshakes ------------------------------------------------------------
+
+_HANDSHAKE_POLL_INTERVAL_S = 1.0
+_STDERR_READ_MAX = 1024 * 1024
+_HANDSHAKE_FAILED = re.compile(
+    rb"Handshake failed with error [^\n]*?OPENSSL_internal:([A-Z0-9_]{1,80}(?:: [a-z ]{1,80}(?=\n))?)"
+)
+"""Captures OpenSSL's name for the error and its reason. Neither comes from the peer."""
+
+
+class FailedHandshakes:
+    """Logs the number and reasons of failed TLS handshakes, at most once a second.
+
+    gRPC reports them only on stderr, without the client's address. So the node reads its own stderr, provided that
+    it is a file, as it is under the supervisor.
+    """
+
+    def __init__(self, log: EventLog, descriptor: int = 2) -> None:
+        self._log = log
+        self._descriptor = descriptor
+        status = os.fstat(descriptor)
+        self._is_file = stat.S_ISREG(status.st_mode)
+        self._offset = status.st_size
+
+    async def run(self) -> None:
+        """Poll until cancelled. Returns at once if stderr is not a file."""
+        while self._is_file:
+            await asyncio.sleep(_HANDSHAKE_POLL_INTERVAL_S)
+            with suppress(OSError):
+                self.poll()
+
+    def poll(self) -> None:
+        """Log the failures since the previous poll."""
+        reasons = Counter(reason.decode() for reason in _HANDSHAKE_FAILED.findall(self._read_new_lines()))
+        if reasons:
+            self._log.warning("handshakes_failed", count=reasons.total(), reasons=dict(reasons.most_common()))
+
+    def _read_new_lines(self) -> bytes:
+        size = os.fstat(self._descriptor).st_size
+        start, self._offset = max(self._offset, size - _STDERR_READ_MAX), size
+        if size <= start:
+            return b""
+        # Stderr itself is open only for writing.
+        reader = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            content = os.pread(reader, size - start, start)
+        finally:
+            os.close(reader)
+        lines = content[: content.rfind(b"\n") + 1]
+        self._offset = start + len(lines)
+        return lines

@@ -1,0 +1,123 @@
+"""A rotating log file whose failure never stops the node.
+
+Each write is one unbuffered system call, so a killed process loses no lines. Lines that cannot be written, as on a
+full disk, are dropped; stderr and the node's status report that. If the file is moved or deleted, as logrotate
+does, it is reopened at its path within a second.
+
+The standard library's handler rotates the files, but lines do not pass through it: it would format each line twice
+and stat the file each time, which costs more than the rest of a line.
+"""
+
+import os
+import time
+from contextlib import suppress
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from weakref import WeakSet
+
+from nodes.common.errors import ConfigError, print_error
+
+_MAX_BYTES = 20 * 1024 * 1024
+_BACKUP_COUNT = 5
+_REOPEN_CHECK_INTERVAL_S = 1.0
+
+_open_files: "WeakSet[LogFile]" = WeakSet()
+
+
+class LogFile:
+    """Appends lines to ``path``, which only its owner may read. For one writer.
+
+    A file that would exceed ``max_bytes`` becomes ``path.1``, and the oldest of five such backups is deleted. With
+    ``keep_all`` it is renamed to ``path.<Unix time in ns>`` instead, and nothing is deleted. The constructor
+    raises `ConfigError`; no method raises.
+    """
+
+    def __init__(self, path: Path, max_bytes: int = _MAX_BYTES, *, keep_all: bool = False) -> None:
+        self.error = ""
+        """Why lines cannot be written now; empty if they can."""
+        self._path = path
+        self._max_bytes = max_bytes
+        self._lost_lines = 0
+        self._next_check_s = 0.0
+        self._rotation = RotatingFileHandler(path, backupCount=1 if keep_all else _BACKUP_COUNT, delay=True)
+        if keep_all:
+            self._rotation.namer = lambda _: f"{path}.{time.time_ns()}"
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._open()
+        except OSError as error:
+            raise ConfigError(f"cannot write the log {path}: {error.strerror}") from error
+        _open_files.add(self)
+
+    def write(self, lines: bytes) -> None:
+        """Append complete lines, including their line breaks."""
+        if time.monotonic() >= self._next_check_s:
+            self._next_check_s = time.monotonic() + _REOPEN_CHECK_INTERVAL_S
+            self._reopen_if_moved()
+        if self._size + len(lines) > self._max_bytes:
+            self._rotate()
+        try:
+            self._append(b"\n" + lines if self._ends_mid_line else lines)
+        except OSError as error:
+            self.error = (
+                f"cannot write the log {self._path} ({error.strerror}): lines are lost until this is fixed"
+            )
+            if not self._lost_lines:
+                print_error(f"warning: {self.error}")
+            self._lost_lines += lines.count(b"\n")
+            return
+        if self._lost_lines:
+            print_error(f"warning: the log {self._path} can be written again; {self._lost_lines} lines were lost")
+            self._lost_lines, self.error = 0, ""
+
+    def flush(self) -> None:
+        """Do nothing, since there is no buffer. structlog calls this after each line."""
+
+    def close(self) -> None:
+        """Close the file."""
+        _open_files.discard(self)
+        os.close(self._descriptor)
+
+    def _append(self, data: bytes) -> None:
+        while data:
+            written = os.write(self._descriptor, data)
+            self._size += written
+            data = data[written:]
+            self._ends_mid_line = bool(data)
+
+    def _open(self) -> None:
+        self._descriptor = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._size = os.fstat(self._descriptor).st_size
+        # The previous process may have filled the disk in the middle of a line.
+        self._ends_mid_line = self._size > 0 and os.pread(self._descriptor, 1, self._size - 1) != b"\n"
+
+    def _reopen(self) -> None:
+        # Open first: if that fails, the old descriptor stays valid and in use.
+        previous = self._descriptor
+        self._open()
+        os.close(previous)
+
+    def _reopen_if_moved(self) -> None:
+        with suppress(OSError):
+            if not is_same_file(self._path, self._descriptor):
+                self._path.parent.mkdir(mode=0o700, exist_ok=True)
+                self._reopen()
+
+    def _rotate(self) -> None:
+        # After a failure, the next attempt comes when as much has been written again.
+        self._size = 0
+        try:
+            self._rotation.doRollover()
+            self._reopen()
+        except OSError as error:
+            print_error(f"warning: cannot rotate the log {self._path} ({error.strerror}): it keeps growing")
+
+
+def log_errors() -> list[str]:
+    """Return a message for each log of this process that cannot be written now."""
+    return sorted(file.error for file in _open_files if file.error)
+
+
+def is_same_file(path: Path, descriptor: int) -> bool:
+    """Return whether ``path`` still names the open file, which may have been moved or replaced."""
+    return path.exists() and os.path.samestat(path.stat(), os.fstat(descriptor))

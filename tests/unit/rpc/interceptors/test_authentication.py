@@ -1,0 +1,108 @@
+"""Certificates and tokens are checked on every call, and again while a stream is open."""
+
+import asyncio
+import time
+from contextlib import closing
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from interbank.names import PeerKind
+from interbank.tls import dial
+from interbank.v1 import payment_pb2
+from nodes.common.errors import ConfigError
+from nodes.rpc import server
+from nodes.rpc.context import Caller
+from tests.support.raw_http2 import (
+    END_HEADERS,
+    HEADERS,
+    WINDOW_UPDATE,
+    ZERO_WINDOW,
+    call_headers,
+    frame,
+    message,
+)
+from tests.support.stub_gateway import (
+    BEARER,
+    CODE,
+    StubGateway,
+    eventually,
+    exchange,
+    fails,
+    login,
+    open_stream,
+    pay,
+)
+
+
+def revoke_shell(gateway):
+    shell = gateway.authority.identity(PeerKind.CLIENT, "shell")
+    gateway.server.renew(replace(gateway.server.tls, revoked={shell: int(time.time()) + 60}))
+
+
+async def test_a_method_knows_its_caller(gateway):
+    tls = gateway.authority.tls(PeerKind.CLIENT, "shell")
+    async with dial(gateway.address, tls, gateway.identity) as channel:
+        await login(channel)
+    assert gateway.payments.callers == [Caller(tls.identity, tls.thumbprint, None)]
+
+
+async def test_a_call_needs_exactly_one_valid_bearer_token(gateway):
+    invalid = [[("authorization", value)] for value in ("valid", "Basic valid", "Bearer forged")]
+    async with gateway.channel() as channel:
+        for metadata in ([], [BEARER, BEARER], *invalid):
+            assert (await fails(pay(channel, *metadata))).code() is CODE.UNAUTHENTICATED
+        await pay(channel, BEARER)
+    assert [caller.principal.user for caller in gateway.payments.callers] == ["alice"]
+
+
+async def test_a_server_that_cannot_verify_tokens_does_not_serve_methods_that_need_one(tmp_path):
+    with pytest.raises(ConfigError, match="cannot authenticate users"):
+        await StubGateway(tmp_path, authenticate=None).server.start()
+
+
+async def test_a_certificate_that_expires_after_its_handshake_is_denied(gateway, monkeypatch):
+    async with gateway.channel() as channel:
+        await login(channel)
+        monkeypatch.setattr("nodes.rpc.interceptors.authentication.time", SimpleNamespace(time=lambda: 2**40))
+        error = await fails(login(channel))
+    assert error.code() is CODE.PERMISSION_DENIED
+    assert "has expired" in error.details()
+
+
+async def test_a_revocation_ends_only_the_open_streams_of_its_identity(gateway):
+    async with gateway.channel() as revoked, gateway.channel(name="other") as other:
+        streams = [open_stream(revoked), open_stream(other)]
+        watch = health_pb2_grpc.HealthStub(revoked).Watch(health_pb2.HealthCheckRequest())
+        await asyncio.gather(watch.read(), *map(exchange, streams))
+        revoke_shell(gateway)
+        revoke_shell(gateway)
+        for denied in (streams[0].read(), watch.read(), login(revoked)):
+            assert "client/shell was revoked" in (await fails(denied)).details()
+        assert len((await exchange(streams[1])).results) == 1
+
+
+async def test_a_revocation_ends_a_stream_that_is_blocked_in_a_write(gateway):
+    request = payment_pb2.PayManyRequest(payments=[payment_pb2.PayRequest()]).SerializeToString()
+    with closing(await gateway.raw_connection()) as connection:
+        headers = frame(HEADERS, call_headers("PaymentService/PayMany", BEARER), flags=END_HEADERS)
+        connection.send(ZERO_WINDOW + headers + message(request))
+        await gateway.lines("stream_response")
+        revoke_shell(gateway)
+        await eventually(lambda: gateway.denials)
+        connection.send(frame(WINDOW_UPDATE, (1000).to_bytes(4)))
+        assert await asyncio.to_thread(any, (b"was revoked" in payload for _, payload in connection.frames()))
+
+
+async def test_a_revocation_during_start_up_takes_effect(tmp_path, monkeypatch):
+    gateway = StubGateway(tmp_path)
+
+    async def resolve_slowly(listen):
+        revoke_shell(gateway)
+        return listen
+
+    monkeypatch.setattr(server, "resolve_listen_address", resolve_slowly)
+    async with gateway, gateway.channel() as channel:
+        assert (await fails(login(channel))).code() is CODE.PERMISSION_DENIED

@@ -1,0 +1,90 @@
+"""The concurrency limit and the rate limit of each client identity."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from google.rpc.error_details_pb2 import RetryInfo
+from google.rpc.status_pb2 import Status
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from interbank.names import Identity, PeerKind
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import ResourceExhausted
+from nodes.rpc.interceptors.limits import ConcurrencyLimit, Limits, LimitsInterceptor
+from tests.support.authority import CLUSTER
+from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream
+
+
+def retry_delay_ms(error):
+    retry_info = RetryInfo()
+    Status.FromString(error.trailing_metadata()["grpc-status-details-bin"]).details[0].Unpack(retry_info)
+    return retry_info.retry_delay.ToMilliseconds()
+
+
+async def test_a_client_over_its_concurrency_limit_is_rejected_and_others_are_not(tmp_path):
+    async with StubGateway(tmp_path, limits=Limits(max_concurrent_calls=2)) as gateway:
+        async with gateway.channel() as channel, gateway.channel(name="other") as other:
+            streams = [open_stream(channel), open_stream(channel)]
+            await asyncio.gather(*map(exchange, streams))
+            # A second certificate of the same identity shares the limit.
+            async with gateway.channel() as renewed:
+                error = await fails(login(renewed))
+            assert (error.code(), retry_delay_ms(error)) == (CODE.RESOURCE_EXHAUSTED, 500)
+            await login(other)
+            streams[0].cancel()
+            await gateway.lines("stream_closed")
+            await login(channel)
+        assert gateway.server.rejections == {("client/shell", "max_concurrent_calls"): 1}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [(PeerKind.OPERATOR, ""), (PeerKind.BANK, "HDFC"), (PeerKind.GATEWAY, "")]
+)
+async def test_nodes_and_operators_have_no_limits(tmp_path, kind, name):
+    limits = Limits(max_concurrent_calls=1, rate_limit=1)
+    async with StubGateway(tmp_path, limits=limits) as gateway, gateway.channel(kind, name) as channel:
+        watches = [health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest()) for _ in range(5)]
+        await asyncio.gather(*(watch.read() for watch in watches))
+
+
+async def test_payments_on_a_stream_count_towards_the_rate_limit(tmp_path):
+    async with StubGateway(tmp_path, limits=Limits(rate_limit=1)) as gateway, gateway.channel() as channel:
+        stream = open_stream(channel)
+        assert len((await exchange(stream, 1000)).results) == 1000
+        for error in (await fails(exchange(stream)), await fails(login(channel))):
+            assert error.code() is CODE.RESOURCE_EXHAUSTED
+            assert retry_delay_ms(error) > 900_000
+        assert gateway.server.rejections == {("client/shell", "rate_limit"): 2}
+
+
+async def admit(interceptor, name="shell"):
+    caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, name), "", None)
+    await interceptor.intercept(
+        SimpleNamespace(authenticated_caller=caller, on_request=[]), lambda _: asyncio.sleep(0)
+    )
+
+
+async def test_the_rate_limit_allows_a_burst_and_then_its_rate(clock):
+    interceptor = LimitsInterceptor(Limits(rate_limit=4), clock)
+    for admitted in (4, 1, 1):
+        for _ in range(admitted):
+            await admit(interceptor)
+        with pytest.raises(ResourceExhausted) as caught:
+            await admit(interceptor)
+        assert caught.value.retry_after_s == 0.25
+        clock.now_s += 0.25
+    await admit(interceptor, "other")
+
+
+async def test_there_is_no_rate_limit_by_default(clock):
+    interceptor = LimitsInterceptor(Limits(), clock)
+    for _ in range(2000):
+        await admit(interceptor)
+
+
+def test_a_concurrency_limit_can_also_bound_the_total():
+    limit = ConcurrencyLimit("logins", per_identity=2, total=2)
+    with limit.hold("a"), limit.hold("b"), pytest.raises(ResourceExhausted, match="this node has too many logins"):
+        limit.acquire("c")
+    limit.acquire("c")
