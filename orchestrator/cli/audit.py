@@ -95,9 +95,8 @@ def _look(folder: ClusterFolder, outbox: Path | None, books: Mapping[str, Path] 
     from interbank import ClientError
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import audit_files, audit_running, bank_databases, read_receipts
-    from orchestrator.ops.cluster_state import describe_nodes
-    from orchestrator.ops.drift import find_changes
-    from orchestrator.ops.status import is_down
+    from orchestrator.ops.drift import check_drift
+    from orchestrator.ops.status import describe_nodes, is_down
     from orchestrator.supervisor.lock import cluster_read_lock
 
     config = load_config(folder.config)
@@ -110,7 +109,7 @@ def _look(folder: ClusterFolder, outbox: Path | None, books: Mapping[str, Path] 
         return audit_running(config, outbox)
     except ClientError as error:
         nodes = describe_nodes(folder)
-        for line in find_changes(config, nodes):
+        for line in check_drift(config, nodes):
             error.add_note(line)
         if is_down(nodes):
             error.add_note("the cluster is down: `cluster audit --files` audits what it has left")

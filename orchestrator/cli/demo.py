@@ -30,8 +30,7 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.chaos.demonstration import Demonstration, DemonstrationFailed, find_cast
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.status import exit_code
-    from orchestrator.ops.status_view import show_status
+    from orchestrator.ops.status import exit_code, print_status
     from orchestrator.supervisor.control import all_ready
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up
@@ -42,7 +41,7 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     nodes, _ = bring_up(config, _UP_WITHIN_S)
     if not all_ready(nodes):
         code = exit_code(nodes)
-        show_status(nodes, output, code)
+        print_status(nodes, output, code)
         sys.exit(code)
     password = os.environ.get("CLUSTER_PASSWORD")
     is_json, failure = output == "json", ""

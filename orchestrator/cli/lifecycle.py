@@ -73,7 +73,7 @@ def up(
       cluster up --foreground
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.log_view import choose_event_view
+    from orchestrator.ops.logs import event_printer
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up, run_in_foreground
 
@@ -83,7 +83,7 @@ def up(
     if dry_run:
         _show_plan(config, output)
     elif foreground:
-        run_in_foreground(config, wait_s, choose_event_view(output), lifeline_fd)
+        run_in_foreground(config, wait_s, event_printer(output), lifeline_fd)
     else:
         nodes, is_new = bring_up(config, wait_s, lifeline_fd)
         code = _show_outcome(config, nodes, wait_s, output)
@@ -112,15 +112,14 @@ def _show_plan(config: "ClusterConfig", output: str) -> None:
 def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: str) -> int:
     """Print the status and whatever needs an operator, and return the exit code."""
     from orchestrator.config.cluster_yaml import export_hint
-    from orchestrator.ops.drift import find_changes
-    from orchestrator.ops.status import BANK_DOWN, GATEWAY_DOWN, exit_code, list_warnings
-    from orchestrator.ops.status_view import show_status
+    from orchestrator.ops.drift import check_drift
+    from orchestrator.ops.status import BANK_DOWN, GATEWAY_DOWN, exit_code, list_warnings, print_status
     from orchestrator.supervisor.up import format_last_output, is_settled
 
     code = exit_code(nodes)
     if all_ready([node for node in nodes if node["state"] != "REMOTE"]):
         code &= ~BANK_DOWN
-    show_status(nodes, output, code)
+    print_status(nodes, output, code)
     for node in nodes:
         if node["state"] == "FATAL":
             click.echo(f"\n{node['name']} could not be started: {node['reason']}", err=True)
@@ -129,7 +128,7 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
             click.echo(f"{export_hint(node['name'])}, and start it there.", err=True)
     if has_program_changed(config.folder.control_socket):
         _warn(PROGRAM_CHANGED)
-    for drift in find_changes(config, nodes):
+    for drift in check_drift(config, nodes):
         _warn(drift)
     if not is_settled(nodes):
         advice = "see the lines marked !" if list_warnings(nodes) else "they are still starting"

@@ -19,13 +19,13 @@ from orchestrator.output.errors import FAILED, INTERRUPTED, OK, STATUS_UNKNOWN
 COMMANDS = {
     "init": ("lifecycle:init", "Write a cluster.yaml and a users.json to start with."),
     "up": ("lifecycle:up", "Start the gateway and the banks, and wait until all are ready."),
-    "status": ("status:status", "Show the state of every node, and any problem."),
-    "metrics": ("metrics:metrics", "Print or serve metrics for Prometheus."),
+    "status": ("monitoring:status", "Show the state of every node, and any problem."),
+    "metrics": ("monitoring:metrics", "Print or serve metrics for Prometheus."),
     "shell": ("shell:shell", "Log in, pay, and see balances and history."),
     "demo": ("demo:demo", "Kill a bank during a payment, and watch the payment complete."),
-    "logs": ("logs:logs", "Show the logs of the nodes, merged by time."),
-    "events": ("events:events", "Show when nodes started, exited, hung and were restarted."),
-    "ps": ("ps:ps", "Show the processes of the cluster."),
+    "logs": ("monitoring:logs", "Show the logs of the nodes, merged by time."),
+    "events": ("monitoring:events", "Show when nodes started, exited, hung and were restarted."),
+    "ps": ("monitoring:ps", "Show the processes of the cluster."),
     "restart": ("lifecycle:restart", "Restart one node, or all of them one after another."),
     "audit": ("audit:audit", "Check that all records agree and that no money was made or lost."),
     "indoubt": ("indoubt:indoubt", "List and resolve payments whose outcome a bank does not know."),
@@ -39,7 +39,7 @@ COMMANDS = {
     "certs": ("security:certs", "List, replace and revoke certificates."),
     "user": ("security:user", "Hash passwords for users.json."),
     "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
-    "doctor": ("doctor:doctor", "Check the machine, the configuration and the nodes for problems."),
+    "doctor": ("monitoring:doctor", "Check the machine, the configuration and the nodes for problems."),
     "down": ("lifecycle:down", "Stop all nodes."),
 }
 """Maps each command to its ``module:function`` in `orchestrator.cli` and its line in ``--help``."""

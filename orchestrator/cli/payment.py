@@ -30,12 +30,12 @@ def list_(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
       cluster payment ls
       cluster payment ls --of alice -n 1000
     """
-    from orchestrator.ops.log_lines import read_back
+    from orchestrator.ops.logs import read_reversed
     from orchestrator.output.console import render_table
     from orchestrator.output.formats import format_money
 
     account = f'"{user}@' if user else ""
-    lines = read_back(folder.logs / "transactions.json", "gateway", words=account)
+    lines = read_reversed(folder.logs / "transactions.json", "gateway", needle=account)
     # Look for the account before parsing, which takes longer. The last line may be half written.
     written = (line.fields for line in lines if account in line.text and line.text.endswith("}"))
     found = list(islice(written, count))

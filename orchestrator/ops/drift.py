@@ -1,79 +1,68 @@
-"""Finds differences between the running cluster and cluster.yaml, which may have changed since `up`."""
+"""Configuration drift: differences between cluster.yaml and the running cluster, each as ``problem: remedy``."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from interbank.names import is_bank_name
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import read_users
+from orchestrator.ops.status import describe_nodes
+from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, fetch_supervisor
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
-_TAKEN = "`cluster down`, then `cluster up` applies cluster.yaml"
-_STARTED = "`cluster up` starts it while the others keep running"
+ORPHAN_ADVICE = "add the bank again, or move the file away if the bank has no payments"
+_RESTART = "`cluster down`, then `cluster up` applies cluster.yaml"
+_ADD = "`cluster up` starts it while the others keep running"
 
 
-def find_drift(config: ClusterConfig, nodes: Nodes) -> list[str]:
-    """Return a line for each difference between ``nodes``, as the supervisor lists them, and cluster.yaml."""
-    running = {node["name"]: node["address"] for node in nodes}
-    new = addable_banks(config, nodes)
-    elsewhere = {node["name"] for node in nodes if node["state"] == "REMOTE"}
-    return [
-        *(
-            f"{name} is in cluster.yaml, but not in the running cluster: {_STARTED if name in new else _TAKEN}"
-            for name in config.addresses
-            if name not in running
-        ),
-        *(
-            f"{name} runs at {running[name]}, but cluster.yaml has {address}: {_TAKEN}"
-            for name, address in config.addresses.items()
-            if name in running and running[name] != address
-        ),
-        *(
-            f"{name} runs {'elsewhere' if name in elsewhere else 'here'}, unlike in cluster.yaml: {_TAKEN}"
-            for name in config.banks
-            if name in running and (name in elsewhere) != (name in config.remote_banks)
-        ),
-        *(
-            f"{name} is running, but is not in cluster.yaml: {_TAKEN}"
-            for name in running
-            if name not in config.addresses
-        ),
-    ]
-
-
-def find_changes(config: ClusterConfig, nodes: Nodes) -> list[str]:
-    """Return all differences that the functions below find."""
-    return [
-        *find_drift(config, nodes),
-        *find_new_settings(config),
-        *find_lost_books(config, nodes),
-    ]
-
-
-def find_new_settings(config: ClusterConfig) -> list[str]:
-    """Return a line if cluster-wide settings in cluster.yaml have changed since the start."""
-    try:
-        started_with = fetch_supervisor(config.folder.control_socket).get("settings", {})
-    except SupervisorNotRunning:
-        return []
-    new = [key for key, value in cluster_settings(config).items() if started_with.get(key, value) != value]
-    return [f"{', '.join(new)} changed in cluster.yaml since the cluster was started: {_TAKEN}"] if new else []
-
-
-def find_lost_books(config: ClusterConfig, nodes: Nodes) -> list[str]:
-    """Return a line for each bank that has books but neither runs nor is in cluster.yaml."""
+def check_drift(config: ClusterConfig, nodes: Nodes) -> list[str]:
+    """Return the differences in nodes and settings, and the ledgers of banks that were removed."""
     running = {node["name"] for node in nodes}
+    orphans = [path for path in orphaned_files(config) if path.suffix == ".db" and path.stem not in running]
     return [
-        f"{path} matches no bank in cluster.yaml: add the bank again, or move the file away if it has never paid"
-        for path in find_stray_files(config)
-        if path.suffix == ".db" and path.stem not in running
+        *check_running_config(config, nodes),
+        *(f"{path} matches no bank in cluster.yaml: {ORPHAN_ADVICE}" for path in orphans),
     ]
 
 
-def find_stray_files(config: ClusterConfig) -> Iterator[Path]:
-    """Yield the books and certificates of banks that are not in cluster.yaml."""
-    for pattern, suffix in (("state/*.db", ".db"), ("certs/bank/*.crt", ".crt")):
-        for path in sorted(config.folder.root.glob(pattern)):
-            name = path.name.removesuffix(suffix)
-            if is_bank_name(name) and name not in config.banks:
-                yield path
+def check_running_config(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
+    """Yield the differences in nodes and settings."""
+    running = {node["name"]: node for node in nodes}
+    for name, address in config.addresses.items():
+        node = running.pop(name, None)
+        if node is None:
+            remedy = _ADD if name in addable_banks(config, nodes) else _RESTART
+            yield f"{name} is in cluster.yaml, but not in the running cluster: {remedy}"
+            continue
+        if node["address"] != address:
+            yield f"{name} runs at {node['address']}, but cluster.yaml has {address}: {_RESTART}"
+        if (is_remote := node["state"] == "REMOTE") != (name in config.remote_banks):
+            yield f"{name} runs {'elsewhere' if is_remote else 'here'}, unlike in cluster.yaml: {_RESTART}"
+    for name in running:
+        yield f"{name} is running, but is not in cluster.yaml: {_RESTART}"
+    with suppress(SupervisorNotRunning):
+        at_start = fetch_supervisor(config.folder.control_socket)["settings"]
+        if changed := [
+            key for key, value in cluster_settings(config).items() if at_start.get(key, value) != value
+        ]:
+            yield f"{', '.join(changed)} changed in cluster.yaml since the cluster was started: {_RESTART}"
+
+
+def orphaned_files(config: ClusterConfig) -> list[Path]:
+    """Return the ledgers and certificates of banks that are not in cluster.yaml."""
+    root = config.folder.root
+    files = [*sorted(root.glob("state/*.db")), *sorted(root.glob("certs/bank/*.crt"))]
+    return [path for path in files if is_bank_name(path.stem) and path.stem not in config.banks]
+
+
+def find_payers_banks(config: ClusterConfig, user: str) -> list[str]:
+    """Return the banks between which ``user`` can pay in the running cluster; raises `CommandError`."""
+    away = [node["name"] for node in describe_nodes(config.folder) if not node["is_ready"]]
+    if away:
+        raise CommandError(f"{', '.join(away)} not serving: run `cluster up` first")
+    banks = [bank for each in read_users(config) if each.name == user for bank in each.accounts]
+    if len(banks) < 2:
+        raise CommandError(f"{user} needs accounts at two banks, to pay from one to the other; see {config.users}")
+    return banks

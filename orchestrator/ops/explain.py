@@ -14,7 +14,7 @@ from interbank import OutboxItem, OutboxState
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2
 from nodes.core.models import Outcome, Reason
-from orchestrator.ops.log_lines import LogLine
+from orchestrator.ops.logs import LogLine
 from orchestrator.output.formats import format_money
 
 _TROUBLE = ("exited", "killed", "backoff", "fatal", "not-ready", "chaos", "fault-injected", "stopped")

@@ -1,280 +1,301 @@
-"""What `status` shows about a cluster and its exit code, derived only from the supervisor's answer."""
+"""The status of a cluster: its table, warnings, summary and exit code, derived from the supervisor's report."""
 
-from collections.abc import Mapping
+import json
+import re
+import shutil
+import sys
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+import click
+
 from interbank.money import format_amount
-from orchestrator.config.cluster_yaml import export_hint
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
-from orchestrator.supervisor.control import Node, Nodes
+from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, all_ready, fetch_nodes
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
 IN_DOUBT_TOO_LONG = 4
 NEEDS_ATTENTION = 16
-IN_DOUBT_LIMIT_MS = 10_000
-"""A transaction in doubt for longer than this counts as stuck."""
-_MONEY_UNKNOWN_LIMIT_S = 60
-"""How long it may be unknown whether the books add up before that is a warning; after a start it is normal."""
-RENEW_AT_DAYS = 7
-"""A certificate with at most this many days left is shown as due for renewal."""
-_COPY_AT_DAYS = 5
-"""By then a successor exists here, and a bank on another host that still shows the old one needs a copy."""
+
+_IN_DOUBT_LIMIT_S = 10
+_BALANCE_CHECK_LIMIT_S = 60
+"""How long the gateway's balance check may fail to run before that is a warning. After a start it is normal."""
+_RENEWAL_DAYS = 7
+_EXPORT_DAYS = 5
+"""With this many days left, a certificate has been renewed here, and a remote bank still lacks the new one."""
+
+_WIDE_COLUMNS = ("address", "version")
+_OPTIONAL_COLUMNS = ("role", "cert", "port", "rss", "cpu", "pid", "uptime", "restarts")
+"""A narrow terminal omits these, in this order."""
+_INFO_WIDTH = 42
+_STATE_COLORS = {
+    **dict.fromkeys(("RUNNING", "SERVING"), "green"),
+    **dict.fromkeys(("STARTING", "STOPPING"), "cyan"),
+    **dict.fromkeys(("NOT_SERVING", "BACKOFF", "EXITED"), "yellow"),
+    **dict.fromkeys(("FATAL", "DOWN"), "red"),
+}
+_STATE = re.compile(rf"(?<=  )(?:{'|'.join(_STATE_COLORS)})\b")
 
 
-def make_rows(nodes: Nodes, now: datetime | None = None) -> list[dict[str, str]]:
-    """Return the cells of the table for each node, by column name and in column order."""
-    now = now or datetime.now(UTC)
-    in_doubt = sum(_count(node, "in_doubt") for node in nodes)
-    return [_make_row(node, in_doubt, now) for node in nodes]
+def describe_nodes(folder: ClusterFolder) -> Nodes:
+    """Return the status of every node. Without a supervisor, the local nodes of cluster.yaml are STOPPED."""
+    try:
+        return fetch_nodes(folder.control_socket)
+    except SupervisorNotRunning:
+        # These take longer to import than all the rest of `status`.
+        from orchestrator.config.cluster_yaml import load_config
+        from orchestrator.supervisor.node import Health
+        from orchestrator.supervisor.planner import make_plan
 
-
-def days_left(node: Node, now: datetime | None = None) -> int | None:
-    """Return the days until the node's certificate expires; None if that is unknown."""
-    if not node["certificate_ends_at"]:
-        return None
-    return (datetime.fromisoformat(node["certificate_ends_at"]) - (now or datetime.now(UTC))).days
-
-
-def exit_code(nodes: Nodes) -> int:
-    """Return 0 if all is well, else the sum of the codes of all problems."""
-    down = {node["role"] for node in nodes if not node["is_ready"]}
-    code = (GATEWAY_DOWN if "gateway" in down else 0) | (BANK_DOWN if "bank" in down else 0)
-    code |= IN_DOUBT_TOO_LONG if _is_stuck(nodes) else 0
-    code |= AUDIT_FAILED if _money(nodes).get("balance_check_failed") else 0
-    return code | (NEEDS_ATTENTION if list_warnings(nodes) else 0)
-
-
-def list_warnings(nodes: Nodes) -> list[str]:
-    """Return a line for each problem that an operator should fix even if all nodes serve."""
-    warnings = [f"{node['name']}: {warning}" for node in nodes for warning in node["warnings"]]
     return [
-        *warnings,
-        *(_warn_of_unknown_money(node) for node in nodes if _is_money_unknown_for_long(node, nodes)),
-        *(
-            f"{node['name']}: its certificate expires in {days_left(node)} days, and it has no new one yet:"
-            f" {export_hint(node['name'])}"
-            for node in nodes
-            if _lacks_successor(node)
-        ),
-        *(
-            f"{node['name']}: it still admits a revoked certificate of the gateway or an operator:"
-            f" {export_hint(node['name'])}"
-            for node in nodes
-            if _lacks_revocations(node, nodes)
-        ),
+        {**Health().describe(spec), "state": "STOPPED"}
+        if spec.command
+        else {**Health(reason="not checked while the cluster is down").describe(spec), "state": "REMOTE"}
+        for spec in make_plan(load_config(folder.config)).nodes
     ]
 
 
-def _lacks_successor(node: Node) -> bool:
-    days = days_left(node)
-    is_elsewhere = node["state"] == "REMOTE" and node["is_responding"]
-    return is_elsewhere and days is not None and days <= _COPY_AT_DAYS
-
-
-def _lacks_revocations(node: Node, nodes: Nodes) -> bool:
-    """Return whether a bank on another host has an older list than the gateway, of those that a bank admits."""
-    if node["state"] != "REMOTE" or not node["is_responding"]:
-        return False
-    known = node["certificate"].get("revoked", {})
-    return any(
-        since > known.get(uri, 0) and uri.partition("://")[2].partition("/")[2] in ("gateway", "operator")
-        for gateway in nodes
-        if gateway["role"] == "gateway"
-        for uri, since in gateway["certificate"].get("revoked", {}).items()
-    )
-
-
-def _warn_of_unknown_money(gateway: Node) -> str:
-    why = gateway["counters"]["balance_check_error"]
-    return f"{gateway['name']}: cannot check whether the books add up: {why}; `cluster audit` says more"
-
-
-def _is_money_unknown_for_long(node: Node, nodes: Nodes) -> bool:
-    """Return whether the gateway has been unable to check the money for long without a node being down."""
-    counters = node["counters"]
-    if not counters.get("balance_check_error") or not all(each["is_ready"] for each in nodes):
-        return False
-    # A node that has just come back explains it: the gateway looks again within seconds.
-    ages_s = [_up_for_s(each["started_at"], datetime.now(UTC)) for each in nodes if each.get("started_at")]
-    if counters.get("balance_check"):
-        ages_s.append(counters["balance_check_age_ms"] / 1000)
-    return min(ages_s) > _MONEY_UNKNOWN_LIMIT_S
-
-
-def summarise(nodes: Nodes) -> str:
-    """Return the summary line below the table."""
-    serving = sum(node["is_ready"] for node in nodes)
-    in_doubt = sum(_count(node, "in_doubt") for node in nodes)
-    age = f" (oldest {_oldest_in_doubt_ms(nodes) / 1000:.0f} s)" if in_doubt else ""
-    faults = len({fault["id"] for node in nodes for fault in node["faults"]})
-    active = f" | faults: {faults} active" if faults else ""
-    parts = f"{serving} of {len(nodes)} serving", _describe_money(nodes), f"{in_doubt} in doubt{age}{active}"
-    return " | ".join(filter(None, parts))
-
-
-def _describe_money(nodes: Nodes) -> str:
-    """Return the result of the gateway's last cut, and why there is no current one; empty before the first."""
-    gateway = next((node for node in nodes if node["role"] == "gateway"), None)
-    if gateway is None or is_down(nodes):
-        return ""
-    counters = gateway["counters"]
-    said, unknown = counters.get("balance_check", ""), counters.get("balance_check_error", "")
-    if not gateway["is_responding"]:
-        unknown = "the gateway does not answer"
-    elif all(node["is_ready"] for node in nodes) and not _is_money_unknown_for_long(gateway, nodes):
-        unknown = ""  # It may still name a bank that has just come back; the next check follows within seconds.
-    if said and unknown:
-        return f"money {said} at the last check, unknown now: {unknown}"
-    if unknown:
-        return f"money unknown: {unknown}"
-    return f"money {said}" if said else ""
-
-
-def hint(nodes: Nodes) -> str:
-    """Return the most helpful next command."""
-    if is_down(nodes):
-        return "cluster up"
-    if _money(nodes).get("balance_check_failed"):
-        return "cluster audit"
-    if advice := _hint_at_absent(nodes):
-        return advice
-    if any(days <= RENEW_AT_DAYS for node in nodes if (days := days_left(node)) is not None):
-        return "cluster certs rotate"
-    if advice := _hint_at_chaos(nodes):
-        return advice
-    in_peace = "cluster indoubt ls" if _is_stuck(nodes) else "cluster shell"
-    return in_peace if all(node["is_ready"] for node in nodes) else "cluster events -f"
-
-
 def is_down(nodes: Nodes) -> bool:
-    """Return whether no node runs here."""
+    """Return whether no node runs on this host."""
     return all(node["state"] in ("STOPPED", "REMOTE") for node in nodes)
 
 
-def _hint_at_absent(nodes: Nodes) -> str:
+# Problems
+
+
+def exit_code(nodes: Nodes) -> int:
+    """Return the sum of the codes of all problems, or 0 if there are none."""
+    down = {node["role"] for node in nodes if not node["is_ready"]}
+    problems = {
+        GATEWAY_DOWN: "gateway" in down,
+        BANK_DOWN: "bank" in down,
+        IN_DOUBT_TOO_LONG: _is_in_doubt_too_long(nodes),
+        AUDIT_FAILED: _gateway_counters(nodes).get("balance_check_failed"),
+        NEEDS_ATTENTION: list_warnings(nodes),
+    }
+    return sum(code for code, is_present in problems.items() if is_present)
+
+
+def list_warnings(nodes: Nodes) -> list[str]:
+    """Return the problems that need an operator even if all nodes serve, each prefixed with its node."""
+    return [f"{node['name']}: {warning}" for node in nodes for warning in _node_warnings(node, nodes)]
+
+
+def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
+    yield from node["warnings"]
+    if node["role"] == "gateway" and _is_balance_check_overdue(nodes):
+        error = node["counters"]["balance_check_error"]
+        yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
+    for problem in _stale_exports(node, nodes):
+        from orchestrator.config.cluster_yaml import export_hint
+
+        yield f"{problem}: {export_hint(node['name'])}"
+
+
+def _stale_exports(node: Node, nodes: Nodes) -> Iterator[str]:
+    """Yield each reason why a remote bank needs a new copy of its files."""
+    if node["state"] != "REMOTE" or not node["is_responding"]:
+        return
+    days = _certificate_days(node)
+    if days is not None and days <= _EXPORT_DAYS:
+        yield f"its certificate expires in {days} days, and it has no new one yet"
+    known = node["certificate"].get("revoked", {})
+    if any(
+        since > known.get(uri, 0) and uri.split("/", 3)[-1] in ("gateway", "operator")  # a bank admits no others
+        for gateway in nodes
+        if gateway["role"] == "gateway"
+        for uri, since in gateway["certificate"].get("revoked", {}).items()
+    ):
+        yield "it still admits a revoked certificate of the gateway or an operator"
+
+
+def _is_balance_check_overdue(nodes: Nodes) -> bool:
+    """Return whether the balance check has long been unable to run, although no node is down or has restarted."""
+    counters = _gateway_counters(nodes)
+    if not counters.get("balance_check_error") or not all_ready(nodes):
+        return False
+    ages_s = [_uptime_s(node) for node in nodes if node.get("started_at")]
+    if counters.get("balance_check"):
+        ages_s.append(counters["balance_check_age_ms"] / 1000)
+    return min(ages_s) > _BALANCE_CHECK_LIMIT_S
+
+
+def _is_in_doubt_too_long(nodes: Nodes) -> bool:
+    """After a restart of a bank or the gateway, old transactions get the same time again to be resolved."""
+    restarted = {node["name"] for node in nodes if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S}
+    return any(
+        _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node["name"], "gateway"))
+        for node in nodes
+    )
+
+
+def hint(nodes: Nodes) -> str:
+    """Return the command that the operator most likely needs next."""
+    return f"cluster {next(_hints(nodes))}"
+
+
+def _hints(nodes: Nodes) -> Iterator[str]:
+    """Yield the commands that apply, the most urgent first."""
+    if is_down(nodes):
+        yield "up"
+    if _gateway_counters(nodes).get("balance_check_failed"):
+        yield "audit"
     for node in nodes:
         if node["state"] in ("FATAL", "STOPPED"):
-            return "cluster up"  # recreates what is missing, restarts the node, and reports why if that fails
+            yield "up"
         if _is_revoked(node):
-            return f"cluster certs rotate {node['name']}"
-        if node["state"] == "REMOTE" and (
-            not node["is_responding"] or _lacks_successor(node) or _lacks_revocations(node, nodes)
-        ):
-            return f"cluster export {node['name']}"
-    return ""
-
-
-def _hint_at_chaos(nodes: Nodes) -> str:
+            yield f"certs rotate {node['name']}"
+        if (node["state"] == "REMOTE" and not node["is_responding"]) or any(_stale_exports(node, nodes)):
+            yield f"export {node['name']}"
+    if any(days is not None and days <= _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
+        yield "certs rotate"
     for node in nodes:
-        if "by chaos" in node["reason"] and node["state"] == "RUNNING":
-            return f"cluster chaos resume {node['name']}"
-    return "cluster chaos ls" if any(node["faults"] for node in nodes) else ""
+        if node["state"] == "RUNNING" and "by chaos" in node["reason"]:
+            yield f"chaos resume {node['name']}"
+    if any(node["faults"] for node in nodes):
+        yield "chaos ls"
+    if not all_ready(nodes):
+        yield "events -f"
+    yield "indoubt ls" if _is_in_doubt_too_long(nodes) else "shell"
 
 
-def _make_row(node: Node, in_doubt: int, now: datetime) -> dict[str, str]:
-    days = days_left(node, now)
-    has_process = node["pid"] is not None
+# Output
+
+
+def print_status(nodes: Nodes, output: str, code: int) -> None:
+    """Print the status as ``table``, ``wide`` or ``json``. The JSON includes the exit ``code``."""
+    if output != "json":
+        click.echo("\n".join(render_status(nodes, is_wide=output == "wide")))
+        return
+    details = [
+        {**node, "health": row["health"], "certificate_days_left": _certificate_days(node), "info": row["info"]}
+        for node, row in zip(nodes, status_rows(nodes), strict=True)
+    ]
+    document = {"exit_code": code, "summary": summarize(nodes), "warnings": list_warnings(nodes), "nodes": details}
+    click.echo(json.dumps(document, indent=2))
+
+
+def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:
+    """Return the colored lines of the table, the warnings, and the summary with the hint."""
+    rows = status_rows(nodes)
+    terminal_width = shutil.get_terminal_size((100, 24)).columns
+    widths = {name: 2 + max(len(name), *(len(row[name]) for row in rows)) for name in rows[0]}
+    names = [name for name in widths if is_wide or name not in _WIDE_COLUMNS]
+    for name in _OPTIONAL_COLUMNS if sys.stdout.isatty() and not is_wide else ():
+        if sum(widths[each] for each in names[:-1]) + _INFO_WIDTH > terminal_width:
+            names.remove(name)
+    table = render_table([[name.upper() for name in names], *([row[name] for name in names] for row in rows)])
+    summary, advice = summarize(nodes), f"hint: {hint(nodes)}"
+    width = min(terminal_width, max(80, len(click.unstyle(table[0]))))
+    return [
+        *(_STATE.sub(lambda state: click.style(state[0], fg=_STATE_COLORS[state[0]]), line) for line in table),
+        *(click.style(f"! {warning}", fg="yellow") for warning in list_warnings(nodes)),
+        f"{summary}    ".ljust(width - len(advice)) + click.style(advice, dim=True),
+    ]
+
+
+def summarize(nodes: Nodes) -> str:
+    """Return the summary line below the table."""
+    in_doubt = _in_doubt_total(nodes)
+    faults = len({fault["id"] for node in nodes for fault in node["faults"]})
+    parts = (
+        f"{sum(node['is_ready'] for node in nodes)} of {len(nodes)} serving",
+        _describe_balance_check(nodes),
+        f"{in_doubt} in doubt" + (f" (oldest {max(map(_oldest_in_doubt_s, nodes)):.0f} s)" if in_doubt else ""),
+        f"faults: {faults} active" if faults else "",
+    )
+    return " | ".join(filter(None, parts))
+
+
+def status_rows(nodes: Nodes, now: datetime | None = None) -> list[dict[str, str]]:
+    """Return the cells of the table for each node, by column name and in column order."""
+    in_doubt = _in_doubt_total(nodes)
+    return [_status_row(node, in_doubt, now) for node in nodes]
+
+
+def _status_row(node: Node, in_doubt: int, now: datetime | None) -> dict[str, str]:
+    days, has_process = _certificate_days(node, now), node["pid"] is not None
+    validity = "-" if days is None else "expired" if days < 0 else f"{days}d"
+    # Every route ends at the gateway, so its row would only repeat the banks' faults.
+    faults = [fault for fault in node["faults"] if node["role"] == "bank" or "client" in fault.values()]
+    info = [_describe_node(node, in_doubt), *(f"{each['text']} ({each['left_s']:.0f} s left)" for each in faults)]
     return {
         "name": node["name"],
         "role": node["role"],
         "state": node["state"],
-        "health": _health(node),
+        "health": "SERVING" if node["is_ready"] else "NOT_SERVING" if node["is_responding"] else "DOWN",
         "pid": str(node["pid"]) if has_process else "-",
         "port": node["address"].rpartition(":")[2],
-        "uptime": _uptime(node["started_at"], now) if has_process else "-",
+        "uptime": _format_uptime(_uptime_s(node, now)) if has_process else "-",
         "restarts": str(node["restarts"]),
         "cpu": f"{node['cpu_percent']:.1f}%" if has_process else "-",
         "rss": f"{node['rss_bytes'] / 2**20:.0f} MB" if has_process else "-",
-        "cert": _describe_certificate(node, days),
+        "cert": "revoked" if _is_revoked(node) else validity,
         "address": node["address"],
         "version": node["version"] or "-",
-        "info": _describe(node, in_doubt),
+        "info": "; ".join(filter(None, info)),
     }
 
 
-def _describe_certificate(node: Node, days: int | None) -> str:
-    if _is_revoked(node):
-        return "revoked"
-    return "-" if days is None else "expired" if days < 0 else f"{days}d"
+def _describe_node(node: Node, in_doubt: int) -> str:
+    counters = node["counters"]
+    if node["reason"]:
+        next_start_s = node.get("next_start_in_s")
+        return str(node["reason"]) + ("" if next_start_s is None else f"; next start in {next_start_s:.1f} s")
+    if "committed" in counters:
+        return f"{counters['committed']:,} committed, {counters['declined']:,} declined, {in_doubt} in doubt"
+    if "net_due_minor" in counters:
+        net_minor = -counters["net_due_minor"]
+        return f"net {'+' if net_minor > 0 else ''}{format_amount(net_minor, counters['currency'])}"
+    return ""
+
+
+def _describe_balance_check(nodes: Nodes) -> str:
+    """Return the result of the last balance check, and why there is no newer one. Empty before the first."""
+    counters = _gateway_counters(nodes)
+    result, error = counters.get("balance_check", ""), counters.get("balance_check_error", "")
+    if is_down(nodes):
+        return ""
+    if any(node["role"] == "gateway" and not node["is_responding"] for node in nodes):
+        error = "the gateway does not respond"
+    elif all_ready(nodes) and not _is_balance_check_overdue(nodes):
+        error = ""  # it may name a bank that is back; the next check follows within seconds
+    if error:
+        return f"money {result} at the last check, unknown now: {error}" if result else f"money unknown: {error}"
+    return f"money {result}" if result else ""
+
+
+def _format_uptime(uptime_s: float) -> str:
+    minutes, seconds = divmod(max(0, int(uptime_s)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    return (f"{days}d {hours:02}:" if days else f"{hours}:" if hours else "") + f"{minutes:02}:{seconds:02}"
+
+
+def _uptime_s(node: Node, now: datetime | None = None) -> float:
+    return ((now or datetime.now(UTC)) - datetime.fromisoformat(node["started_at"])).total_seconds()
+
+
+def _certificate_days(node: Node, now: datetime | None = None) -> int | None:
+    expiry = node["certificate_ends_at"]
+    return (datetime.fromisoformat(expiry) - (now or datetime.now(UTC))).days if expiry else None
 
 
 def _is_revoked(node: Node) -> bool:
     return any("was revoked" in warning for warning in node["warnings"])
 
 
-def _health(node: Node) -> str:
-    if node["is_ready"]:
-        return "SERVING"
-    return "NOT_SERVING" if node["is_responding"] else "DOWN"
+def _gateway_counters(nodes: Nodes) -> Mapping[str, Any]:
+    return next((node["counters"] for node in nodes if node["role"] == "gateway"), {})
 
 
-def _up_for_s(started_at: str, now: datetime) -> float:
-    return (now - datetime.fromisoformat(started_at)).total_seconds()
+def _in_doubt_total(nodes: Nodes) -> int:
+    return sum(node["counters"].get("in_doubt", 0) for node in nodes)
 
 
-def _uptime(started_at: str, now: datetime) -> str:
-    seconds = max(0, int(_up_for_s(started_at, now)))
-    days, rest = divmod(seconds, 86400)
-    hours, rest = divmod(rest, 3600)
-    minutes, seconds = divmod(rest, 60)
-    short = f"{minutes:02}:{seconds:02}"
-    if days:
-        return f"{days}d {hours:02}:{short}"
-    return f"{hours}:{short}" if hours else short
-
-
-def _describe(node: Node, in_doubt: int) -> str:
-    # The gateway is an end of every link, so its row would only repeat the banks' faults.
-    faults = [fault for fault in node["faults"] if node["role"] == "bank" or "client" in fault.values()]
-    told = [
-        _describe_itself(node, in_doubt),
-        *(f"{fault['text']} ({fault['left_s']:.0f} s left)" for fault in faults),
-    ]
-    return "; ".join(filter(None, told))
-
-
-def _describe_itself(node: Node, in_doubt: int) -> str:
-    if node["reason"]:
-        next_s = node.get("next_start_in_s")
-        return f"{node['reason']}; next start in {next_s:.1f} s" if next_s is not None else str(node["reason"])
-    counters = node["counters"]
-    if "committed" in counters:
-        committed, declined = counters["committed"], counters.get("declined", 0)
-        return f"{committed:,} committed, {declined:,} declined, {in_doubt} in doubt"
-    if "net_due_minor" in counters:
-        return _describe_net(-counters["net_due_minor"], counters["currency"])
-    return ""
-
-
-def _describe_net(owed_minor: int, currency: str) -> str:
-    sign = "+" if owed_minor > 0 else ""
-    return f"net {sign}{format_amount(owed_minor, currency)}"
-
-
-def _money(nodes: Nodes) -> Mapping[str, Any]:
-    """Return the counters with the result of the gateway's last cut; empty if it reports none."""
-    return next((node["counters"] for node in nodes if node["counters"].get("balance_check")), {})
-
-
-def _count(node: Node, counter: str) -> int:
-    return int(node["counters"].get(counter, 0))
-
-
-def _is_stuck(nodes: Nodes) -> bool:
-    """Return whether a bank has held something in doubt too long although it and the gateway could settle it.
-
-    After a restart of either, whatever is in doubt is settled within seconds, however old it is.
-    """
-    now = datetime.now(UTC)
-    starts = {node["name"]: node["started_at"] for node in nodes if node.get("started_at")}
-    new = {name for name, at in starts.items() if _up_for_s(at, now) * 1000 <= IN_DOUBT_LIMIT_MS}
-    return any(
-        _count(node, "oldest_in_doubt_ms") > IN_DOUBT_LIMIT_MS and new.isdisjoint((node["name"], "gateway"))
-        for node in nodes
-    )
-
-
-def _oldest_in_doubt_ms(nodes: Nodes) -> int:
-    return max((_count(node, "oldest_in_doubt_ms") for node in nodes), default=0)
+def _oldest_in_doubt_s(node: Node) -> float:
+    return float(node["counters"].get("oldest_in_doubt_ms", 0) / 1000)

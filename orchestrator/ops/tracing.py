@@ -17,7 +17,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.audit import read_items
 from orchestrator.ops.explain import Asking, Evidence
-from orchestrator.ops.log_lines import Filter, LogLine, read_last
+from orchestrator.ops.logs import LogFilter, LogLine, read_last
 from orchestrator.output.errors import CommandError
 
 _LINES_MAX = 1000
@@ -46,10 +46,12 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
         silent = {bank.bank: bank.error for bank in banks if bank.error}
     sent = [item for item in read_items(folder.outbox) if item.request.payment_id == payment_id]
     items = {item.user: item for item in sent}
-    lines = read_last(folder.logs, ["shell", "gateway", *config.banks], Filter(payment_id=payment_id), _LINES_MAX)
+    lines = read_last(
+        folder.logs, ["shell", "gateway", *config.banks], LogFilter(payment_id=payment_id), _LINES_MAX
+    )
     events = [
-        *read_last(folder.logs, ["supervisor"], Filter(), _EVENTS_MAX),
-        *read_last(folder.logs, ["gateway"], Filter(pattern=_OF_BANKS), _EVENTS_MAX),
+        *read_last(folder.logs, ["supervisor"], LogFilter(), _EVENTS_MAX),
+        *read_last(folder.logs, ["gateway"], LogFilter(pattern=_OF_BANKS), _EVENTS_MAX),
     ]
     askings = read_askings(folder.logs, payment_id)
     by_payer = {trace.payment.payer_account.partition("@")[0]: trace for trace in traces}

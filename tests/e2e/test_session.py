@@ -160,5 +160,5 @@ def test_a_demonstration_that_is_killed_leaves_no_bank_frozen(cluster):
 
 
 def test_the_doctor_finds_no_failure(cluster):
-    findings = json.loads(cluster.run("doctor", "-o", "json").stdout)["findings"]
-    assert not [found for found in findings if found["verdict"] == "fail"]
+    checks = json.loads(cluster.run("doctor", "-o", "json").stdout)["checks"]
+    assert not [found for found in checks if found["status"] == "fail"]

@@ -7,7 +7,7 @@ import psutil
 
 from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway
-from orchestrator.ops.cluster_state import describe_nodes
+from orchestrator.ops.status import describe_nodes
 from orchestrator.output.errors import CommandError
 
 

@@ -13,7 +13,7 @@ from orchestrator.chaos.harness.driven import DrivenCluster
 from orchestrator.chaos.harness.scratch import ScratchCluster, Shape, scratch_folder
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
-from orchestrator.ops.cluster_state import find_payers_banks
+from orchestrator.ops.drift import find_payers_banks
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.process import module_command
 

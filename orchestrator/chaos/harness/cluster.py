@@ -28,7 +28,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import read_users
-from orchestrator.ops.cluster_state import describe_nodes
+from orchestrator.ops.status import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.supervisor.control import Node, all_ready, require_nodes, send_command

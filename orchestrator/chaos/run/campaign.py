@@ -15,7 +15,7 @@ from orchestrator.chaos.run.judge import Check, Evidence, judge
 from orchestrator.chaos.run.nemesis import Deed, Nemesis
 from orchestrator.chaos.run.schedule import Schedule
 from orchestrator.chaos.run.stage import Stage
-from orchestrator.ops.log_lines import Filter, parse_since, read_last
+from orchestrator.ops.logs import LogFilter, parse_since, read_last
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import (
     Nodes,
@@ -69,7 +69,7 @@ class Campaign:
         self._unfinished: list[str] = []
         self._history = folder / "history.jsonl"
         self._recorder = history.Recorder(self._history)
-        self._since = Filter(since=parse_since("0s"))
+        self._since = LogFilter(since=parse_since("0s"))
 
     def run(self) -> Result:
         """Run the whole campaign; always stop the cluster at the end. Raises `CommandError`."""

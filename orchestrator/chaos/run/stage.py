@@ -15,7 +15,7 @@ from orchestrator.chaos.run.couriers import courier_users
 from orchestrator.config.cluster_yaml import load_config, require_test_profile
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.audit import audit_running
-from orchestrator.ops.cluster_state import find_payers_banks
+from orchestrator.ops.drift import find_payers_banks
 from orchestrator.output.errors import CommandError
 
 _COURIERS = 2

@@ -9,7 +9,7 @@ from interbank import OutboxItem, OutboxState, PaymentRequest
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.models import Outcome, Reason
 from orchestrator.ops.explain import Evidence, conclude, make_timeline
-from orchestrator.ops.log_lines import LogLine
+from orchestrator.ops.logs import LogLine
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 REQUEST = PaymentRequest(ID, "alice@ICICI", "bob@HDFC", 100_000, "INR")

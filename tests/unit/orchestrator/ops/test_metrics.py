@@ -22,9 +22,9 @@ GATEWAY = {
 }
 
 
-def read(monkeypatch, tmp_path, find_nodes):
+def read(monkeypatch, tmp_path, describe_nodes):
     """Return each sample by the name that a query uses."""
-    monkeypatch.setattr(metrics, "describe_nodes", find_nodes)
+    monkeypatch.setattr(metrics, "describe_nodes", describe_nodes)
     registry = CollectorRegistry()
     registry.register(ClusterCollector(ClusterFolder(tmp_path)))
     text = generate_latest(registry).decode()
@@ -39,7 +39,7 @@ def test_payments_durations_and_money_are_reported(monkeypatch, tmp_path):
     found = read(monkeypatch, tmp_path, lambda _: [node("gateway", counters=GATEWAY)])
     assert found["interbank_payments_total[('outcome', 'committed')]"] == 5
     assert found["interbank_payments_total[('outcome', 'declined')]"] == 2
-    assert found["interbank_payments_under_way"] == 1
+    assert found["interbank_payments_in_flight"] == 1
     steps = {name: value for name, value in found.items() if name.startswith("interbank_payment_seconds_bucket")}
     assert list(steps.values()) == [3, 3, *[7] * (len(BUCKETS_MS) - 1)]
     assert found["interbank_payment_seconds_bucket[('le', '0.001')]"] == 3
@@ -50,12 +50,12 @@ def test_payments_durations_and_money_are_reported(monkeypatch, tmp_path):
 
 
 def test_lost_money_is_reported_and_nothing_before_the_first_check(monkeypatch, tmp_path):
-    def find(**changed):
+    def conserved(**changed):
         nodes = [node("gateway", counters={**GATEWAY, **changed})]
         return read(monkeypatch, tmp_path, lambda _: nodes).get("interbank_money_conserved")
 
-    assert find(balance_check_failed=True) == 0
-    assert find(balance_check="") is None
+    assert conserved(balance_check_failed=True) == 0
+    assert conserved(balance_check="") is None
 
 
 def test_each_node_has_its_own_samples(monkeypatch, tmp_path):
@@ -67,7 +67,7 @@ def test_each_node_has_its_own_samples(monkeypatch, tmp_path):
         "interbank_node_restarts_total": 3,
         "interbank_node_memory_bytes": 48 * 2**20,
         "interbank_node_cpu_ratio": 0.0104,
-        "interbank_node_certificate_end_seconds": 86_400,
+        "interbank_node_certificate_expiry_seconds": 86_400,
         "interbank_node_faults": 1,
         "interbank_bank_connected": 1,
         "interbank_bank_in_doubt": 2,
@@ -77,10 +77,10 @@ def test_each_node_has_its_own_samples(monkeypatch, tmp_path):
     assert found["interbank_node_ready[('node', 'SBI')]"] == 0
 
 
-def test_a_stopped_cluster_is_distinguished_from_a_silent_one(monkeypatch, tmp_path):
-    def find_none(_):
+def test_a_stopped_cluster_is_distinguished_from_an_unresponsive_supervisor(monkeypatch, tmp_path):
+    def time_out(_):
         raise SupervisorTimeout(1)
 
     down = read(monkeypatch, tmp_path, lambda _: [stopped("gateway")])
-    assert (down["interbank_supervisor_answers"], down["interbank_node_ready[('node', 'gateway')]"]) == (1, 0)
-    assert read(monkeypatch, tmp_path, find_none) == {"interbank_supervisor_answers": 0, "interbank_warnings": 0}
+    assert (down["interbank_supervisor_responding"], down["interbank_node_ready[('node', 'gateway')]"]) == (1, 0)
+    assert read(monkeypatch, tmp_path, time_out) == {"interbank_supervisor_responding": 0, "interbank_warnings": 0}

@@ -1,25 +1,25 @@
 """The status table and its exit code, for every state of a node."""
 
+import sys
 from datetime import UTC, datetime, timedelta
 
 import click
 import pytest
 
-from orchestrator.ops.status import exit_code, hint, list_warnings, make_rows, summarise
-from orchestrator.ops.status_view import format_table
+from orchestrator.ops.status import exit_code, hint, list_warnings, render_status, status_rows, summarize
 from tests.unit.orchestrator.described import node, stopped
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
 
 
 def info(**fields):
-    (row,) = make_rows([node(**fields)], NOW)
+    (row,) = status_rows([node(**fields)], NOW)
     return row["info"]
 
 
 def test_a_row_has_every_column():
     counters = {"net_due_minor": -1_240_000, "currency": "INR", "in_doubt": 0}
-    (row,) = make_rows([node(counters=counters, certificate_ends_at="2027-03-01T11:00:00+00:00")], NOW)
+    (row,) = status_rows([node(counters=counters, certificate_ends_at="2027-03-01T11:00:00+00:00")], NOW)
     assert " ".join(row.values()) == (
         "HDFC bank RUNNING SERVING 41240 60051 00:12 0 1.0% 48 MB 364d localhost:60051 - net +12,400.00"
     )
@@ -28,17 +28,18 @@ def test_a_row_has_every_column():
 @pytest.mark.parametrize("columns", [80, 100, 120])
 def test_the_table_fits_the_terminal(monkeypatch, columns):
     nodes = [node("gateway", counters={"committed": 1204, "declined": 3}), node(), stopped("ICICI")]
-    whole = format_table(nodes)
+    whole = render_status(nodes)
     monkeypatch.setenv("COLUMNS", str(columns))
-    fitted = format_table(nodes)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    fitted = render_status(nodes)
     assert max(len(click.unstyle(line)) for line in fitted) <= columns < len(click.unstyle(whole[1]))
-    assert fitted[0].split()[0] == "NAME"
+    assert click.unstyle(fitted[0]).split()[0] == "NAME"
     assert "1,204 committed, 3 declined, 0 in doubt" in fitted[1]
-    assert "PORT" in format_table(nodes, is_wide=True)[0]
+    assert "PORT" in render_status(nodes, is_wide=True)[0]
 
 
 def test_a_node_without_a_process_has_dashes():
-    (row,) = make_rows([stopped("ICICI")], NOW)
+    (row,) = status_rows([stopped("ICICI")], NOW)
     assert " ".join(row.values()) == "ICICI bank STOPPED DOWN - 60051 - 0 - - - localhost:60051 - "
 
 
@@ -53,7 +54,7 @@ def test_a_node_without_a_process_has_dashes():
     ],
 )
 def test_uptime_is_shown_to_the_second(started_at, uptime):
-    (row,) = make_rows([node(started_at=started_at)], NOW)
+    (row,) = status_rows([node(started_at=started_at)], NOW)
     assert row["uptime"] == uptime
 
 
@@ -61,15 +62,15 @@ def test_uptime_is_shown_to_the_second(started_at, uptime):
     ("fields", "health"),
     [({}, "SERVING"), ({"is_ready": False}, "NOT_SERVING"), ({"is_ready": False, "is_responding": False}, "DOWN")],
 )
-def test_a_node_that_is_not_ready_is_distinguished_from_a_silent_one(fields, health):
-    (row,) = make_rows([node(**fields)], NOW)
+def test_a_node_that_is_not_ready_is_distinguished_from_an_unresponsive_one(fields, health):
+    (row,) = status_rows([node(**fields)], NOW)
     assert row["health"] == health
 
 
 def test_a_reason_is_shown_instead_of_the_counters():
     counters = {"net_due_minor": 5, "currency": "INR"}
     assert info(reason="killed by signal 9", next_start_in_s=3.21) == "killed by signal 9; next start in 3.2 s"
-    assert info(reason="the gateway is away", counters=counters) == "the gateway is away"
+    assert info(reason="the gateway is unavailable", counters=counters) == "the gateway is unavailable"
     assert info(counters=counters) == "net -0.05"
     assert info(counters={**counters, "net_due_minor": 0}) == "net 0.00"
     assert info() == ""
@@ -78,19 +79,19 @@ def test_a_reason_is_shown_instead_of_the_counters():
 def test_the_gateways_row_counts_what_all_banks_hold_in_doubt():
     gateway = node("gateway", counters={"committed": 1204, "declined": 3})
     banks = [node("HDFC", counters={"in_doubt": 2}), node("SBI", counters={"in_doubt": 1})]
-    assert make_rows([gateway, *banks], NOW)[0]["info"] == "1,204 committed, 3 declined, 3 in doubt"
+    assert status_rows([gateway, *banks], NOW)[0]["info"] == "1,204 committed, 3 declined, 3 in doubt"
 
 
 def test_a_fault_is_shown_at_its_bank_and_counted_once():
     cut = {"id": "f1", "source": "HDFC", "target": "gateway", "text": "cut HDFC->gateway", "left_s": 12.4}
     slow = {"id": "f2", "source": "client", "target": "gateway", "text": "delay client->gateway", "left_s": 3}
     nodes = [node("gateway", faults=[cut, slow]), node("HDFC", faults=[cut]), node("SBI")]
-    assert [row["info"] for row in make_rows(nodes, NOW)] == [
+    assert [row["info"] for row in status_rows(nodes, NOW)] == [
         "delay client->gateway (3 s left)",
         "cut HDFC->gateway (12 s left)",
         "",
     ]
-    assert summarise(nodes) == "3 of 3 serving | 0 in doubt | faults: 2 active"
+    assert summarize(nodes) == "3 of 3 serving | 0 in doubt | faults: 2 active"
     assert hint(nodes) == "cluster chaos ls"
 
 
@@ -124,13 +125,13 @@ def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
     [
         ({"warnings": ["users.json:3: is wrong"]}, {}, 16),
         ({}, {"warnings": ["HDFC.db was removed"], **DOWN}, 18),
-        ({"counters": {"balance_check_error": "SBI is away"}}, {}, 16),
-        ({"counters": {"balance_check_error": "SBI is away"}, "started_at": SOON}, {}, 0),
-        ({"counters": {"balance_check_error": "SBI is away"}}, DOWN, 2),
+        ({"counters": {"balance_check_error": "SBI is unavailable"}}, {}, 16),
+        ({"counters": {"balance_check_error": "SBI is unavailable"}, "started_at": SOON}, {}, 0),
+        ({"counters": {"balance_check_error": "SBI is unavailable"}}, DOWN, 2),
         (
             {
                 "counters": {
-                    "balance_check_error": "SBI is away",
+                    "balance_check_error": "SBI is unavailable",
                     "balance_check": "OK",
                     "balance_check_age_ms": 60_001,
                 }
@@ -141,7 +142,7 @@ def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
         (
             {
                 "counters": {
-                    "balance_check_error": "SBI is away",
+                    "balance_check_error": "SBI is unavailable",
                     "balance_check": "OK",
                     "balance_check_age_ms": 60_001,
                 }
@@ -152,7 +153,7 @@ def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
         (
             {
                 "counters": {
-                    "balance_check_error": "SBI is away",
+                    "balance_check_error": "SBI is unavailable",
                     "balance_check": "OK",
                     "balance_check_age_ms": 60_000,
                 }
@@ -168,7 +169,7 @@ def test_warnings_have_an_exit_code_though_all_nodes_serve(gateway, bank, code):
     assert len(list_warnings(nodes)) == code // 16
 
 
-def test_a_bank_elsewhere_is_reported_before_its_certificate_expires():
+def test_a_remote_bank_is_reported_before_its_certificate_expires():
     def ends_in(days, **fields):
         return node(certificate_ends_at=(datetime.now(UTC) + timedelta(days=days, hours=1)).isoformat(), **fields)
 
@@ -181,7 +182,7 @@ def test_a_bank_elsewhere_is_reported_before_its_certificate_expires():
     assert not list_warnings([ends_in(5), ends_in(8, state="REMOTE", pid=None)])
 
 
-def test_a_bank_elsewhere_that_was_away_when_the_gateways_key_was_revoked_is_reported():
+def test_a_remote_bank_that_was_unavailable_when_the_gateways_key_was_revoked_is_reported():
     def knows(name, revoked, **fields):
         by_uri = {f"spiffe://payments.local/{path}": since for path, since in revoked.items()}
         return node(name, certificate={"revoked": by_uri}, **fields)
@@ -196,50 +197,50 @@ def test_a_bank_elsewhere_that_was_away_when_the_gateways_key_was_revoked_is_rep
     assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="REMOTE", pid=None)])
 
 
-def test_the_summary_says_whether_the_books_add_up():
-    sound = [node("gateway", counters={"balance_check": "OK 38,000.00 INR", "balance_check_failed": False})]
-    assert summarise(sound) == "1 of 1 serving | money OK 38,000.00 INR | 0 in doubt"
-    assert exit_code(sound) == 0
+def test_the_summary_shows_whether_the_ledgers_balance():
+    balanced = [node("gateway", counters={"balance_check": "OK 38,000.00 INR", "balance_check_failed": False})]
+    assert summarize(balanced) == "1 of 1 serving | money OK 38,000.00 INR | 0 in doubt"
+    assert exit_code(balanced) == 0
     failed = [
         node("gateway", counters={"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True})
     ]
-    assert "money FAILED: HDFC and SBI differ" in summarise(failed)
+    assert "money FAILED: HDFC and SBI differ" in summarize(failed)
     assert (exit_code(failed), hint(failed)) == (8, "cluster audit")
 
 
 @pytest.mark.parametrize(
-    ("gateway", "said"),
+    ("gateway", "expected"),
     [
         ({"counters": {}}, ""),
-        ({"counters": {"balance_check_error": "HDFC is away"}}, "money unknown: HDFC is away"),
-        ({"counters": {"balance_check_error": "HDFC is away"}, "started_at": SOON}, ""),
+        ({"counters": {"balance_check_error": "HDFC is unavailable"}}, "money unknown: HDFC is unavailable"),
+        ({"counters": {"balance_check_error": "HDFC is unavailable"}, "started_at": SOON}, ""),
         (
             {
                 "counters": {
                     "balance_check": "OK 1.00 INR",
-                    "balance_check_error": "HDFC is away",
+                    "balance_check_error": "HDFC is unavailable",
                     "balance_check_age_ms": 60_001,
                 }
             },
-            "money OK 1.00 INR at the last check, unknown now: HDFC is away",
+            "money OK 1.00 INR at the last check, unknown now: HDFC is unavailable",
         ),
         (
             {"counters": {"balance_check": "OK 1.00 INR"}, "is_responding": False},
-            "money OK 1.00 INR at the last check, unknown now: the gateway does not answer",
+            "money OK 1.00 INR at the last check, unknown now: the gateway does not respond",
         ),
-        ({"state": "FATAL", "is_responding": False}, "money unknown: the gateway does not answer"),
+        ({"state": "FATAL", "is_responding": False}, "money unknown: the gateway does not respond"),
         ({"state": "STOPPED", "is_responding": False}, ""),
     ],
 )
-def test_the_summary_says_why_the_books_cannot_be_checked(gateway, said):
-    assert summarise([node("gateway", **gateway)]) == " | ".join(
-        filter(None, ["1 of 1 serving", said, "0 in doubt"])
+def test_the_summary_shows_why_the_ledgers_cannot_be_checked(gateway, expected):
+    assert summarize([node("gateway", **gateway)]) == " | ".join(
+        filter(None, ["1 of 1 serving", expected, "0 in doubt"])
     )
 
 
 def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
-    assert summarise([node("gateway"), node(**DOWN)]) == "1 of 2 serving | 0 in doubt"
-    assert summarise([node(**OLD)]) == "1 of 1 serving | 1 in doubt (oldest 10 s)"
+    assert summarize([node("gateway"), node(**DOWN)]) == "1 of 2 serving | 0 in doubt"
+    assert summarize([node(**OLD)]) == "1 of 1 serving | 1 in doubt (oldest 10 s)"
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import os
 
 from orchestrator.ops import tracing
 from orchestrator.ops.explain import Asking
-from orchestrator.ops.log_lines import LogLine
+from orchestrator.ops.logs import LogLine
 from orchestrator.ops.tracing import leave_out_others, read_askings
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"

@@ -1,0 +1,323 @@
+"""The commands that observe a cluster: status, ps, logs, events, metrics and doctor."""
+
+import json
+import re
+import shlex
+import sys
+import time
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from datetime import datetime
+from itertools import pairwise
+from typing import Any, NoReturn
+
+import click
+
+from interbank.names import is_bank_name
+from orchestrator.cli.options import (
+    ADDRESS,
+    PAYMENT_ID,
+    complete_node,
+    folder_option,
+    long_folder_option,
+    output_option,
+)
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.logs import LogFilter, LogFollower, event_printer, parse_since, print_log_line, read_last
+from orchestrator.output.console import render_table
+from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.supervisor.control import (
+    PROGRAM_CHANGED,
+    SupervisorNotRunning,
+    fetch_supervisor,
+    has_program_changed,
+    send_command,
+    stream_command,
+)
+
+_WATCH_INTERVAL_S = 1.0
+_FOLLOW_INTERVAL_S = 0.2
+_TIMEOUT_S = 5.0
+_OTHER_LOGS = ("supervisor", "shell", "audit")
+
+
+@click.command()
+@click.option("-w", "--watch", is_flag=True, help="Update every second, until Ctrl-C.")
+@output_option
+@folder_option
+def status(*, watch: bool, output: str, folder: ClusterFolder) -> None:
+    """Show every node: its state, health, resource usage, and any problem.
+
+    A bank's net position is what the other banks owe it (+) or what it owes them (-). The last
+    line has the result of the gateway's latest check that the ledgers balance, which runs every
+    few seconds. A narrow terminal shows fewer columns; `-o wide` shows all.
+
+    \b
+    Exit code: 0 if there is no problem, otherwise the sum of
+      1  the gateway is down
+      2  a bank is down
+      4  a transaction has been in doubt for more than 10 s
+      8  the ledgers do not balance
+     16  something needs an operator: see the lines marked !
+    or 64 if the status could not be determined: stderr has the reason
+    \b
+    Examples:
+      cluster status
+      cluster status -w
+      cluster status -o json | jq '.nodes[] | {name, health}'
+    """
+    from orchestrator.ops.status import describe_nodes, exit_code, print_status
+
+    if watch and output != "json" and sys.stdout.isatty():
+        _watch_on_terminal(folder, is_wide=output == "wide")
+    while True:
+        nodes = describe_nodes(folder)
+        print_status(nodes, output, code := exit_code(nodes))
+        if not watch:
+            break
+        click.echo()
+        time.sleep(_WATCH_INTERVAL_S)
+    if has_program_changed(folder.control_socket):
+        click.secho(PROGRAM_CHANGED, fg="yellow", err=True)
+    sys.exit(code)
+
+
+def _watch_on_terminal(folder: ClusterFolder, *, is_wide: bool) -> NoReturn:
+    from rich.live import Live
+    from rich.text import Text
+
+    from orchestrator.ops.status import describe_nodes, render_status
+
+    with Live(auto_refresh=False, redirect_stdout=False, redirect_stderr=False) as live:
+        while True:
+            lines = render_status(describe_nodes(folder), is_wide=is_wide)
+            live.update(Text.from_ansi("\n".join(lines)), refresh=True)
+            time.sleep(_WATCH_INTERVAL_S)
+
+
+@click.command()
+@output_option
+@folder_option
+def ps(*, output: str, folder: ClusterFolder) -> None:
+    """Show the processes of this cluster: the supervisor, the nodes, and helpers such as the health checker.
+
+    \b
+    Examples:
+      cluster ps
+      cluster ps -o wide            with command lines
+    """
+    response = send_command(folder.control_socket, {"do": "status"})
+    supervisor_pid = response["supervisor"]["pid"]
+    names = {node["pid"]: node["name"] for node in response["nodes"]} | {supervisor_pid: "supervisor"}
+    processes = list(_describe_processes(supervisor_pid, names))
+    if output == "json":
+        click.echo(json.dumps({"processes": processes}, indent=2))
+        return
+    rows = [("NAME", "PID", "STATE", "STARTED", "THREADS", "FILES", "CPU", "RSS", "COMMAND")] + [
+        (
+            each["name"],
+            str(each["pid"]),
+            each["state"],
+            f"{datetime.fromisoformat(each['started_at']):%Y-%m-%d %H:%M:%S}",
+            str(each["threads"]),
+            str(each["files"]),
+            f"{each['cpu_s']:.2f} s",
+            f"{each['rss_bytes'] / 2**20:.0f} MB",
+            each["command"],
+        )
+        for each in processes
+    ]
+    click.echo("\n".join(render_table([row if output == "wide" else row[:-1] for row in rows])))
+    for node in response["nodes"]:
+        if node["state"] == "REMOTE":
+            click.echo(f"{node['name']} runs elsewhere, at {node['address']}", err=True)
+
+
+def _describe_processes(root_pid: int, names: dict[int, str]) -> Iterator[dict[str, Any]]:
+    """Describe a process and its descendants. One without an entry in ``names`` is named after its module."""
+    import psutil
+
+    root = psutil.Process(root_pid)
+    for process in (root, *root.children(recursive=True)):
+        with suppress(psutil.Error), process.oneshot():  # it may have just exited
+            times, command = process.cpu_times(), process.cmdline()
+            module = next((name for flag, name in pairwise(command) if flag == "-m"), "-")
+            yield {
+                "name": names.get(process.pid) or module.rpartition(".")[2],
+                "pid": process.pid,
+                "state": process.status(),
+                "started_at": datetime.fromtimestamp(process.create_time()).astimezone().isoformat(),
+                "threads": process.num_threads(),
+                "files": process.num_fds(),
+                "cpu_s": round(times.user + times.system, 2),
+                "rss_bytes": process.memory_info().rss,
+                "command": shlex.join(command),
+            }
+
+
+def _parse_pattern(text: str) -> re.Pattern[str]:
+    try:
+        return re.compile(text)
+    except re.error as error:
+        raise ValueError(f"{text!r} is not a regular expression: {error}") from None
+
+
+@click.command()
+@click.argument("nodes", shell_complete=complete_node, nargs=-1, metavar="[NODE...]")
+@click.option("-f", "--follow", is_flag=True, help="Continue with new lines, until Ctrl-C.")
+@click.option("-n", "count", default=50, show_default=True, type=click.IntRange(0), help="How many lines to show.")
+@click.option("--since", type=parse_since, metavar="TIME", help="Only newer lines: 90s, 5m, 2h, or a time.")
+@click.option("--grep", "pattern", type=_parse_pattern, metavar="RE", help="Only lines that match.")
+@click.option("--payment", "payment_id", type=PAYMENT_ID, metavar="ID", help="Only lines about this payment.")
+@output_option
+@long_folder_option
+def logs(
+    *,
+    nodes: tuple[str, ...],
+    follow: bool,
+    count: int,
+    since: str | None,
+    pattern: re.Pattern[str] | None,
+    payment_id: str | None,
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Show the logs of all nodes, or of some, merged by time.
+
+    \b
+    Examples:
+      cluster logs                        the last 50 lines of all nodes
+      cluster logs HDFC -f                one bank, and what it writes from now on
+      cluster logs --since 5m --grep DECLINED
+      cluster logs --payment 01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d -o json
+    """
+    nodes = _select_logs(folder, nodes)
+    where = LogFilter(since or "", pattern, payment_id or "")
+    follower = LogFollower(folder.logs, nodes)
+    for line in read_last(folder.logs, nodes, where, count, follower.ends):
+        print_log_line(line, output)
+    while follow:
+        for line in follower.read_new(where):
+            print_log_line(line, output)
+        time.sleep(_FOLLOW_INTERVAL_S)
+
+
+def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the requested nodes, or by default all that have a log. Raises if there is nothing to read."""
+    stems = sorted(path.stem for path in folder.logs.glob("*.log"))
+    known = tuple(name for name in stems if name == "gateway" or is_bank_name(name))
+    listing = ", ".join(known) or "none yet"
+    for node in requested:
+        if not is_bank_name(node) and node not in ("gateway", *_OTHER_LOGS):
+            raise click.BadParameter(f"there is no node {node!r}; known nodes: {listing}")
+        if not any((folder.logs / f"{node}{suffix}").exists() for suffix in (".log", ".stderr")):
+            if node in _remote_banks(folder):
+                raise CommandError(f"{node} runs elsewhere; its logs are on that host")
+            raise CommandError(f"{node} has no log in {folder.logs}; nodes with logs: {listing}")
+    if not (requested or known):
+        raise CommandError(f"there are no logs in {folder.logs} yet: `cluster up` starts the cluster")
+    return requested or known
+
+
+def _remote_banks(folder: ClusterFolder) -> Container[str]:
+    from nodes.common.errors import ConfigError
+    from orchestrator.config.cluster_yaml import load_config
+
+    try:
+        return load_config(folder.config).remote_banks
+    except ConfigError:
+        return ()
+
+
+@click.command()
+@click.option("-f", "--follow", is_flag=True, help="Continue with new events, until Ctrl-C.")
+@click.option(
+    "-n", "count", default=50, show_default=True, type=click.IntRange(0, 1000), help="How many events to show."
+)
+@output_option
+@long_folder_option
+def events(*, follow: bool, count: int, output: str, folder: ClusterFolder) -> None:
+    """Show what happened to the nodes: starts, exits and their reasons, restarts, hangs and injected faults.
+
+    \b
+    Examples:
+      cluster events
+      cluster events -f
+      cluster events -n 5 -o json
+    """
+    print_event = event_printer(output)
+    request = {"do": "events", "count": count, "follow": follow}
+    try:
+        if follow:
+            fetch_supervisor(folder.control_socket)  # detects a hung supervisor, since the stream has no timeout
+        for entry in stream_command(folder.control_socket, request, timeout_s=None if follow else _TIMEOUT_S):
+            print_event(entry)
+    except SupervisorNotRunning:
+        if follow:
+            raise
+        lines = read_last(folder.logs, ["supervisor"], LogFilter(), count)
+        for line in lines:
+            print_event(line.fields)
+        if count and not lines:
+            click.echo("There are no events yet: `cluster up` starts the cluster.", err=True)
+
+
+@click.command()
+@click.option("--listen", type=ADDRESS, help="Serve the metrics at this address, under /metrics, until Ctrl-C.")
+@folder_option
+def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
+    """Print metrics in Prometheus' text format: payments, latencies, money, and the state of each node.
+
+    With --listen, serve them instead. Each scrape reads current values, even while the cluster is
+    down. Anyone who can reach the address can read them. They contain no user names, but they do
+    show what each bank owes.
+
+    \b
+    Examples:
+      cluster metrics
+      cluster metrics --listen localhost:9464
+    """
+    from prometheus_client import CollectorRegistry, generate_latest, start_http_server
+
+    from orchestrator.config.ports import bind_error
+    from orchestrator.ops.metrics import ClusterCollector
+    from orchestrator.proxy.addresses import split_address
+
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(ClusterCollector(folder))
+    if listen is None:
+        click.echo(generate_latest(registry), nl=False)
+        return
+    if error := bind_error(listen):
+        raise CommandError(f"cannot listen on {listen}: {error}; choose another port")
+    host, port = split_address(listen)
+    server, thread = start_http_server(port, host, registry)
+    # Each idle connection would keep a thread and a descriptor, until none is left for Prometheus.
+    server.RequestHandlerClass.timeout = _TIMEOUT_S  # type: ignore[attr-defined]
+    server.handle_error = lambda *_: None  # type: ignore[method-assign]  # it prints a traceback for a timeout
+    click.echo(f"http://{listen}/metrics", err=True)
+    thread.join()
+
+
+@click.command()
+@output_option
+@folder_option
+def doctor(*, output: str, folder: ClusterFolder) -> None:
+    """Check the machine, the configuration, users, certificates, ports, and the nodes or their databases.
+
+    \b
+    Exit code: 1 if a check fails; warnings do not count.
+    \b
+    Examples:
+      cluster doctor
+      cluster doctor -o json
+    """
+    from orchestrator.ops.doctor import run_checks
+
+    results = list(run_checks(folder))
+    if output == "json":
+        click.echo(json.dumps({"checks": [result._asdict() for result in results]}, indent=2))
+    else:
+        rows = [(each.status, each.check, "; ".join(filter(None, (each.detail, each.advice)))) for each in results]
+        click.echo("\n".join(render_table(rows)))
+    sys.exit(FAILED if any(result.status == "fail" for result in results) else OK)

@@ -1,0 +1,217 @@
+"""Reading, following and printing the logs of several nodes as one stream, ordered by time.
+
+``logs/<node>.log`` has JSON lines with a UTC timestamp: ``ts``, or ``time`` in supervisor.log and ``at`` in
+audit.log. Its rotated files are read too; ``.log.1`` is the newest. ``logs/<node>.stderr`` has the process's raw
+output, whose lines take the file's modification time.
+"""
+
+import json
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import chain, islice, takewhile
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import click
+
+from interbank.sanitize import escape_unprintable
+from orchestrator.output.formats import format_time
+
+_TIMESTAMP = re.compile(r'(?:"ts"|"time"|^{"at"): ?"([0-9T:.Z-]+)"')
+_ROTATED_MAX = 9
+_BLOCK_BYTES = 64 * 1024
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+_PREFIX_FIELDS = ("ts", "time", "node", "event", "level")
+_NODE_COLORS = ("cyan", "green", "magenta", "blue", "yellow", "bright_cyan", "bright_magenta")
+_LEVEL_COLORS = {"warning": "yellow", "error": "red", "critical": "red"}
+_EVENT_COLORS = {
+    "ready": "green",
+    "chaos": "magenta",
+    **dict.fromkeys(("backoff", "exited", "not-ready"), "yellow"),
+    **dict.fromkeys(("killed", "fatal"), "red"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class LogLine:
+    """One line of a node's log. ``time`` is RFC 3339 in UTC, so it sorts as text."""
+
+    time: str
+    node: str
+    text: str
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """The line parsed as JSON. Any other line becomes the value of ``event``."""
+        try:
+            parsed = json.loads(self.text)
+        except ValueError:
+            parsed = None
+        return parsed if isinstance(parsed, dict) else {"event": self.text}
+
+
+@dataclass(frozen=True, slots=True)
+class LogFilter:
+    """The conditions that a line must meet. An empty one matches every line."""
+
+    since: str = ""
+    pattern: re.Pattern[str] | None = None
+    payment_id: str = ""
+
+    def matches(self, line: LogLine) -> bool:
+        """Return whether the line meets all conditions."""
+        return (
+            line.time >= self.since
+            and self.payment_id in line.text
+            and (self.pattern is None or self.pattern.search(line.text) is not None)
+        )
+
+
+def parse_since(text: str, now: datetime | None = None) -> str:
+    """Convert an age (``90s``, ``5m``, ``2h``, ``1d``) or an RFC 3339 time to a log time. Raises ValueError."""
+    if match := re.fullmatch(r"(\d{1,9})([smhd])", text):
+        age_s = int(match[1]) * _UNIT_SECONDS[match[2]]
+        return format_time(max(0.0, (now or datetime.now(UTC)).timestamp() - age_s))
+    try:
+        return format_time(datetime.fromisoformat(text).astimezone(UTC).timestamp())
+    except (ValueError, OverflowError):
+        raise ValueError(f"{text!r} is not a time; write 90s, 5m, 2h, 1d or 2026-01-31T10:00:00Z") from None
+
+
+def read_last(
+    logs: Path, nodes: Iterable[str], where: LogFilter, count: int, ends: Mapping[Path, float] | None = None
+) -> list[LogLine]:
+    """Return the last ``count`` matching lines of these nodes together, oldest first.
+
+    ``ends`` has the offsets from which a `LogFollower` takes over.
+    """
+    lines: list[LogLine] = []
+    for node in nodes:
+        log, stderr = _current_files(logs, node)
+        rotated = [logs / f"{node}.log.{number}" for number in range(1, _ROTATED_MAX + 1)]
+        for paths in ([log, *rotated], [stderr]):  # separately, since stderr may be older than the whole log
+            files = (read_reversed(path, node, (ends or {}).get(path, inf), where.payment_id) for path in paths)
+            recent = takewhile(lambda line: line.time >= where.since, chain.from_iterable(files))
+            lines += islice(filter(where.matches, recent), count)
+    lines.reverse()  # so that lines with the same time stay in order
+    return sorted(lines, key=lambda line: line.time)[-count:]
+
+
+def read_reversed(path: Path, node: str, end: float = inf, needle: str = "") -> Iterator[LogLine]:
+    """Yield the lines before the offset ``end``, newest first. Blocks without ``needle`` are skipped for speed."""
+    if not path.exists():
+        return
+    with path.open("rb") as file:
+        start = int(min(end, file.seek(0, os.SEEK_END)))
+        partial = b""
+        while start:
+            size = min(start, _BLOCK_BYTES)
+            start = file.seek(start - size)
+            block = file.read(size) + partial
+            if needle.encode() not in block:
+                partial = block.partition(b"\n")[0]
+                continue
+            partial, *lines = block.split(b"\n")
+            if not start:
+                lines.insert(0, partial)
+            yield from (_parse_line(line, node, path) for line in reversed(lines) if line)
+
+
+class LogFollower:
+    """Reads lines as they are appended to the nodes' logs, across rotation and truncation."""
+
+    def __init__(self, logs: Path, nodes: Iterable[str]) -> None:
+        self._nodes = {path: node for node in nodes for path in _current_files(logs, node)}
+        self._positions = {path: _inode_and_size(path) for path in self._nodes}
+        self.ends = {path: size for path, (_, size) in self._positions.items()}
+        """The initial size of each file, for `read_last`."""
+
+    def read_new(self, where: LogFilter) -> list[LogLine]:
+        """Return the matching lines that were added since the last call, oldest first."""
+        lines = chain.from_iterable(self._read_appended(path, node) for path, node in self._nodes.items())
+        return sorted(filter(where.matches, lines), key=lambda line: line.time)
+
+    def _read_appended(self, path: Path, node: str) -> list[LogLine]:
+        inode, size = _inode_and_size(path)
+        last_inode, last_size = self._positions[path]
+        rotated = path.with_name(f"{path.name}.1")
+        was_rotated = last_inode not in (0, inode) and last_inode == _inode_and_size(rotated)[0]
+        before_rotation = _read_from(rotated, node, last_size)[0] if was_rotated else []
+        start = last_size if inode == last_inode and size >= last_size else 0
+        lines, end = _read_from(path, node, start) if size > start else ([], start)
+        self._positions[path] = (inode, end)
+        return before_rotation + lines
+
+
+def _read_from(path: Path, node: str, start: int) -> tuple[list[LogLine], int]:
+    """Return the complete lines after an offset, and the offset at which they end."""
+    with path.open("rb") as file:
+        file.seek(start)
+        complete, newline, _ = file.read().rpartition(b"\n")
+    return [_parse_line(line, node, path) for line in complete.splitlines()], start + len(complete + newline)
+
+
+def _inode_and_size(path: Path) -> tuple[int, int]:
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return 0, 0
+    return status.st_ino, status.st_size
+
+
+def _current_files(logs: Path, node: str) -> tuple[Path, Path]:
+    return logs / f"{node}.log", logs / f"{node}.stderr"
+
+
+def _parse_line(data: bytes, node: str, path: Path) -> LogLine:
+    text = data.decode(errors="replace")
+    match = _TIMESTAMP.search(text)
+    return LogLine(match[1] if match else format_time(path.stat().st_mtime), node, text)
+
+
+# Output
+
+
+def print_log_line(line: LogLine, output: str) -> None:
+    """Print a line as JSON, or as its local time, node and event followed by key=value pairs."""
+    fields = line.fields
+    if output == "json":
+        click.echo(json.dumps({"time": line.time, "node": line.node, **fields}, ensure_ascii=False))
+        return
+    color = _LEVEL_COLORS.get(str(fields.get("level")))
+    event = click.style(escape_unprintable(str(fields.get("event", ""))), fg=color)
+    pairs = " ".join(f"{key}={_format_value(value)}" for key, value in fields.items() if key not in _PREFIX_FIELDS)
+    click.echo(f"{_prefix(line.time, line.node)} {event} {click.style(escape_unprintable(pairs), dim=True)}")
+
+
+def event_printer(output: str) -> Callable[[Mapping[str, Any]], None]:
+    """Return a function that prints one event of the supervisor in the format ``output``."""
+
+    def print_event(entry: Mapping[str, Any]) -> None:
+        if output == "json":
+            click.echo(json.dumps(entry, ensure_ascii=False))
+            return
+        name = escape_unprintable(str(entry.get("event", "")))
+        prefix = _prefix(str(entry.get("time")), entry.get("node") or "supervisor")
+        text = escape_unprintable(str(entry.get("text", "")))
+        click.echo(f"{prefix} {click.style(name.ljust(18), fg=_EVENT_COLORS.get(name))} {text}".rstrip())
+
+    return print_event
+
+
+def _prefix(time: str, node: str) -> str:
+    try:
+        local_time = datetime.fromisoformat(time).astimezone().replace(tzinfo=None).isoformat(" ", "milliseconds")
+    except ValueError:
+        local_time = "---------- --:--:--.---"
+    return f"{local_time} {click.style(node.ljust(10), fg=_NODE_COLORS[sum(node.encode()) % len(_NODE_COLORS)])}"
+
+
+def _format_value(value: object) -> str:
+    is_word = isinstance(value, str) and " " not in value
+    return str(value) if is_word else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
