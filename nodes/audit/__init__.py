@@ -1,1 +1,20 @@
-"""Reconciliation of all records, and verification of the hash chains."""
+"""The audit: reconciles the gateway's decisions, every bank's ledger, and the outcomes that clients received.
+
+`checks.audit` is the entry point. It takes the records of one instant in the shape of `nodes.core.records`, from
+either of two readers: `nodes.storage.sqlite.reader` for the files of stopped nodes, and `remote` for a consistent
+snapshot of running ones, which `service` serves. It trusts no record. Each finding names one of these checks:
+
+    file          the database is intact below its records: indexes, constraints, counters (stopped nodes only)
+    chain         no record was changed, removed or inserted after it was written
+    checkpoint    no hash chain was truncated or rewritten: each matches the other nodes' checkpoints of it
+    double entry  each balance is the sum of its journal entries, and all balances sum to zero
+    holds         every hold belongs to a transaction that can still end
+    atomicity     a committed payment is posted or held at each of its banks, and any other payment at none
+    exactly once  no payment is decided twice, or posted twice at one bank
+    money         customers' balances plus the money in transit equal the money paid in
+    receipt       every outcome that a client received matches the decision
+
+A payment in flight is not a finding, because a bank that has not received the decision still has the hold. A
+contradiction that a bank once reported is only an alarm. If it is real, the ledgers show it as a finding;
+otherwise one faulty bank could make every later audit fail.
+"""

@@ -1,13 +1,16 @@
-"""Compares the decisions on payments with the records of banks, holds and clients, one payment at a time."""
+"""Reconciles individual payments: the gateway's decision against journal entries, holds and client receipts."""
 
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import compress
 from typing import NamedTuple
 
 from interbank.sanitize import escape_unprintable
+from nodes.audit.matching import DecisionColumns, JournalColumns
 from nodes.core.ledger import Entry, Hold, clearing_account
 from nodes.core.models import UNKNOWN_USER, Decision, Outcome, Payment, PaymentKey, TransactionKey
 from nodes.core.records import (
+    GATEWAY,
     BankRecords,
     ClientReceipt,
     GatewayRecords,
@@ -19,186 +22,172 @@ from nodes.core.validation import format_payment_id
 
 
 class Finding(NamedTuple):
-    """One thing that is wrong: which check found it, at which node, and for which payment, if any."""
+    """One discrepancy: the check that found it (see `nodes.audit`), the node, and the payment, if any."""
 
     check: str
     node: str
-    said: str
+    message: str
     key: PaymentKey | None = None
 
     def __str__(self) -> str:
-        """Write it on one line."""
-        said = self.said
-        if self.key is not None:
-            payment_id, payer = self.key
-            said = f"payment {format_payment_id(payment_id)} of {payer}: {said}"
-        # A faulty bank's books may contain names with control characters, which could erase earlier findings.
-        return escape_unprintable(f"{self.check}: {self.node}: {said}")
+        """Format it as one printable line."""
+        payment = f"payment {format_payment_id(self.key[0])} of {self.key[1]}: " if self.key else ""
+        # Control characters in a faulty bank's account names could erase earlier findings from the terminal.
+        return escape_unprintable(f"{self.check}: {self.node}: {payment}{self.message}")
 
 
-class _Decided(NamedTuple):
-    epoch: int
-    payment: Payment
-    outcome: int
+class _Posting(NamedTuple):
+    """What a payment moves within one bank."""
 
-    @property
-    def is_committed(self) -> bool:
-        return self.outcome == Outcome.COMMITTED
+    debit_account: str
+    credit_account: str
+    amount_minor: int
+    currency: str
+
+    def __str__(self) -> str:
+        return f"{self.amount_minor} {self.currency} from {self.debit_account} to {self.credit_account}"
 
 
 class Reconciliation:
-    """Compares what was decided on the payments in ``keys`` with what banks and clients have on record."""
+    """Reconciles the payments in ``keys``. Call `check_bank` for every bank, and `check_receipts`.
+
+    ``findings`` and ``in_transit`` (minor units by currency) then hold the result.
+    """
 
     def __init__(self, gateway: GatewayRecords, keys: Collection[PaymentKey]) -> None:
         self.findings: list[Finding] = []
-        self.in_transit: dict[str, int] = {}
-        self._epoch = gateway.epoch
-        self._is_rebuilt = last_gateway_recovery(gateway.recoveries) is not None
-        self._resolved = {each.transaction: each.commit for each in gateway.resolutions}
+        self.in_transit = Counter[str]()
         self._keys = keys
-        self._decided: dict[PaymentKey, _Decided] = {}
+        self._epoch = gateway.epoch
+        self._was_recovered = last_gateway_recovery(gateway.recoveries) is not None
+        self._heuristic_commit = {each.transaction: each.commit for each in gateway.resolutions}
+        self._decisions: dict[PaymentKey, Decision] = {}
         for page in gateway.decisions():
-            is_wanted = map(keys.__contains__, zip(page[2], page[3], strict=True))
-            for row in compress(zip(*page, strict=True), is_wanted):
-                self._add_decision(decision_from_row(row))
+            wanted = map(keys.__contains__, DecisionColumns(*page).payment_keys())
+            for decision in map(decision_from_row, compress(zip(*page, strict=True), wanted)):
+                key = decision.payment.key
+                if key in self._decisions:
+                    self._report(
+                        "exactly once", GATEWAY, key, f"decided twice, again as number {decision.sequence}"
+                    )
+                self._decisions[key] = decision
 
-    def _add_decision(self, decision: Decision) -> None:
-        key = decision.payment.key
-        if key in self._decided:
-            self._find("exactly once", "gateway", key, f"decided twice, again as number {decision.sequence}")
-        self._decided[key] = _Decided(decision.epoch, decision.payment, decision.outcome)
-
-    def _find(self, check: str, node: str, key: PaymentKey, said: str) -> None:
-        self.findings.append(Finding(check, node, said, key))
-
-    def look_at(self, bank: BankRecords) -> None:
+    def check_bank(self, bank: BankRecords) -> None:
         """Compare a bank's journal and holds with the decisions."""
         posted: set[PaymentKey] = set()
         ended: set[TransactionKey] = set()
         for entry in self._entries(bank):
-            ended.add(entry[:3])
-            self._check_entry(bank.name, entry, (entry.payment_id, entry.payer), posted)
-        held = {hold.key: hold for hold in bank.holds if hold.key in self._keys}
-        for hold in held.values():
-            if hold[:3] in ended and hold.key not in posted:
-                self._find("holds", bank.name, hold.key, "held here, although it was aborted")
-            self._check_hold(bank.name, hold, hold.key in posted)
-        for key, decided in self._decided.items():
-            if decided.is_committed and bank.name in decided.payment.banks and key not in posted:
-                self._check_unposted(bank.name, key, decided, held.get(key))
+            key = entry.payment_id, entry.payer
+            ended.add((*key, entry.epoch))
+            if entry.outcome == Outcome.COMMITTED:
+                if key in posted:
+                    self._report("exactly once", bank.name, key, "posted more than once")
+                posted.add(key)
+                self._check_posted(bank.name, key, entry)
+            elif self._commit_of(key, entry.epoch):
+                message = f"aborted here, committed by the gateway in epoch {entry.epoch}"
+                self._report("atomicity", bank.name, key, message)
+        holds = {hold.key: hold for hold in bank.holds if hold.key in self._keys}
+        for key, hold in holds.items():
+            if key in posted:
+                self._report("holds", bank.name, key, "held here, although it is posted")
+                continue
+            if (*key, hold.epoch) in ended:
+                self._report("holds", bank.name, key, "held here, although it was aborted")
+            self._check_hold(bank.name, hold)
+        for key, decision in self._decisions.items():
+            if decision.outcome == Outcome.COMMITTED and bank.name in decision.payment.banks and key not in posted:
+                self._check_unposted(bank.name, decision, holds.get(key))
+
+    def check_receipts(self, receipts: Mapping[PaymentKey, ClientReceipt]) -> None:
+        """Compare the outcomes that clients received with the decisions."""
+        for key, receipt in receipts.items():
+            if key in self._keys and (message := self._check_receipt(receipt, self._decisions.get(key))):
+                self._report("receipt", "client", key, message)
 
     def _entries(self, bank: BankRecords) -> Iterator[Entry]:
         for page in bank.entries():
-            is_wanted = map(self._keys.__contains__, zip(page[1], page[2], strict=True))
-            yield from map(entry_from_row, compress(zip(*page, strict=True), is_wanted))
+            wanted = map(self._keys.__contains__, JournalColumns(*page).payment_keys())
+            yield from map(entry_from_row, compress(zip(*page, strict=True), wanted))
 
-    def _check_entry(self, bank: str, entry: Entry, key: PaymentKey, posted: set[PaymentKey]) -> None:
-        decided = self._decided.get(key)
-        is_same_try = decided is not None and decided.is_committed and decided.epoch == entry.epoch
-        if entry.outcome != Outcome.COMMITTED:
-            if is_same_try:
-                self._find(
-                    "atomicity", bank, key, f"aborted here, committed by the gateway in epoch {entry.epoch}"
-                )
-            return
-        if key in posted:
-            self._find("exactly once", bank, key, "posted more than once")
-        posted.add(key)
-        if not is_same_try and self._resolved.get((*key, entry.epoch)):
-            self._add_resolved(entry)
-        elif decided is None:
-            self._find("atomicity", bank, key, "posted here, but the gateway has no decision on it")
-        elif not is_same_try:
-            decision = f"{_name(decided.outcome)} in epoch {decided.epoch}"
-            said = f"posted here for epoch {entry.epoch}; the gateway's decision is: {decision}"
-            self._find("atomicity", bank, key, said)
-        elif _moved(entry) != _due(bank, decided.payment):
-            self._find(
-                "atomicity",
-                bank,
-                key,
-                f"posted as {_show(*_moved(entry))}; the decision was {_show(*_due(bank, decided.payment))}",
-            )
+    def _commit_of(self, key: PaymentKey, epoch: int) -> Decision | None:
+        """Return the decision that committed exactly this transaction, if any."""
+        decision = self._decisions.get(key)
+        return decision if decision and (decision.outcome, decision.epoch) == (Outcome.COMMITTED, epoch) else None
 
-    def _add_resolved(self, entry: Entry) -> None:
-        """Count money moved here by an operator's commit without a decision, until all banks have posted it."""
-        sign = entry.credit_account.startswith("@") - entry.debit_account.startswith("@")
-        in_transit = self.in_transit.get(entry.currency, 0) + sign * entry.amount_minor
-        self.in_transit[entry.currency] = in_transit
+    def _check_posted(self, bank: str, key: PaymentKey, entry: Entry) -> None:
+        if commit := self._commit_of(key, entry.epoch):
+            actual, expected = _actual_posting(entry), _expected_posting(bank, commit.payment)
+            if actual != expected:
+                self._report("atomicity", bank, key, f"posted as {actual}; the decision was {expected}")
+        elif self._heuristic_commit.get((*key, entry.epoch)):
+            # There is no decision to compare with. The money is in transit until the other bank posts it too.
+            sign = entry.credit_account.startswith("@") - entry.debit_account.startswith("@")
+            self.in_transit[entry.currency] += sign * entry.amount_minor
+        elif decision := self._decisions.get(key):
+            decided = f"{_outcome_name(decision.outcome)} in epoch {decision.epoch}"
+            message = f"posted here for epoch {entry.epoch}; the gateway's decision is: {decided}"
+            self._report("atomicity", bank, key, message)
+        else:
+            self._report("atomicity", bank, key, "posted here, but the gateway has no decision on it")
 
-    def _check_hold(self, bank: str, hold: Hold, is_posted: bool) -> None:
-        decided = self._decided.get(hold.key)
-        if is_posted:
-            self._find("holds", bank, hold.key, "held here, although it is posted")
-        elif hold.epoch > self._epoch and (*hold.key, hold.epoch) not in self._resolved:
-            self._find("holds", bank, hold.key, f"held here for epoch {hold.epoch}, which has not begun")
-        elif (
-            decided
-            and decided.is_committed
-            and decided.epoch == hold.epoch
-            and _moved(hold) != _due(bank, decided.payment)
-        ):
-            self._find(
-                "holds",
-                bank,
-                hold.key,
-                f"held as {_show(*_moved(hold))}; the decision was {_show(*_due(bank, decided.payment))}",
-            )
+    def _check_hold(self, bank: str, hold: Hold) -> None:
+        if hold.epoch > self._epoch and (*hold.key, hold.epoch) not in self._heuristic_commit:
+            self._report("holds", bank, hold.key, f"held here for epoch {hold.epoch}, which has not started")
+        elif commit := self._commit_of(hold.key, hold.epoch):
+            actual, expected = _actual_posting(hold), _expected_posting(bank, commit.payment)
+            if actual != expected:
+                self._report("holds", bank, hold.key, f"held as {actual}; the decision was {expected}")
 
-    def _check_unposted(self, bank: str, key: PaymentKey, decided: _Decided, hold: Hold | None) -> None:
-        if hold is None or hold.epoch != decided.epoch:
-            self._find(
-                "atomicity",
-                bank,
-                key,
-                f"committed by the gateway in epoch {decided.epoch}; neither posted nor held here",
-            )
-            return
-        payment = decided.payment
-        sign = (bank == payment.payee_bank) - (bank == payment.payer_bank)
-        amount_minor = self.in_transit.get(payment.currency, 0) + sign * payment.amount_minor
-        self.in_transit[payment.currency] = amount_minor
+    def _check_unposted(self, bank: str, commit: Decision, hold: Hold | None) -> None:
+        payment = commit.payment
+        if hold is None or hold.epoch != commit.epoch:
+            message = f"committed by the gateway in epoch {commit.epoch}; neither posted nor held here"
+            self._report("atomicity", bank, payment.key, message)
+        else:
+            sign = (bank == payment.payee_bank) - (bank == payment.payer_bank)
+            self.in_transit[payment.currency] += sign * payment.amount_minor
 
-    def look_at_clients(self, told: Mapping[PaymentKey, ClientReceipt]) -> None:
-        """Compare what clients were told with the decisions."""
-        for key, each in told.items():
-            if key not in self._keys:
-                continue
-            decided = self._decided.get(key)
-            recorded = "no decision" if decided is None else _name(decided.outcome)
-            if each.outcome is None:
-                if decided is not None and decided.is_committed and _is_asked(decided.payment, each):
-                    self._find("told", "client", key, "was told that it will not be paid; on record: committed")
-            elif decided is None and each.outcome is Outcome.DECLINED and self._is_rebuilt:
-                continue  # No bank had heard of it, so the recovery found no trace, and no money has moved.
-            elif decided is None or decided.outcome != each.outcome or not _is_asked(decided.payment, each):
-                said = f"was told {each.outcome.name.lower()}; on record: {recorded}"
-                same = decided is not None and decided.outcome == each.outcome
-                self._find("told", "client", key, f"{said}, with different parties or amount" if same else said)
+    def _check_receipt(self, receipt: ClientReceipt, decision: Decision | None) -> str | None:
+        if receipt.outcome is None:
+            if decision and decision.outcome == Outcome.COMMITTED and _is_same_payment(decision.payment, receipt):
+                return "the client has it as never started; on record: committed"
+            return None
+        received = f"the client received {receipt.outcome.name.lower()}"
+        if decision is None:
+            # A recovery finds no trace of a decline that reached no bank. No money has moved.
+            is_lost_decline = receipt.outcome is Outcome.DECLINED and self._was_recovered
+            return None if is_lost_decline else f"{received}; on record: no decision"
+        mismatch = f"{received}; on record: {_outcome_name(decision.outcome)}"
+        if decision.outcome != receipt.outcome:
+            return mismatch
+        if not _is_same_payment(decision.payment, receipt):
+            return f"{mismatch}, with different parties or amount"
+        return None
+
+    def _report(self, check: str, node: str, key: PaymentKey, message: str) -> None:
+        self.findings.append(Finding(check, node, message, key))
 
 
-def _name(outcome: int) -> str:
+def _outcome_name(outcome: int) -> str:
     return Outcome(outcome).name.lower() if outcome in set(Outcome) else f"outcome {outcome}"
 
 
-def _is_asked(payment: Payment, told: ClientReceipt) -> bool:
-    """Tell whether a payment is what its client asked for; of some, only the id may be left."""
-    _, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = payment
-    asked = f"{payer}@{payer_bank}", f"{payee}@{payee_bank}", amount_minor, currency
-    return payee == UNKNOWN_USER or asked == told[1:5]
+def _is_same_payment(payment: Payment, receipt: ClientReceipt) -> bool:
+    """Return whether a payment has the fields that its client sent. A recovery may have kept only its id."""
+    return payment.payee == UNKNOWN_USER or (
+        f"{payment.payer}@{payment.payer_bank}" == receipt.payer_account
+        and f"{payment.payee}@{payment.payee_bank}" == receipt.payee_account
+        and (payment.amount_minor, payment.currency) == (receipt.amount_minor, receipt.currency)
+    )
 
 
-def _moved(moved: Entry | Hold) -> tuple[str, str, int, str]:
-    return moved.debit_account, moved.credit_account, moved.amount_minor, moved.currency
+def _actual_posting(record: Entry | Hold) -> _Posting:
+    return _Posting(record.debit_account, record.credit_account, record.amount_minor, record.currency)
 
 
-def _due(bank: str, payment: Payment) -> tuple[str, str, int, str]:
-    """Return what a committed payment moves at one of its banks."""
+def _expected_posting(bank: str, payment: Payment) -> _Posting:
     currency = payment.currency
     debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
     credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
-    return debit, credit, payment.amount_minor, currency
-
-
-def _show(debit: str, credit: str, amount_minor: int, currency: str) -> str:
-    return f"{amount_minor} {currency} from {debit} to {credit}"
+    return _Posting(debit, credit, payment.amount_minor, currency)

@@ -1,17 +1,17 @@
-"""Lets an auditor read the records of a running node, page by page.
+"""The gRPC service through which an auditor reads a running node's records, one page per call.
 
-Records and links are written once, so any page of them is as true later as it was at the cut. Accounts and holds
-change, so the node keeps them as they were at the latest cuts.
+Records and chain entries are immutable, so a page read after a snapshot still matches it. Accounts and holds
+change, so a bank retains them as of its newest snapshots. A page takes about 10 ms of the node's event loop.
 """
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import grpc
+from cachetools import FIFOCache
 
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
-from nodes.common.newest import keep_newest
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction
@@ -23,118 +23,109 @@ from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.database import SnapshotExpired
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, hold_to_proto, key_to_proto
 
-_CUTS_KEPT = 3
-"""How many audits can read at their own pace. For each, the node keeps the old state of accounts changed since."""
-
-
-ReadAccounts = Callable[[int, int], tuple[Sequence[Account], bool]]
-"""(first, maximum count) -> those accounts, and whether there are more; raises `SnapshotExpired`."""
-
-
-def _has_no_accounts(_first: int, _count: int) -> tuple[Sequence[Account], bool]:
-    """`ReadAccounts` of a node that has no accounts."""
-    return (), False
+SNAPSHOTS_RETAINED = 3
+"""The number of audits that can read at once. Each costs a copy of the accounts that change while it runs."""
 
 
 class SnapshotState(NamedTuple):
-    """The part of a node's books that changes, as it was at a cut."""
+    """The mutable part of a node's database, as of a snapshot."""
 
-    read_accounts: ReadAccounts = _has_no_accounts
+    read_accounts: Callable[[int, int], tuple[Sequence[Account], bool]] | None = None
+    """Takes (offset, limit), and returns those accounts and whether more follow. Raises `SnapshotExpired`."""
     holds: Sequence[Hold] = ()
     contradictions: Sequence[Contradiction] = ()
     resolutions: Sequence[tuple[int, Resolution]] = ()
-    """Each with the number of the link that covers it."""
+    """Each with the number of the chain entry that covers it."""
     recoveries: Sequence[Recovery] = ()
 
 
 class SnapshotCache:
-    """The books as of the latest cuts."""
+    """A bank's state as of its newest snapshots."""
 
     def __init__(self) -> None:
-        self._by_cut: dict[int, SnapshotState] = {}
+        # Evicted by age, not by number: a restarted gateway numbers its snapshots from 1 again.
+        self._states = FIFOCache[int, SnapshotState](SNAPSHOTS_RETAINED)
 
-    def keep(self, cut: int, standing: SnapshotState) -> None:
-        """Keep the books of one more cut, and drop the oldest."""
-        # Not the lowest number: a restarted gateway numbers its cuts from the beginning again.
-        keep_newest(self._by_cut, cut, standing, _CUTS_KEPT)
+    def add(self, number: int, state: SnapshotState) -> None:
+        """Retain the state of a snapshot, evicting the oldest if necessary."""
+        self._states[number] = state
 
-    def find(self, cut: int) -> SnapshotState:
-        """Return the books as of a cut; raises `SnapshotExpired`."""
-        if cut not in self._by_cut:
+    def get(self, number: int) -> SnapshotState:
+        """Return the state as of a snapshot. Raises `SnapshotExpired`."""
+        if number not in self._states:
             raise SnapshotExpired
-        return self._by_cut[cut]
+        return self._states[number]
 
 
 class AuditService(audit_pb2_grpc.AuditServiceServicer):
-    """The RPCs for auditors.
+    """Implements ``interbank.v1.AuditService`` for the gateway and for banks.
 
-    ``standing(cut)`` returns the state as of a snapshot. ``read(after, until)`` returns a page of
-    records. ``thaw`` makes the node write to its database file again.
+    ``snapshot_state`` takes a snapshot number, and raises `SnapshotExpired`. ``read_records`` takes a range of
+    sequences (after, until].
     """
 
     def __init__(
         self,
         chain: ChainTable,
-        standing: Callable[[int], SnapshotState],
-        read: Callable[[int, int], pb.ReadRecordsResponse],
-        thaw: Callable[[], None],
+        snapshot_state: Callable[[int], SnapshotState],
+        read_records: Callable[[int, int], pb.ReadRecordsResponse],
+        resume_checkpoints: Callable[[], None],
     ) -> None:
         self._chain = chain
-        self._standing = standing
-        self._read = read
-        self._thaw = thaw
+        self._snapshot_state = snapshot_state
+        self._read_records = read_records
+        self._resume_checkpoints = resume_checkpoints
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
-        """Return a page of accounts and holds as of the cut."""
+        """Return a page of accounts and holds as of a snapshot. The first page has the rest of the state."""
+        start, end = request.start, request.start + RECORDS_PAGE
         try:
-            standing = self._standing(request.snapshot_number)
-            accounts, has_more = standing.read_accounts(request.start, RECORDS_PAGE)
+            state = self._snapshot_state(request.snapshot_number)
+            accounts, has_more = state.read_accounts(start, RECORDS_PAGE) if state.read_accounts else ((), False)
         except SnapshotExpired:
-            said = f"the books of cut {request.snapshot_number} are no longer kept; take another cut"
-            raise RpcError(grpc.StatusCode.ABORTED, said) from None
-        page = slice(request.start, request.start + RECORDS_PAGE)
-        is_last = not has_more and len(standing.holds) <= page.stop
-        return pb.ReadSnapshotResponse(
-            accounts=map(_write_account, accounts),
-            holds=map(hold_to_proto, standing.holds[page]),
-            contradictions=[] if request.start else map(contradiction_to_proto, standing.contradictions),
-            resolutions=[] if request.start else map(_write_resolution, standing.resolutions),
-            recoveries=[]
-            if request.start
-            else [pb.RecoveryRecord(**each._asdict()) for each in standing.recoveries],
-            next_start=0 if is_last else page.stop,
+            message = f"snapshot {request.snapshot_number} has expired; take another one"
+            raise RpcError(grpc.StatusCode.ABORTED, message) from None
+        response = pb.ReadSnapshotResponse(
+            accounts=map(_account_to_proto, accounts),
+            holds=map(hold_to_proto, state.holds[start:end]),
+            next_start=end if has_more or len(state.holds) > end else 0,
         )
+        if start == 0:
+            response.contradictions.extend(map(contradiction_to_proto, state.contradictions))
+            response.resolutions.extend(_resolution_to_proto(*each) for each in state.resolutions)
+            response.recoveries.extend(map(_recovery_to_proto, state.recoveries))
+        return response
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
-        """Return a page of records."""
-        return self._read(*_page(request))
+        """Return a page of decisions or journal entries."""
+        return self._read_records(*_page_range(request))
 
     async def ReadChain(self, request: pb.ReadChainRequest, context: Context) -> pb.ReadChainResponse:
-        """Return a page of the chain."""
-        after, until = _page(request)
-        heard = [
-            pb.PeerCheckpoint(chain_entry=link, node=told.node, number=told.number, hash=told.hash)
-            for link, told in self._chain.checkpoints_between(after, until)
-        ]
+        """Return a page of chain entries, with the peer checkpoints that they cover."""
+        after, until = _page_range(request)
         return pb.ReadChainResponse(
-            entries=map(head_to_proto, self._chain.links(after, until)), peer_checkpoints=heard
+            entries=map(head_to_proto, self._chain.links(after, until)),
+            peer_checkpoints=(
+                pb.PeerCheckpoint(chain_entry=link, node=each.node, number=each.number, hash=each.hash)
+                for link, each in self._chain.checkpoints_between(after, until)
+            ),
         )
 
     async def ResumeCheckpoints(
         self, request: pb.ResumeCheckpointsRequest, context: Context
     ) -> pb.ResumeCheckpointsResponse:
-        """Resume writing to the database file."""
-        self._thaw()
+        """Resume the WAL checkpoints that a snapshot paused."""
+        self._resume_checkpoints()
         return pb.ResumeCheckpointsResponse()
 
 
-def _page(request: pb.ReadRecordsRequest | pb.ReadChainRequest) -> tuple[int, int]:
-    """Return the numbers after which a page begins and with which it ends."""
+def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest) -> tuple[int, int]:
+    """Clamp a requested range (after, until] to one page, and to SQLite's signed integers."""
     after = min(request.after, EPOCH_MAX)
     return after, min(request.until, after + RECORDS_PAGE, EPOCH_MAX)
 
 
-def _write_account(account: Account) -> pb.AccountRecord:
+def _account_to_proto(account: Account) -> pb.AccountRecord:
     return pb.AccountRecord(
         name=account.name,
         currency=account.currency,
@@ -144,7 +135,24 @@ def _write_account(account: Account) -> pb.AccountRecord:
     )
 
 
-def _write_resolution(chained: tuple[int, Resolution]) -> pb.ResolutionRecord:
-    link, (payment_id, payer, epoch, commit, who, why, at_us) = chained
-    key = key_to_proto((payment_id, payer, epoch))
-    return pb.ResolutionRecord(key=key, commit=commit, actor=who, reason=why, at_us=at_us, chain_entry=link)
+def _resolution_to_proto(link: int, resolution: Resolution) -> pb.ResolutionRecord:
+    return pb.ResolutionRecord(
+        key=key_to_proto(resolution.transaction),
+        commit=resolution.commit,
+        actor=resolution.who,
+        reason=resolution.why,
+        at_us=resolution.at_us,
+        chain_entry=link,
+    )
+
+
+def _recovery_to_proto(recovery: Recovery) -> pb.RecoveryRecord:
+    return pb.RecoveryRecord(
+        chain_entry=recovery.link,
+        previous_entry=recovery.follows,
+        actor=recovery.who,
+        reason=recovery.why,
+        at_us=recovery.at_us,
+        peer_checkpoints=recovery.heads,
+        node=recovery.node,
+    )

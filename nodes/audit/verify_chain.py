@@ -1,86 +1,156 @@
-"""Recomputes a node's chain while its records are read page by page, and reports differences."""
+"""Verifies hash chains (`nodes.core.hash_chain`): each against its records, and against its peers' checkpoints."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from operator import itemgetter
 
-from nodes.core.hash_chain import ChainHead, LinkContent, PeerCheckpoint, check_link, genesis_head
-from nodes.core.records import Chain, Page
+from nodes.audit.reconcile import Finding
+from nodes.core.hash_chain import (
+    ChainHead,
+    LinkContent,
+    PeerCheckpoint,
+    check_checkpoint,
+    check_link,
+    genesis_head,
+)
+from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, Page, last_gateway_recovery
 
-Item = TypeVar("Item")
 
+class ChainVerifier:
+    """Recomputes one node's hash chain. Pass its pages to `feed` in order, then call `finish`.
 
-class ChainCheck:
-    """Pass one node's pages to `take` in order, then call `end`; both yield what they find wrong.
-
-    The chain does not cover the first ``skips`` columns of a page.
+    The hashes cover the columns from ``first_column`` on. ``records`` counts the rows that were fed.
     """
 
-    def __init__(self, node: str, chain: Chain, *, skips: int = 0) -> None:
-        self.count = 0
-        """How many records were read."""
-        self._chained_until = 0
-        self._before = genesis_head(node)
+    def __init__(self, node: str, chain: Chain, *, first_column: int = 0) -> None:
+        self.records = 0
+        self._node = node
+        self._first_column = first_column
+        self._previous = genesis_head(node)
         self._links = chain.links()
-        self._next = next(self._links, None)
-        self._skips = skips
-        self._rest: Page = ()
-        """Records not covered by a link yet; the next link may need more of them."""
-        self._heard = chain.checkpoints()
-        self._next_heard = next(self._heard, None)
-        self._acts = _group(chain.actions)
+        self._next_link = next(self._links, None)
+        self._checkpoints = chain.checkpoints()
+        self._next_checkpoint = next(self._checkpoints, None)
         self._jumps = chain.jumps
+        self._actions: dict[int, list[str]] = {}
+        for number, action in sorted(chain.actions):
+            self._actions.setdefault(number, []).append(action)
+        self._pending: Page = ()
+        """The records after the last verified chain entry. One chain entry can span several pages."""
+        self._verified_sequence = 0
 
-    def take(self, page: Page) -> Iterator[str]:
-        """Check every link whose records have all been read."""
-        self.count += len(page[0])
-        self._rest = (
-            [[*before, *now] for before, now in zip(self._rest, page, strict=True)] if self._rest else page
+    def feed(self, page: Page) -> Iterator[Finding]:
+        """Verify every chain entry whose records are now complete."""
+        self.records += len(page[0])
+        if self._pending:
+            page = [[*old, *new] for old, new in zip(self._pending, page, strict=True)]
+        self._pending = page
+        yield from self._verify(until_sequence=page[0][-1])
+
+    def finish(self) -> Iterator[Finding]:
+        """Verify the remaining chain entries, and report whatever no chain entry covers."""
+        yield from self._verify(until_sequence=None)
+        if self._pending and self._pending[0]:
+            yield self._uncovered(f"{len(self._pending[0])} records after {self._verified_sequence}")
+        if self._next_checkpoint is not None:
+            yield self._uncovered(f"peer checkpoints after chain entry {self._previous.number}")
+        if self._actions:
+            yield self._uncovered(f"{len(self._actions)} operator actions")
+
+    def _uncovered(self, what: str) -> Finding:
+        return Finding("chain", self._node, f"{what} are not covered by the hash chain")
+
+    def _verify(self, until_sequence: int | None) -> Iterator[Finding]:
+        sequences: Sequence[int] = self._pending[0] if self._pending else ()
+        end = 0
+        while (link := self._next_link) and (until_sequence is None or link.last_sequence <= until_sequence):
+            start = bisect_right(sequences, self._previous.last_sequence, end)
+            end = bisect_right(sequences, link.last_sequence, start)
+            content = LinkContent(
+                [column[start:end] for column in self._pending[self._first_column :]] if start < end else (),
+                end - start,
+                self._pop_checkpoints(link.number),
+                self._actions.pop(link.number, ()),
+                self._jumps.get(link.number),
+            )
+            if error := check_link(self._previous, link, content):
+                yield Finding("chain", self._node, error)
+            self._previous, self._next_link = link, next(self._links, None)
+        if end:
+            self._verified_sequence = sequences[end - 1]
+            self._pending = [column[end:] for column in self._pending]
+
+    def _pop_checkpoints(self, link_number: int) -> list[PeerCheckpoint]:
+        checkpoints = []
+        while self._next_checkpoint is not None and self._next_checkpoint[0] <= link_number:
+            covered_by, checkpoint = self._next_checkpoint
+            if covered_by == link_number:
+                checkpoints.append(checkpoint)
+            self._next_checkpoint = next(self._checkpoints, None)
+        return checkpoints
+
+
+def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Iterator[Finding]:
+    """Compare each chain with the checkpoints that peers have of it. Report each peer's oldest mismatch."""
+    unmatched = _unmatched_checkpoints(gateway, banks)
+    chains = {GATEWAY: gateway.chain, **{bank.name: bank.chain for bank in banks}}
+    for node, chain in chains.items():
+        by_peer = {peer: sorted(checkpoints) for (of, peer), checkpoints in unmatched.items() if of == node}
+        numbers = {checkpoint.number for checkpoints in by_peer.values() for checkpoint in checkpoints}
+        if not numbers:
+            continue
+        links = {link.number: link for link in (genesis_head(node), *chain.links()) if link.number in numbers}
+        for peer, checkpoints in by_peer.items():
+            errors = (check_checkpoint(each, links.get(each.number), peer) for each in checkpoints)
+            if error := next(filter(None, errors), None):
+                yield Finding("checkpoint", node, error)
+
+
+def _unmatched_checkpoints(
+    gateway: GatewayRecords, banks: Sequence[BankRecords]
+) -> dict[tuple[str, str], list[PeerCheckpoint]]:
+    """Return the checkpoints that one forward pass over the chains does not match, by (node, peer that has them).
+
+    In a healthy cluster these are the few that arrived out of order during a reconnect. Checkpoints that a
+    recovery superseded are skipped.
+    """
+    unmatched: dict[tuple[str, str], list[PeerCheckpoint]] = defaultdict(list)
+    recovered_at = {recovery.node: recovery.link for recovery in gateway.recoveries}
+    cursors = {bank.name: _ChainCursor(bank.name, bank.chain) for bank in banks}
+    for link_number, checkpoint in gateway.chain.checkpoints():
+        cursor = cursors.get(checkpoint.node)
+        if cursor and link_number >= recovered_at.get(checkpoint.node, 0) and not cursor.matches(checkpoint):
+            unmatched[checkpoint.node, GATEWAY].append(checkpoint)
+
+    recovery = last_gateway_recovery(gateway.recoveries)
+    superseded = recovery.superseded() if recovery else {}
+    gateway_cursor = _ChainCursor(GATEWAY, gateway.chain)
+    for number, bank, checkpoint in merge(*map(_checkpoints_of_gateway, banks), key=itemgetter(0)):
+        is_superseded = bank in superseded and number <= superseded[bank].number
+        if not is_superseded and not gateway_cursor.matches(checkpoint):
+            unmatched[GATEWAY, bank].append(checkpoint)
+    return unmatched
+
+
+def _checkpoints_of_gateway(bank: BankRecords) -> Iterator[tuple[int, str, PeerCheckpoint]]:
+    """Skip checkpoints of other banks. Only a compromised bank has one, to get the other bank blamed."""
+    return ((each.number, bank.name, each) for _, each in bank.chain.checkpoints() if each.node == GATEWAY)
+
+
+class _ChainCursor:
+    """A position in a chain that only moves forward."""
+
+    def __init__(self, node: str, chain: Chain) -> None:
+        self._links = chain.links()
+        self._link: ChainHead | None = genesis_head(node)
+
+    def matches(self, checkpoint: PeerCheckpoint) -> bool:
+        """Advance to the checkpoint's chain entry, and return whether it exists and has the same hash."""
+        while self._link and self._link.number < checkpoint.number:
+            self._link = next(self._links, None)
+        return self._link is not None and (self._link.number, self._link.hash) == (
+            checkpoint.number,
+            checkpoint.hash,
         )
-        yield from self._check_links(until=self._rest[0][-1])
-
-    def end(self) -> Iterator[str]:
-        """Check the remaining links; report records that no link covers."""
-        yield from self._check_links(until=None)
-        if self._rest and self._rest[0]:
-            yield f"{len(self._rest[0])} records after {self._chained_until} were never chained"
-        if self._next_heard is not None:
-            yield f"peer checkpoints after chain entry {self._before.number} were never chained"
-        if self._acts:
-            yield f"{len(self._acts)} operator actions were never chained"
-
-    def _check_links(self, until: int | None) -> Iterator[str]:
-        at = 0
-        sequences: Sequence[int] = self._rest[0] if self._rest else ()
-        while self._next is not None and (until is None or self._next.last_sequence <= until):
-            before, link = self._before, self._next
-            self._before, self._next = link, next(self._links, None)
-            start = bisect_right(sequences, before.last_sequence, at)
-            at = bisect_right(sequences, link.last_sequence, start)
-            said = self._check(before, link, start, at)
-            if said:
-                yield said
-        if at:
-            self._chained_until = sequences[at - 1]
-            self._rest = [column[at:] for column in self._rest]
-
-    def _check(self, before: ChainHead, link: ChainHead, start: int, end: int) -> str:
-        columns = (column[start:end] for column in self._rest[self._skips :]) if start < end else ()
-        covered = self._take_heard(link.number), self._acts.pop(link.number, ()), self._jumps.get(link.number)
-        return check_link(before, link, LinkContent(columns, end - start, *covered)) or ""
-
-    def _take_heard(self, link: int) -> list[PeerCheckpoint]:
-        taken = []
-        while self._next_heard is not None and self._next_heard[0] <= link:
-            covered_by, heard = self._next_heard
-            self._next_heard = next(self._heard, None)
-            if covered_by == link:
-                taken.append(heard)
-        return taken
-
-
-def _group(items: Iterable[tuple[int, Item]]) -> dict[int, list[Item]]:
-    grouped: dict[int, list[Item]] = {}
-    for number, item in sorted(items):
-        grouped.setdefault(number, []).append(item)
-    return grouped

@@ -104,5 +104,5 @@ class BankEngine:
         if snapshot is not None:
             message.snapshot.CopyFrom(snapshot_to_proto(snapshot, self._bank))
             if snapshot.accounts is not None:
-                self.snapshots.keep(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
+                self.snapshots.add(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
         response.stream(message)

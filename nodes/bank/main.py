@@ -154,7 +154,7 @@ class Bank:
     def _add_services(self) -> None:
         server, store, service = self._server, self._store, self._service
         audit = AuditService(
-            store.chain, self._engine.snapshots.find, service.read_records, store.resume_checkpoints
+            store.chain, self._engine.snapshots.get, service.read_records, store.resume_checkpoints
         )
         node = NodeService(
             name=self._options.name,

@@ -1,17 +1,13 @@
-"""Rebuild a bank's books from the gateway's decisions: ``python -m nodes.recovery.bank --help``.
+"""Rebuilds a bank's ledger from the gateway's decisions.
 
-For a file that was lost or replaced by an old copy: the gateway has heard of more than it contains, and
-refuses the bank. No node may run. An existing file becomes the start of the new one, and is kept under
-another name. Without one, accounts are opened as at a bank's first start. Nothing changes until the whole
-new file has been written and audited. Other banks' files are not required: where they exist, they only
-show whether the gateway's file is the newest.
+An old copy, if there is one, becomes the start of the new database, and is kept under another name. Without one,
+the accounts are opened as at the bank's first start. Nothing changes until the whole new database has been written
+and audited.
 
-The new file is put in place first, and then the gateway's file records it. After a crash in between the gateway
-refuses the bank, and running the same command again completes the recovery.
+The new database is swapped in first, and then the gateway's database records the recovery. After a crash in
+between, the gateway rejects the bank until the same command is run again.
 """
 
-import argparse
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -22,42 +18,39 @@ from typing import NamedTuple
 
 from nodes.audit.checks import audit
 from nodes.bank.batch import Received, process_batch
-from nodes.bank.provisioning import OpeningAccounts, load_accounts
+from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome
 from nodes.core.participant import Participant
-from nodes.core.records import last_gateway_recovery
+from nodes.core.records import GATEWAY, last_gateway_recovery
 from nodes.gateway.batch import restore_resolutions
-from nodes.recovery.gateway import parse_act, tell
-from nodes.recovery.rebuilding import Unrecoverable
-from nodes.recovery.replaying import replay
+from nodes.recovery.gateway import old_copy_is_optional, summarize_findings
+from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_databases
-from nodes.storage.sqlite.swap import open_old, staging_path, swap_in
+from nodes.storage.sqlite.swap import staging_path, swap_in
 
-_DECISIONS_AT_ONCE = 10_000
-_SHOWN = 5
-_MEND_GATEWAY = "replace it with the newest, or run `cluster recover gateway --reason WHY` first"
-_MOVE_AWAY = "move the bank's file away to rebuild its books from the decisions alone"
+_REPLAY_BATCH = 10_000
+_DISCARD_OLD_COPY = "move the bank's database away to rebuild its ledger from the decisions alone"
 
 
-class Bank(NamedTuple):
-    """The bank whose books are rebuilt, its file, and its opening accounts."""
+class LostBank(NamedTuple):
+    """The bank to recover. Its ``database`` is missing or an old copy."""
 
     name: str
     database: Path
     accounts: OpeningAccounts
 
 
-class Recovered(NamedTuple):
-    """The result: how many payments were posted or aborted or are still in doubt, and where the old file is.
+class BankRecoveryResult(NamedTuple):
+    """The number of payments that were posted, were aborted, and stay in doubt.
 
-    ``opened`` accounts start with the balance in the accounts file; ``paid_in_minor`` is the total
-    paid in at the bank.
+    ``opened`` counts the accounts whose opening balance only the accounts file confirms. ``paid_in_minor`` is the
+    total of all opening balances.
     """
 
     committed: int
@@ -66,203 +59,167 @@ class Recovered(NamedTuple):
     opened: int
     paid_in_minor: int
     currency: str
-    kept: str | None
+    previous_file: str | None = None
 
 
-def main() -> int:
-    """Recover, and print the result as JSON; return the exit code."""
-    flags = _parse_flags()
-    return tell(lambda: _recover(flags))
+def recover_bank(
+    bank: LostBank, gateway: Path, others: Mapping[str, Path], who: str, why: str, *, dry_run: bool = False
+) -> BankRecoveryResult:
+    """Replace the bank's database with one rebuilt from the ``gateway``'s database.
 
-
-def _recover(flags: argparse.Namespace) -> Recovered:
-    bank = Bank(flags.name, flags.database, load_accounts(flags.accounts))
-    return recover(bank, flags.gateway, dict(flags.other), flags.who, flags.why, is_trial=flags.dry_run)
-
-
-def recover(
-    bank: Bank, gateway: Path, others: Mapping[str, Path], who: str, why: str, *, is_trial: bool = False
-) -> Recovered:
-    """Replace the bank's file by one rebuilt from the gateway's decisions.
-
-    ``others`` are the files of all other banks, which need not exist. With ``is_trial`` nothing changes.
-    Raises `DatabaseError` and `Unrecoverable`.
+    The databases of the ``others`` need not exist; they only reveal a gateway database that is itself an old copy.
+    Raises `RecoveryError` and `DatabaseError`.
     """
     if not gateway.exists():
-        raise Unrecoverable(f"there is no database {gateway}: the gateway's records are needed, but are also lost")
-    with staging_path(bank.database) as made:
-        with closing(GatewayStore.open(gateway)) as decided:
-            _require_newest(decided, {**others, bank.name: bank.database})
-            known = _copy_known(bank, made, decided)
-            with closing(BankStore.open(made, bank.name)) as books:
-                done = _write(bank, books, decided, known)
-                head = books.chain.head
-        _audit(bank, made, gateway)
-        if is_trial:
-            return done
-        kept = swap_in(made, bank.database)
-    with closing(GatewayStore.open(gateway)) as decided:
-        decided.record_bank_recovery(who, why, bank.name, head, time.time_ns() // 1000)
-    return done._replace(kept=str(kept) if kept else None)
+        raise RecoveryError(
+            f"there is no database {gateway}: the gateway's decisions are needed, but are lost too"
+        )
+    with staging_path(bank.database) as staging:
+        with closing(GatewayStore.open(gateway)) as decisions:
+            _require_current_gateway(decisions, {**others, bank.name: bank.database})
+            confirmed_sequence = _copy_old(bank, staging, decisions)
+            with closing(BankStore.open(staging, bank.name)) as store:
+                result = _rebuild(bank, store, decisions, confirmed_sequence)
+                head = store.chain.head
+        _audit_result(bank.name, staging, gateway)
+        if dry_run:
+            return result
+        previous = swap_in(staging, bank.database)
+    with closing(GatewayStore.open(gateway)) as decisions:
+        decisions.record_bank_recovery(who, why, bank.name, head, time.time_ns() // 1000)
+    return result._replace(previous_file=str(previous) if previous else None)
 
 
-def _require_newest(decided: GatewayStore, banks: Mapping[str, Path]) -> None:
-    """Refuse a gateway file older than what any bank has heard of it: the missing decisions would be lost."""
-    recovery = last_gateway_recovery(decided.recoveries())
-    given_up = recovery.superseded() if recovery else {}
+def _require_current_gateway(gateway: GatewayStore, banks: Mapping[str, Path]) -> None:
+    """Reject a gateway database that is older than any bank's checkpoint of it, because it lacks decisions."""
+    recovery = last_gateway_recovery(gateway.recoveries())
+    superseded = recovery.superseded() if recovery else {}
     for bank, path in banks.items():
-        heard = _ask(bank, path)
-        if heard and not (bank in given_up and heard.number <= given_up[bank].number):
-            said = check_checkpoint(heard, decided.chain.head_at(heard.number), bank)
-            if said:
-                raise Unrecoverable(
-                    f"the gateway's file is an old copy, or the wrong one: {said}; {_MEND_GATEWAY}"
-                )
+        checkpoint = _last_checkpoint(bank, path)
+        if checkpoint is None or (bank in superseded and checkpoint.number <= superseded[bank].number):
+            continue
+        if error := check_checkpoint(checkpoint, gateway.chain.head_at(checkpoint.number), bank):
+            raise RecoveryError(
+                f"the gateway's database is an old copy, or the wrong one: {error}; replace it with the newest, or"
+                " run `cluster recover gateway --reason WHY` first"
+            )
 
 
-def _ask(bank: str, path: Path) -> PeerCheckpoint | None:
-    """Return the newest link of the gateway's chain that a bank has heard of; None if its file is unreadable."""
+def _last_checkpoint(bank: str, path: Path) -> PeerCheckpoint | None:
+    """Return a bank's last checkpoint of the gateway's chain, or None if its database is unreadable."""
     if path.exists():
         with suppress(DatabaseError), closing(BankStore.open(path, bank)) as store:
-            return store.chain.last_checkpoint("gateway")
+            return store.chain.last_checkpoint(GATEWAY)
     return None
 
 
-def _copy_known(bank: Bank, made: Path, decided: GatewayStore) -> int:
-    """Start from the existing file; return the sequence of its newest record that the gateway has heard of.
+def _copy_old(bank: LostBank, staging: Path, gateway: GatewayStore) -> int:
+    """Copy the old database to ``staging``. Return the last sequence that a checkpoint at the gateway confirms.
 
-    A file that contains only opened accounts is ignored if the gateway knows nothing of it: the bank created it
-    when it was started after the loss, and users.json may have been corrected since.
+    A database with nothing but unconfirmed opening balances is ignored. The bank created it when it was started
+    after the loss, and users.json may have been corrected since.
     """
     if not bank.database.exists():
         return 0
-    with open_old(), closing(BankStore.open(bank.database, bank.name)) as old:
-        links = ((old.chain.head_at(told.number), told) for told in decided.chain.checkpoints_of(bank.name))
-        known = next((link.last_sequence for link, told in links if link and link.hash == told.hash), 0)
-        if known or old.holds() or len(old.openings(after=0)) < old.chain.head.last_sequence:
-            old.copy_to(made)
-    return known
+    with old_copy_is_optional(), closing(BankStore.open(bank.database, bank.name)) as old:
+        links = ((old.chain.head_at(each.number), each) for each in gateway.chain.checkpoints_of(bank.name))
+        confirmed = next((link.last_sequence for link, each in links if link and link.hash == each.hash), 0)
+        if confirmed or old.holds() or len(old.openings(after=0)) < old.chain.head.last_sequence:
+            old.copy_to(staging)
+    return confirmed
 
 
-def _open_accounts(bank: Bank, books: BankStore, decided: GatewayStore, known: int) -> int:
-    """Open missing accounts; return how many have an opening balance that only the accounts file confirms.
-
-    Refuses accounts opened with another balance after the record ``known``. Other records are compared with the
-    decisions, but money paid in is recorded nowhere else.
-    """
-    currency, opening_minor = bank.accounts
-    # Dated before everything that follows, since an audit reads all nodes' books side by side, in time order.
-    first = next(decided.decisions_since(0), None)
-    books.open_accounts(opening_minor, currency, first.created_at_us if first else 0)
-    opened = books.openings(after=known)
-    for user, opened_minor in opened.items():
-        if opened_minor != opening_minor.get(user):
-            raise Unrecoverable(
-                f"{bank.database} has opened the account of {user} with a different balance than its accounts"
-                f" file says, in links that the gateway has not heard of: {_MOVE_AWAY}"
-            )
-    return len(opened)
-
-
-def _write(bank: Bank, books: BankStore, decided: GatewayStore, known: int) -> Recovered:
-    """Carry out all decisions in a file that may already contain the first part of them."""
-    name, currency = bank.name, bank.accounts.currency
-    heard = decided.chain.last_checkpoint(name)
-    is_older = (
-        heard is not None and check_checkpoint(heard, books.chain.head_at(heard.number), "the gateway") is not None
-    )
+def _rebuild(
+    bank: LostBank, store: BankStore, gateway: GatewayStore, confirmed_sequence: int
+) -> BankRecoveryResult:
+    """Apply all decisions to ``store``, which is empty or an old copy."""
+    checkpoint = gateway.chain.last_checkpoint(bank.name)
+    is_stale = checkpoint and check_checkpoint(checkpoint, store.chain.head_at(checkpoint.number), GATEWAY)
     now_us = time.time_ns() // 1000
-    opened = _open_accounts(bank, books, decided, known)
-    participant = Participant(name, Ledger(books.load_account, books.holds()))
-    aborted = _abort_held(participant, books, decided, now_us)
-    lost, ended = _replay(participant, books, decided, now_us)
-    if not is_older and not lost:
-        raise Unrecoverable(f"{name}'s file is no older than the gateway's records: there is nothing to recover")
-    books.chain.add_checkpoint("gateway", decided.chain.head)
-    books.chain.append([], now_us)
-    counts = ended[Outcome.COMMITTED], ended[Outcome.DECLINED] + aborted, len(participant.ledger.holds)
-    clearing = books.clearing().get(currency)
-    return Recovered(*counts, opened, clearing.paid_in if clearing else 0, currency, None)
-
-
-def _replay(
-    participant: Participant, books: BankStore, decided: GatewayStore, now_us: int
-) -> tuple[int, Counter[Outcome]]:
-    """Put all decisions to the bank's rules; return how many payments it had lost, and how many ended now."""
-    lost, ended = 0, Counter[Outcome]()
-    for decisions in _read_decisions(decided, participant.bank):
-        recorded = books.load_entries(decision.payment.key for decision in decisions)
-        lost += sum([replay(participant, each, recorded.get(each.payment.key)) for each in decisions])
+    opened = _open_accounts(bank, store, gateway, confirmed_sequence)
+    participant = Participant(bank.name, Ledger(store.load_account, store.holds()))
+    ended = Counter({Outcome.DECLINED: _abort_undecided(participant, store, gateway, now_us)})
+    lost = 0
+    for batch in _decision_batches(gateway, bank.name):
+        recorded = store.load_entries(decision.payment.key for decision in batch)
+        lost += sum(replay(participant, decision, recorded.get(decision.payment.key)) for decision in batch)
         changes = participant.ledger.take_changes()
         if changes.entries:
-            books.commit(changes, now_us)
+            store.commit(changes, now_us)
             ended.update(entry.outcome for entry in changes.entries)
-    return lost, ended
+    if not is_stale and not lost:
+        raise RecoveryError(f"{bank.name}'s database is up to date with the gateway: there is nothing to recover")
+    store.chain.add_checkpoint(GATEWAY, gateway.chain.head)
+    store.chain.append([], now_us)
+    clearing = store.clearing().get(bank.accounts.currency)
+    return BankRecoveryResult(
+        committed=ended[Outcome.COMMITTED],
+        declined=ended[Outcome.DECLINED],
+        in_doubt=len(participant.ledger.holds),
+        opened=opened,
+        paid_in_minor=clearing.paid_in if clearing else 0,
+        currency=bank.accounts.currency,
+    )
 
 
-def _abort_held(participant: Participant, books: BankStore, decided: GatewayStore, now_us: int) -> int:
-    """Abort what the gateway would have aborted, since the money may have been spent; return how many."""
-    coordinator = Coordinator(epoch=decided.epoch(), last_sequence=0, timeout_ms=0)
-    restore_resolutions(coordinator, decided)
-    held = participant.in_doubt()
-    recorded = decided.load_decisions(transaction[:2] for transaction in held)
-    answers = coordinator.answer_inquiry(participant.bank, held, recorded)
-    aborts = [each for each in answers if not each.commit]
-    process_batch(participant, books, [Received([], [], aborts, None)], now_us)
+def _open_accounts(bank: LostBank, store: BankStore, gateway: GatewayStore, confirmed_sequence: int) -> int:
+    """Open the missing accounts, and return how many opening balances no checkpoint confirms.
+
+    Those must match the accounts file, because no other node has a record of money paid in.
+    """
+    opening_minor = bank.accounts.opening_minor
+    # Dated no later than the first payment, because an audit merges all records by time.
+    first = next(gateway.decisions_since(0), None)
+    store.open_accounts(opening_minor, bank.accounts.currency, first.created_at_us if first else 0)
+    unconfirmed = store.openings(after=confirmed_sequence)
+    for user, amount_minor in unconfirmed.items():
+        if amount_minor != opening_minor.get(user):
+            raise RecoveryError(
+                f"{bank.database} opened the account of {user} with a balance that differs from the accounts file,"
+                f" and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
+            )
+    return len(unconfirmed)
+
+
+def _abort_undecided(participant: Participant, store: BankStore, gateway: GatewayStore, now_us: int) -> int:
+    """Abort the holds that the gateway would answer with an abort, and return their number."""
+    coordinator = Coordinator(epoch=gateway.epoch(), last_sequence=0, timeout_ms=0)
+    restore_resolutions(coordinator, gateway)
+    in_doubt = participant.in_doubt()
+    recorded = gateway.load_decisions((payment_id, payer) for payment_id, payer, _ in in_doubt)
+    aborts = [each for each in coordinator.answer_inquiry(participant.bank, in_doubt, recorded) if not each.commit]
+    process_batch(participant, store, [Received([], [], aborts, None)], now_us)
     return len(aborts)
 
 
-def _read_decisions(decided: GatewayStore, bank: str) -> Iterator[list[Decision]]:
-    """Yield the decisions that concern a bank, oldest first, some thousand at a time."""
-    all_decided = chain(decided.decisions_since(0), _read_words(decided))
-    concerning = (each for each in all_decided if bank in each.payment.banks)
-    while decisions := list(islice(concerning, _DECISIONS_AT_ONCE)):
-        yield decisions
+def _decision_batches(gateway: GatewayStore, bank: str) -> Iterator[list[Decision]]:
+    """Yield the decisions that involve a bank, oldest first."""
+    decisions = chain(gateway.decisions_since(0), _heuristic_commits(gateway))
+    of_bank = (decision for decision in decisions if bank in decision.payment.banks)
+    while batch := list(islice(of_bank, _REPLAY_BATCH)):
+        yield batch
 
 
-def _read_words(decided: GatewayStore) -> Iterator[Decision]:
-    """Yield, as decisions, the commits by operators of payments that have another decision on record."""
-    commits = [word for _, word in decided.resolutions() if word.commit]
-    recorded = decided.load_decisions(word.transaction[:2] for word in commits)
-    for word in commits:
-        decision = recorded.get(word.transaction[:2])
-        if decision and decision.epoch != word.epoch:
-            yield decision._replace(epoch=word.epoch, outcome=Outcome.COMMITTED, decided_at_us=word.at_us)
+def _heuristic_commits(gateway: GatewayStore) -> Iterator[Decision]:
+    """Yield the heuristic commits that have no decision row, because another attempt of the payment has it."""
+    commits = [resolution for _, resolution in gateway.resolutions() if resolution.commit]
+    recorded = gateway.load_decisions((each.payment_id, each.payer) for each in commits)
+    for commit in commits:
+        decision = recorded.get((commit.payment_id, commit.payer))
+        if decision and decision.epoch != commit.epoch:
+            yield decision._replace(epoch=commit.epoch, outcome=Outcome.COMMITTED, decided_at_us=commit.at_us)
 
 
-def _audit(bank: Bank, made: Path, gateway: Path) -> None:
-    """Check the new books, and compare them with all decisions; the gateway has not heard of their chain yet."""
-    with open_databases(gateway, {bank.name: made}) as books:
-        found = [
-            str(each)
-            for each in audit(*books).findings
-            if (each.check, each.node) != ("heads", bank.name) and each.check != "money"
+def _audit_result(bank: str, staging: Path, gateway: Path) -> None:
+    """Audit the new ledger. Money cannot add up at one bank alone, and its new chain has no checkpoint yet."""
+    with open_databases(gateway, {bank: staging}) as records:
+        findings = [
+            finding
+            for finding in audit(*records).findings
+            if finding.check != "money" and (finding.check, finding.node) != ("checkpoint", bank)
         ]
-    if found:
-        raise Unrecoverable(
-            f"{bank.name}'s file contradicts the gateway's decisions: {'; '.join(found[:_SHOWN])}; if the"
-            f" gateway's is the newest, {_MOVE_AWAY}"
+    if findings:
+        raise RecoveryError(
+            f"{bank}'s database contradicts the gateway's decisions: {summarize_findings(findings)}; if the"
+            f" gateway's is the newest, {_DISCARD_OLD_COPY}"
         )
-
-
-def _parse_flags() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m nodes.recovery.bank",
-        description="Rebuild the books of a bank from the decisions of its gateway. No node may be running.",
-        epilog="Without an old copy, accounts start with the balances that the accounts file has now.",
-    )
-    parser.add_argument("--name", required=True, help="the bank's name")
-    parser.add_argument("--database", type=Path, required=True, help="the bank's file: lost, or an old copy")
-    parser.add_argument("--accounts", type=Path, required=True, help="the accounts file that the bank starts with")
-    parser.add_argument("--gateway", type=Path, required=True, help="the gateway's file: the newest")
-    parser.add_argument(
-        "--other", nargs=2, action="append", default=[], metavar=("NAME", "DATABASE"),
-        help="another bank, whose file need not exist: it may show that the gateway's file is not the newest",
-    )  # fmt: skip
-    flags = parse_act(parser)
-    flags.other = [(name, Path(path)) for name, path in flags.other]
-    return flags
-
-
-if __name__ == "__main__":
-    sys.exit(main())

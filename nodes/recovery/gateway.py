@@ -1,198 +1,193 @@
-"""Rebuild the gateway's records from its banks' books: ``python -m nodes.recovery.gateway --help``.
+"""Rebuilds the gateway's database from the banks' ledgers.
 
-For a file that was lost or replaced by an old copy: banks have heard of more than it contains, and are
-refused. No node may run. An existing file becomes the start of the new one, and is kept under another
-name. Nothing changes until the whole new file has been written and audited.
+An old copy, if there is one, becomes the start of the new database, and is kept under another name. Nothing
+changes until the whole new database has been written and audited.
 """
 
-import argparse
-import json
-import sys
+import pickle
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from heapq import merge
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from tempfile import TemporaryFile
+from typing import IO, Any, NamedTuple
 
-import apsw
-
-from interbank.names import is_user_name
 from nodes.audit.checks import audit, check_journal
-from nodes.audit.external_sort import sorting_in
-from nodes.common.errors import ConfigError
+from nodes.audit.reconcile import Finding
 from nodes.core.hash_chain import PeerCheckpoint
-from nodes.core.heuristic import WHY_MAX, is_valid_justification
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Outcome
-from nodes.core.records import BankRecords, RebuiltRecords, Recovery, encode_checkpoints, payment_entries
+from nodes.core.records import GATEWAY, BankRecords, RebuiltRecords, Recovery, encode_checkpoints, payment_entries
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.rebuilding import Unrecoverable, rebuild
-from nodes.storage.sqlite.database import DatabaseError
+from nodes.recovery.rules import RecoveryError, Sort, rebuild_decisions
+from nodes.storage.sqlite.database import CorruptDatabase
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_bank_databases, open_databases
-from nodes.storage.sqlite.swap import open_old, staging_path, swap_in
+from nodes.storage.sqlite.swap import staging_path, swap_in
 from nodes.wire.validation import validate_ledger_records
 
-_SHOWN = 5
+_FINDINGS_SHOWN = 5
+_SORT_RUN_LENGTH = 200_000
+"""The number of items that a sort keeps in memory: about 100 MB."""
+_SORT_PAGE_LENGTH = 1000
 
 
-class Recovered(NamedTuple):
-    """The result: rebuilt decisions by outcome, unknown payments, and where the old file is."""
+class GatewayRecoveryResult(NamedTuple):
+    """The number of rebuilt decisions by outcome, and a line for each hold whose outcome is ``unknown``."""
 
     committed: int
     declined: int
     unknown: list[str]
     epoch: int
-    kept: str | None
+    previous_file: str | None
 
 
-def main() -> int:
-    """Recover, and print the result as JSON; return the exit code."""
-    flags = _parse_flags()
-    return tell(lambda: recover(flags.database, dict(flags.bank), flags.who, flags.why, is_trial=flags.dry_run))
+def recover_gateway(
+    database: Path, banks: Mapping[str, Path], who: str, why: str, *, dry_run: bool = False
+) -> GatewayRecoveryResult:
+    """Replace ``database`` with one rebuilt from the databases of all ``banks``.
 
-
-def tell(do: Callable[[], Any]) -> int:
-    """Run ``do`` and print its result, a named tuple, as JSON, or its error on one line; return the exit code."""
-    try:
-        done = do()
-    except (DatabaseError, Unrecoverable, ConfigError, apsw.Error, OSError) as error:
-        sys.stderr.write(f"{error}\n")
-        return 1
-    sys.stdout.write(json.dumps(done._asdict()) + "\n")
-    return 0
-
-
-def recover(database: Path, banks: Mapping[str, Path], who: str, why: str, *, is_trial: bool = False) -> Recovered:
-    """Replace ``database`` by a file rebuilt from the banks' books.
-
-    With ``is_trial`` nothing changes. Raises `DatabaseError` and `Unrecoverable`.
+    Raises `RecoveryError` and `nodes.storage.sqlite.database.DatabaseError`.
     """
-    with staging_path(database) as made:
-        with open_bank_databases(banks) as books:
-            _require_sound(books)
+    with staging_path(database) as staging:
+        with open_bank_databases(banks) as ledgers:
+            _validate_ledgers(ledgers)
             if database.exists():
-                with open_old(), closing(GatewayStore.open(database)) as old:
-                    old.copy_to(made)
-            rebuilt = _write(made, books, who, why)
-        _audit(made, banks)
-        kept = None if is_trial else swap_in(made, database)
-    ended = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
-    unknown = [
-        f"payment {format_payment_id(each.payment_id)} of {each.payer}: {each.received}"
-        for each in rebuilt.unknown
-    ]
-    return Recovered(*ended, unknown, rebuilt.epoch, str(kept) if kept else None)
+                with old_copy_is_optional(), closing(GatewayStore.open(database)) as old:
+                    old.copy_to(staging)
+            with closing(GatewayStore.open(staging)) as store, external_sort(staging.parent) as sort:
+                rebuilt = _rebuild(store, ledgers, sort, who, why)
+        _audit_result(staging, banks)
+        previous = None if dry_run else swap_in(staging, database)
+    return GatewayRecoveryResult(
+        committed=rebuilt.ended[Outcome.COMMITTED],
+        declined=rebuilt.ended[Outcome.DECLINED],
+        unknown=[
+            f"payment {format_payment_id(each.payment_id)} of {each.payer}: {each.received}"
+            for each in rebuilt.unknown
+        ],
+        epoch=rebuilt.epoch,
+        previous_file=str(previous) if previous else None,
+    )
 
 
-def _require_sound(books: list[BankRecords]) -> None:
-    found = [str(finding) for bank in books for finding in check_journal(bank)]
-    if found:
-        more = f" (and {len(found) - _SHOWN} more)" if len(found) > _SHOWN else ""
-        raise Unrecoverable(f"the banks' books are damaged: {'; '.join(found[:_SHOWN])}{more}")
-    # A bad bank can chain whatever it likes, and its records are about to become the gateway's own.
-    for bank in books:
-        _require_possible(bank.name, bank.holds)
-        for page in bank.entries():
-            _require_possible(bank.name, payment_entries(page))
-
-
-def _require_possible(bank: str, records: Sequence[Entry | Hold]) -> None:
+@contextmanager
+def old_copy_is_optional() -> Iterator[None]:
+    """If the old copy opened within the block is corrupt, add to the error that recovery works without it."""
     try:
-        validate_ledger_records(records)
-    except ProtocolError as error:
-        raise Unrecoverable(
-            f"{bank}'s books have a record that no bank writes ({error}): they were altered"
-        ) from error
-    _require_countable(bank, "epoch", max((record.epoch for record in records), default=0))
+        yield
+    except CorruptDatabase as error:
+        raise RecoveryError(f"{error}, or move it away to rebuild everything from the other nodes") from error
 
 
-def _require_countable(bank: str, what: str, number: int) -> None:
-    """Refuse an epoch or a link of the gateway that is higher than the microseconds since 1970.
+def summarize_findings(findings: Sequence[Finding]) -> str:
+    """Return the first findings of an audit as one line."""
+    more = f" (and {len(findings) - _FINDINGS_SHOWN} more)" if len(findings) > _FINDINGS_SHOWN else ""
+    return "; ".join(map(str, findings[:_FINDINGS_SHOWN])) + more
 
-    A bad bank could name exactly a fixed limit, and the next recovery would blame the banks that passed it.
+
+def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
+    """Trust no ledger: a compromised bank can hash anything, and its records are about to become decisions."""
+    if findings := [finding for ledger in ledgers for finding in check_journal(ledger)]:
+        raise RecoveryError(f"the banks' ledgers are damaged: {summarize_findings(findings)}")
+    for ledger in ledgers:
+        pages: Iterable[Sequence[Entry | Hold]] = chain([ledger.holds], map(payment_entries, ledger.entries()))
+        for records in pages:
+            try:
+                validate_ledger_records(records)
+            except ProtocolError as error:
+                message = f"{ledger.name}'s ledger has a record that no bank writes ({error}): it was altered"
+                raise RecoveryError(message) from error
+            _require_plausible(ledger.name, "epoch", max((record.epoch for record in records), default=0))
+
+
+def _require_plausible(bank: str, what: str, number: int) -> None:
+    """Reject a counter of the gateway that exceeds the microseconds since 1970.
+
+    A compromised bank could claim exactly a fixed limit, and the next recovery would blame the honest banks.
     """
     if number > time.time_ns() // 1000:
-        raise Unrecoverable(
-            f"{bank}'s books name {what} {number} of the gateway, which is impossibly high: they were altered"
+        raise RecoveryError(
+            f"{bank}'s ledger refers to {what} {number} of the gateway, which is impossibly high: it was altered"
         )
 
 
-def _write(made: Path, books: list[BankRecords], who: str, why: str) -> RebuiltRecords:
-    """Rebuild the records in a file that may already contain the first part of them."""
-    with closing(GatewayStore.open(made)) as store, sorting_in(made.parent) as sort:
-        rebuilt = rebuild(store.decided_keys(), store.last_sequence(), books, sort)
-        heads = [told for bank in books if (told := _last_told(bank))]
-        for head in heads:
-            _require_countable(head.node, "link", head.number)
-        _require_need(store, heads, rebuilt)
-        follows = store.chain.head.number
-        link = 1 + max([follows, *(head.number for head in heads)])
-        recovery = Recovery(link, follows, who, why, time.time_ns() // 1000, encode_checkpoints(heads))
-        for bank in books:
-            if newest := bank.chain.newest():
-                store.chain.add_checkpoint(bank.name, newest)
-        store.recover(recovery, rebuilt)
+def _rebuild(
+    store: GatewayStore, ledgers: Sequence[BankRecords], sort: Sort, who: str, why: str
+) -> RebuiltRecords:
+    """Add the missing decisions to ``store``, which is empty or an old copy."""
+    rebuilt = rebuild_decisions(store.decided_keys(), store.last_sequence(), ledgers, sort)
+    checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
+    for checkpoint in checkpoints:
+        _require_plausible(checkpoint.node, "chain entry", checkpoint.number)
+    if not _is_stale(store, checkpoints, rebuilt):
+        raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
+    follows = store.chain.head.number
+    link = 1 + max([follows, *(checkpoint.number for checkpoint in checkpoints)])
+    for ledger in ledgers:
+        if head := ledger.chain.newest():
+            store.chain.add_checkpoint(ledger.name, head)
+    store.recover(
+        Recovery(link, follows, who, why, time.time_ns() // 1000, encode_checkpoints(checkpoints)), rebuilt
+    )
     return rebuilt
 
 
-def _last_told(bank: BankRecords) -> PeerCheckpoint | None:
-    """Return the newest link of the gateway's chain that a bank has on record, under the bank's name.
+def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
+    """Return a bank's highest checkpoint of the gateway's chain, under the bank's name.
 
-    It need not be the last one recorded: when a connection is renewed, messages on the old
-    stream may arrive late.
+    It need not be the last one stored, because messages of an old stream can arrive late during a reconnect.
     """
-    newest = max((heard for _, heard in bank.chain.checkpoints() if heard.node == "gateway"), default=None)
-    return newest._replace(node=bank.name) if newest else None
+    newest = max((each for _, each in ledger.chain.checkpoints() if each.node == GATEWAY), default=None)
+    return newest._replace(node=ledger.name) if newest else None
 
 
-def _require_need(store: GatewayStore, heads: list[PeerCheckpoint], rebuilt: RebuiltRecords) -> None:
-    """Refuse a file that is up to date: it already has the answer to what banks hold in doubt."""
-    recoveries, epoch = store.recoveries(), store.epoch()
-    is_new = not epoch  # The old one was lost, even if no bank can tell because nobody had paid.
-    differs = any(check_gateway_checkpoint(store.chain, recoveries, head.node, head) for head in heads)
-    if not (is_new or differs or rebuilt.ended[Outcome.COMMITTED] or rebuilt.epoch > epoch):
-        raise Unrecoverable("the gateway's file is no older than its banks' books: there is nothing to recover")
-
-
-def _audit(made: Path, banks: Mapping[str, Path]) -> None:
-    with open_databases(made, dict(banks)) as books:
-        found = audit(*books).findings
-    if found:
-        said = f"the books contradict each other: {'; '.join(map(str, found[:_SHOWN]))}"
-        if found[0].check == "heads":
-            said += "; if its books were rebuilt since this copy, move the copy away: the books are enough"
-        raise Unrecoverable(said)
-
-
-def _parse_flags() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m nodes.recovery.gateway",
-        description="Rebuild the records of a gateway from the books of its banks. No node may be running.",
-        epilog="Memos are lost, and so are payments that were declined before any bank heard of them.",
+def _is_stale(store: GatewayStore, checkpoints: Sequence[PeerCheckpoint], rebuilt: RebuiltRecords) -> bool:
+    """Return whether the store has lost anything. If not, presumed abort already answers every hold."""
+    epoch, recoveries = store.epoch(), store.recoveries()
+    return (
+        epoch == 0  # The database was lost, even if no bank can tell because there were no payments.
+        or rebuilt.epoch > epoch
+        or rebuilt.ended[Outcome.COMMITTED] > 0
+        or any(check_gateway_checkpoint(store.chain, recoveries, each.node, each) for each in checkpoints)
     )
-    parser.add_argument("--database", type=Path, required=True, help="the gateway's file: lost, or an old copy")
-    parser.add_argument(
-        "--bank", nargs=2, action="append", required=True, metavar=("NAME", "DATABASE"), help="once for each bank"
-    )
-    flags = parse_act(parser)
-    flags.bank = [(name, Path(path)) for name, path in flags.bank]
-    return flags
 
 
-def parse_act(parser: argparse.ArgumentParser) -> argparse.Namespace:
-    """Parse the command line, adding what every recovery needs: who, why, and whether it is a dry run."""
-    parser.add_argument("--who", required=True, help="who decides this; kept for ever")
-    parser.add_argument("--why", required=True, help="why; kept for ever, and shown by every audit")
-    parser.add_argument("--dry-run", action="store_true", help="only show what would change")
-    flags = parser.parse_args()
-    if not is_user_name(flags.who):
-        parser.error("--who: must be a name")
-    if not is_valid_justification(flags.why):
-        parser.error(f"--why: must be one line of 1 to {WHY_MAX} characters")
-    return flags
+def _audit_result(staging: Path, banks: Mapping[str, Path]) -> None:
+    with open_databases(staging, banks) as records:
+        findings = audit(*records).findings
+    if findings:
+        message = f"the databases contradict each other: {summarize_findings(findings)}"
+        if findings[0].check == "checkpoint":
+            message += "; if that ledger was recovered after this copy was made, move the copy away and retry"
+        raise RecoveryError(message)
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+@contextmanager
+def external_sort(folder: Path) -> Iterator[Sort]:
+    """Yield a stable merge sort that keeps its sorted runs on disk. Its results are readable until the block ends.
+
+    The files in ``folder`` have no names, so not even a crash leaves them behind.
+    """
+    with ExitStack() as files:
+
+        def sort(items: Iterable[Any], *, key: Callable[[Any], Any]) -> Iterator[Any]:
+            remaining, runs = iter(items), []
+            while run := sorted(islice(remaining, _SORT_RUN_LENGTH), key=key):
+                file = files.enter_context(TemporaryFile(dir=folder))
+                for start in range(0, len(run), _SORT_PAGE_LENGTH):
+                    pickle.dump(run[start : start + _SORT_PAGE_LENGTH], file)
+                runs.append(_read_run(file))
+            return merge(*runs, key=key)
+
+        yield sort
+
+
+def _read_run(file: IO[bytes]) -> Iterator[Any]:
+    end = file.tell()
+    file.seek(0)
+    while file.tell() < end:
+        yield from pickle.load(file)  # noqa: S301 - this process wrote it, and no other can open it

@@ -22,7 +22,7 @@ from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.participant import Participant
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.recovery.replaying import replay
+from nodes.recovery.rules import replay
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore

@@ -1,26 +1,36 @@
-"""`cluster backup`: save everything that the cluster needs to continue from now, here or on another machine."""
+"""The commands that protect against data loss: `backup`, `restore` and `recover`."""
 
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import click
 
-from orchestrator.cli.options import folder_option, output_option
+from orchestrator.cli.options import (
+    bank_files_option,
+    by_option,
+    complete_node,
+    folder_option,
+    output_option,
+    require_here,
+)
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
+from orchestrator.proxy.addresses import GATEWAY
 
 
 @click.command()
-@click.argument("into", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
+@click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
 @output_option
 @folder_option
-def backup(*, into: Path | None, output: str, folder: ClusterFolder) -> None:
-    """Save the books, cluster.yaml, users.json, the certificates and the shell's outbox to DIR.
+def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
+    """Back up the databases, cluster.yaml, users.json, the certificates and the shell's outbox to DIR.
 
-    All files are from the same moment, and the backup is audited before the command ends. Payments continue
-    during a backup. Either all nodes must be running or none. DIR must be new or empty; the default is
-    backups/ and the time, beside cluster.yaml.
+    All databases are from one consistent snapshot, and the backup is audited before the command ends. Payments
+    continue during a backup. Either all nodes must be running, or none. DIR must be new or empty; the default is
+    backups/TIME, next to cluster.yaml.
 
     A backup contains keys and password hashes: protect it like the cluster itself, and keep it on another
     disk. It does not contain logs.
@@ -32,15 +42,144 @@ def backup(*, into: Path | None, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import describe_money
-    from orchestrator.ops.backup import find_users, take_backup
+    from orchestrator.ops.backup import relative_users_path, take_backup
 
     config = load_config(folder.config)
-    into = (into or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
-    report = take_backup(config, into)
+    target = (target or folder.root / "backups" / f"{datetime.now(UTC):%Y-%m-%dT%H-%M-%SZ}").absolute()
+    report = take_backup(config, target)
+    payments = pluralize(report.decisions, "payment")
     lines = [
-        f"{into} has {pluralize(report.decisions, 'payment')}, money {describe_money(report)}; all records agree.",
+        f"{target} has {payments}, money {describe_money(report)}; all records agree.",
         "It contains keys and password hashes: protect it like the cluster itself. It does not contain logs.",
     ]
-    if not find_users(config):
+    if not relative_users_path(config):
         lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
-    print_result(output, "\n".join(lines), backup=str(into), decisions=report.decisions, entries=report.entries)
+    print_result(output, "\n".join(lines), backup=str(target), decisions=report.decisions, entries=report.entries)
+
+
+@click.command()
+@click.argument("source", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@output_option
+@folder_option
+@click.pass_context
+def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFolder) -> None:
+    """Replace this cluster's databases with those of the backup in DIR. The replaced files are kept.
+
+    The cluster must be down. Every payment made after the backup is undone, even if its payer was notified of
+    success: clients resend only payments that have no final outcome. If only one node's database is lost, use
+    `cluster recover`, which loses no payment.
+
+    The current cluster.yaml, users.json and certificates stay, so whatever was revoked or disabled after the
+    backup stays so. A folder that has never been started gets those of the backup. Passwords that users have
+    changed stay as well, unless the gateway's current database is unreadable. All users must log in again.
+
+    \b
+    Examples:
+      cluster restore backups/2026-12-01T03-00-00Z
+      cluster init new && cd new && cluster restore /mnt/backup/monday
+    """
+    from orchestrator.ops.audit import describe_money
+    from orchestrator.ops.restore import restore_backup
+
+    require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
+    report, previous_files, includes_configuration = restore_backup(folder, source)
+    what = "databases, configuration and certificates" if includes_configuration else "databases"
+    payments = pluralize(report.decisions, "payment")
+    lines = [
+        f"Restored the {what} from {source}: {payments}, money {describe_money(report)}.",
+        "Everything after that backup is lost; clients resend only payments that have no final outcome.",
+    ]
+    if includes_configuration:
+        lines.append(
+            "Access that was withdrawn after the backup is valid again: repeat each `cluster certs revoke` and"
+            " each change to users.json first."
+        )
+    lines.append(f"The previous files are in {previous_files}. Next: `cluster up`.")
+    print_result(
+        output,
+        "\n".join(lines),
+        previous_files=str(previous_files),
+        decisions=report.decisions,
+        entries=report.entries,
+        includes_configuration=includes_configuration,
+    )
+
+
+@click.command()
+@click.argument("node", shell_complete=complete_node)
+@click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")
+@by_option
+@click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
+@bank_files_option
+@output_option
+@folder_option
+def recover(
+    *,
+    node: str,
+    reason: str,
+    who: str,
+    dry_run: bool,
+    bank_files: tuple[tuple[str, Path], ...],
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Rebuild the database of NODE, the gateway or a bank, after it was lost or replaced by an old copy.
+
+    The cluster must be down. The new database starts from the existing one, which is kept next to it. If the
+    existing one is corrupt, move it elsewhere first. If the latest database still exists, put it back instead.
+
+    A bank's ledger is rebuilt from the gateway's decisions. That needs no other bank's database, so several
+    banks can be recovered one after another. If a bank has no database, its accounts are opened with the
+    balances in users.json, which must be the original opening balances.
+
+    The gateway's decisions are rebuilt from the latest ledgers of all banks. A payment that any bank has posted
+    was committed. One that all of its banks hold is unknown, and stays in doubt until `cluster indoubt
+    resolve`. Any other was declined. These are lost: memos, payments that were declined before they reached a
+    bank, and password changes made after the old copy. All users must log in again.
+
+    \b
+    Examples:
+      cluster recover HDFC --reason "disk lost" --dry-run
+      cluster recover gateway --reason "restored the copy of last night"
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.restore import recover_node
+
+    config, files = load_config(folder.config), dict(bank_files)
+    if node not in config.addresses:
+        raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join(config.addresses)}")
+    result = recover_node(config, node, files, actor=who, reason=reason, dry_run=dry_run)
+    counts = f"{result['committed']:,} committed and {result['declined']:,} declined payments"
+    previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
+    lines = [
+        f"{counts} would be rebuilt; nothing was changed." if dry_run else f"{counts} were rebuilt{previous}."
+    ]
+    lines += _gateway_recovery_notes(result) if node == GATEWAY else _bank_recovery_notes(result)
+    if node in config.remote_banks and not dry_run:
+        # SQLite would apply the old WAL to the new database.
+        lines.append(
+            f"{node} runs on another host: stop it, delete state/{node}.db-wal there if it exists, and move"
+            f" {files.get(node, folder.database(node))} to state/ there before you start it."
+        )
+    print_result(output, "\n".join(lines), **result)
+
+
+def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
+    yield "A payment that was declined before it reached a bank is attempted again if it is resent."
+    yield "All users must log in again. Password changes are lost, unless the previous database had them."
+    yield from (f"unknown: {payment}" for payment in result["unknown"])
+    if result["unknown"]:
+        yield "Unknown payments stay in doubt: run `cluster up`, then `cluster indoubt ls` and `resolve`."
+
+
+def _bank_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
+    from interbank.money import format_amount
+
+    if result["opened"]:
+        paid_in = f"{format_amount(result['paid_in_minor'], result['currency'])} {result['currency']}"
+        yield (
+            f"Accounts start with the current balances in users.json, {paid_in} in total: these must be the"
+            " original opening balances."
+        )
+    if result["in_doubt"]:
+        yield f"{result['in_doubt']:,} payments stay in doubt: `cluster up`, then `cluster indoubt ls` shows why."

@@ -191,9 +191,9 @@ folder_option = click.option("-f", "--file", "folder", callback=lambda _, __, fi
 long_folder_option = click.option("--file", "folder", callback=lambda _, __, file: require_folder(file), **FILE)
 """The same for commands whose ``-f`` means ``--follow``."""
 
-books_option = click.option(
+bank_files_option = click.option(
     "--bank",
-    "books",
+    "bank_files",
     nargs=2,
     multiple=True,
     type=(str, click.Path(path_type=Path, exists=True, dir_okay=False)),

@@ -1,10 +1,11 @@
-"""Audits a cluster: its running nodes, or the files of stopped ones."""
+"""Audits a cluster, either its running nodes or the database files of stopped ones, and formats the report."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 
-from interbank import Outbox, OutboxItem, OutboxState, PaymentRequest
+from interbank import ClientError, Outbox, OutboxItem, OutboxState, PaymentRequest
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
 from nodes.audit.checks import AuditReport, audit
@@ -12,106 +13,120 @@ from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
 from nodes.core.models import Outcome
 from nodes.core.records import ClientReceipt
-from nodes.core.validation import parse_payment_id
-from nodes.storage.sqlite.reader import make_writable, open_databases
+from nodes.core.validation import format_payment_id, parse_payment_id
+from nodes.storage.sqlite.reader import open_databases, writable_copy
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.drift import check_drift
+from orchestrator.ops.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import pluralize
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.lock import cluster_read_lock
 
-_LOOKS = 3
-_OUTCOMES = {
-    OutboxState.COMMITTED: Outcome.COMMITTED,
-    OutboxState.DECLINED: Outcome.DECLINED,
-    OutboxState.REJECTED: None,
-    OutboxState.EXPIRED: None,
-    OutboxState.CANCELLED: None,
-}
-"""The outcome that an item's final state claims; None means that it was never paid."""
-
-
-def bank_databases(config: ClusterConfig, given: Mapping[str, Path]) -> dict[str, Path]:
-    """Return the path of each bank's books: the ``given`` file, else the local one. Raises `CommandError`."""
-    for name in given:
-        if name not in config.banks:
-            raise CommandError(f"there is no bank {name[:40]!r}; known banks: {', '.join(config.banks)}")
-    for name, address in config.remote_banks.items():
-        if name not in given:
-            raise CommandError(
-                f"the books of {name} are on another host, at {address}: stop it, copy its state/{name}.db (and"
-                f" -wal, if it exists), and give --bank {name} FILE; if it has never run, remove it from"
-                " cluster.yaml for now; without --files, `cluster audit` asks the running banks"
-            )
-    return {name: given.get(name, config.folder.database(name)) for name in config.banks}
-
-
-def audit_files(
-    folder: ClusterFolder, books: Mapping[str, Path], told: Iterable[ClientReceipt] = ()
-) -> AuditReport:
-    """Audit the database files of a stopped cluster without changing them; ``books`` has the file of each bank.
-
-    Raises `nodes.storage.sqlite.database.DatabaseError` for a file that is missing, in use or unreadable.
-    """
-    with open_databases(folder.database("gateway"), books) as (gateway, opened):
-        return audit(gateway, opened, told)
+_ATTEMPTS = 3
+_ALARMS_SHOWN = 5
+_OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Outcome.DECLINED}
+"""Every other final state of an outbox item means that the payment was never started."""
 
 
 def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditReport:
-    """Audit a running cluster; raises `interbank.ClientError` while a node is unavailable.
+    """Audit a running cluster, and the outcomes in a client's ``outbox``.
 
-    Findings are checked again at later cuts; only those that appear in every look are reported.
+    A reconnect during a snapshot can cause a spurious finding, so only findings that recur in three snapshots
+    are reported. Raises `interbank.ClientError` while a node is unavailable, with notes on the likely cause.
     """
-    with ExitStack() as lines:
-        gateway = lines.enter_context(connect_gateway(config))
-        banks = {name: lines.enter_context(connect_bank(config, name)) for name in config.banks}
-
-        def look() -> AuditReport:
-            # Read the outbox first, so that everything it says is on record by the time of the cut.
-            told = read_receipts(outbox) if outbox else []
-            with read_snapshot(gateway, banks) as books:
-                return audit(*books, told)
-
-        return look_again(look)
-
-
-def look_again(look: Callable[[], AuditReport]) -> AuditReport:
-    """Return a report with only those findings that several looks agree on; stop at the first clean one."""
-    report = look()
-    for _ in range(_LOOKS - 1):
-        if not report.findings:
-            break
-        found = {_what(finding) for finding in report.findings}
-        report = look()
-        report = report._replace(findings=[each for each in report.findings if _what(each) in found])
+    try:
+        report = _audit_snapshot(config, outbox)
+        for _ in range(_ATTEMPTS - 1):
+            if not report.findings:
+                break
+            seen = set(map(_subject, report.findings))
+            report = _audit_snapshot(config, outbox)
+            report = report._replace(findings=[each for each in report.findings if _subject(each) in seen])
+    except ClientError as error:
+        nodes = describe_nodes(config.folder)
+        for change in check_drift(config, nodes):
+            error.add_note(change)
+        if is_down(nodes):
+            error.add_note("the cluster is down: `cluster audit --files` audits its database files")
+        raise
     return report
 
 
-def _what(finding: Finding) -> tuple[object, ...]:
-    """Identify a finding without the amounts in it, which change from look to look."""
+def _audit_snapshot(config: ClusterConfig, outbox: Path | None) -> AuditReport:
+    with ExitStack() as clients:
+        gateway = clients.enter_context(connect_gateway(config))
+        banks = {name: clients.enter_context(connect_bank(config, name)) for name in config.banks}
+        # The outbox is read first, so that the snapshot contains every outcome in it.
+        receipts = read_receipts(outbox) if outbox else []
+        with read_snapshot(gateway, banks) as records:
+            return audit(*records, receipts)
+
+
+def _subject(finding: Finding) -> tuple[object, ...]:
+    """Identify a finding without its amounts, which differ between snapshots."""
     return finding.check, finding.node, finding.key
 
 
-def describe_money(report: AuditReport) -> str:
-    """Return whether the books of all banks add up, and the totals."""
-    money = report.money.items()
-    amounts = ", ".join(f"{format_amount(sums.paid_in, currency)} {currency}" for currency, sums in money)
-    return f"{'OK' if all(sums.is_conserved for _, sums in money) else 'FAILED'} {escape_unprintable(amounts)}"
+def audit_stopped(config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path) -> AuditReport:
+    """Audit a stopped cluster, and keep it from starting meanwhile. See `bank_databases` for ``bank_files``."""
+    with cluster_read_lock(config.folder.state):
+        return audit_files(config.folder, bank_databases(config, bank_files), read_receipts(outbox))
+
+
+def audit_files(
+    folder: ClusterFolder, banks: Mapping[str, Path], receipts: Iterable[ClientReceipt] = ()
+) -> AuditReport:
+    """Audit the gateway's database in ``folder`` and those of the ``banks``, without modifying them.
+
+    Raises `nodes.storage.sqlite.database.DatabaseError` for a file that is missing, in use or unreadable.
+    """
+    with open_databases(folder.database(GATEWAY), banks) as records:
+        return audit(*records, receipts)
+
+
+def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Path]:
+    """Return each bank's database: its entry in ``bank_files``, or else the local file.
+
+    Raises `CommandError` for an unknown bank, and for a remote bank that has no entry.
+    """
+    require_known_banks(config, bank_files)
+    for name, address in config.remote_banks.items():
+        if name not in bank_files:
+            raise CommandError(
+                f"the database of {name} is on another host, at {address}: stop the bank, copy its"
+                f" state/{name}.db (and -wal, if it exists), and pass --bank {name} FILE; if it has never run,"
+                " remove it from cluster.yaml for now; without --files, `cluster audit` queries the running banks"
+            )
+    return {name: bank_files.get(name, config.folder.database(name)) for name in config.banks}
+
+
+def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
+    """Raise `CommandError` unless all ``names`` are banks of the cluster."""
+    for name in names:
+        if name not in config.banks:
+            raise CommandError(f"there is no bank {name[:40]!r}; known banks: {', '.join(config.banks)}")
+
+
+# -- client receipts ------------------------------------------------------------
+
+
+def read_outbox(outbox: Path) -> list[OutboxItem]:
+    """Return all items of an outbox, which may be missing or on a read-only disk."""
+    with writable_copy(outbox) as path:
+        return Outbox(path).all_items()
 
 
 def read_receipts(outbox: Path) -> list[ClientReceipt]:
-    """Return the final outcomes recorded in this outbox; nothing if it does not exist."""
-    items = (item for item in read_items(outbox) if item.state.is_final)
-    return [make_receipt(item.user, item.request, _OUTCOMES[item.state]) for item in items]
-
-
-def read_items(outbox: Path) -> list[OutboxItem]:
-    """Return everything in this outbox, which may be on a read-only disk; nothing if it does not exist."""
-    with make_writable(outbox) as file:
-        return Outbox(file).all_items()
+    """Return a receipt for each item of an outbox that has a final state."""
+    items = (item for item in read_outbox(outbox) if item.state.is_final)
+    return [make_receipt(item.user, item.request, _OUTCOMES.get(item.state)) for item in items]
 
 
 def make_receipt(user: str, request: PaymentRequest, outcome: Outcome | None) -> ClientReceipt:
-    """Return a record of what a user was told about a payment."""
+    """Return the receipt of a user's payment. An ``outcome`` of None means that it was never started."""
     return ClientReceipt(
         key=(parse_payment_id(request.payment_id), user),
         payer_account=request.payer_account,
@@ -120,3 +135,59 @@ def make_receipt(user: str, request: PaymentRequest, outcome: Outcome | None) ->
         currency=request.currency,
         outcome=outcome,
     )
+
+
+# -- the report -----------------------------------------------------------------
+
+
+def describe_money(report: AuditReport) -> str:
+    """Return ``OK`` or ``FAILED`` for the conservation of money, followed by the total of each currency."""
+    money = report.money.items()
+    amounts = ", ".join(f"{format_amount(totals.paid_in, currency)} {currency}" for currency, totals in money)
+    return f"{'OK' if all(totals.is_conserved for _, totals in money) else 'FAILED'} {escape_unprintable(amounts)}"
+
+
+def describe_report(report: AuditReport) -> list[str]:
+    """Return a line for each finding, alarm and operator action, and a summary as the last line."""
+    lines = [str(each) for each in (*report.findings, *report.alarms[:_ALARMS_SHOWN])]
+    if len(report.alarms) > _ALARMS_SHOWN:
+        lines.append(f"alarm: {len(report.alarms) - _ALARMS_SHOWN} more; -o json lists all")
+    for recovery in report.recoveries:
+        at = datetime.fromtimestamp(recovery.at_us / 1_000_000).astimezone()
+        lines.append(f"{recovery.summary} by {recovery.who}, {at:%Y-%m-%d %H:%M}: {recovery.why}")
+    lines += (
+        f"resolved by {each.who} as {'committed' if each.commit else 'aborted'}: payment"
+        f" {format_payment_id(each.payment_id)} of {each.payer}, epoch {each.epoch}: {each.why}"
+        for each in report.resolutions
+    )
+    counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
+    verdict = f"FAILED, findings: {len(report.findings)}" if report.findings else "all records agree"
+    return [*lines, f"money {describe_money(report)} | {counts} | {report.in_doubt} in doubt | {verdict}"]
+
+
+def report_to_json(report: AuditReport) -> dict[str, object]:
+    """Return the document that `cluster audit -o json` prints. Amounts are in minor units."""
+    return {
+        "audited_at": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "is_clean": not report.findings,
+        "money": {currency: totals._asdict() for currency, totals in report.money.items()},
+        "decisions": report.decisions,
+        "entries": report.entries,
+        "in_doubt": report.in_doubt,
+        "findings": [_finding_to_json(each) for each in report.findings],
+        "alarms": [_finding_to_json(each) for each in report.alarms],
+        "resolutions": [
+            {**each._asdict(), "payment_id": format_payment_id(each.payment_id)} for each in report.resolutions
+        ],
+        "recoveries": [each._asdict() for each in report.recoveries],
+    }
+
+
+def _finding_to_json(finding: Finding) -> dict[str, str | None]:
+    return {
+        "check": finding.check,
+        "node": finding.node,
+        "payment_id": format_payment_id(finding.key[0]) if finding.key else None,
+        "payer": finding.key[1] if finding.key else None,
+        "message": finding.message,
+    }

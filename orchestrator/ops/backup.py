@@ -1,27 +1,25 @@
-"""Takes a backup: a consistent snapshot of all files, in a folder that could itself be a cluster's.
+"""Takes a backup: a cluster folder with a consistent copy of the databases, configuration and keys.
 
-In a running cluster the gateway takes a cut (`nodes.gateway.snapshots`). At the cut each node stops changing its
-file and writes only to its log until the file is copied. So no bank's file has anything, posted or heard,
-that the gateway's lacks, and vice versa. The files of a stopped cluster are consistent anyway.
+In a running cluster, every node pauses its WAL checkpoints at a consistent snapshot. Its database file then stays
+unchanged while it is copied, and new commits go to the WAL. The files of a stopped cluster are consistent as they
+are. Every backup is audited before it gets its name.
 """
 
 import os
 import shutil
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import apsw
-
 from interbank import ClientError, Outbox
 from nodes.audit.checks import AuditReport
 from nodes.storage.sqlite.database import fsync_directory
-from nodes.storage.sqlite.reader import copy_stopped_database, make_writable
+from nodes.storage.sqlite.reader import copy_stopped_database, writable_copy
+from nodes.storage.sqlite.swap import clear_bank_addresses
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway
 from orchestrator.ops.audit import audit_files, read_receipts
 from orchestrator.ops.doctor import DISK_FULL
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
@@ -29,165 +27,155 @@ from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.lock import cluster_read_lock
 
-_TRIES = 3
-_SHOWN = 5
+_ATTEMPTS = 3
+_FINDINGS_SHOWN = 5
 _CHUNK_BYTES = 1024 * 1024
 
 
-def take_backup(config: ClusterConfig, into: Path) -> AuditReport:
-    """Create the folder ``into``, complete and audited, or nothing at all; return the audit report.
+def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
+    """Create the folder ``target`` atomically, and return the audit report of its contents.
 
-    Raises `CommandError`, `interbank.ClientError` while a node is unavailable, and
-    `nodes.storage.sqlite.database.DatabaseError`.
+    Raises `CommandError`, `nodes.storage.sqlite.database.DatabaseError`, and `interbank.ClientError` while a node
+    is unavailable.
     """
-    _require_free(into)
+    _require_unused(target)
     if config.remote_banks:
         raise CommandError(
-            f"the books of {', '.join(config.remote_banks)} are on another host, and a backup needs all books:"
+            f"the databases of {', '.join(config.remote_banks)} are on another host, but a backup needs them:"
             " stop all nodes, then copy the cluster's folder here and the bank's folder there"
         )
-    into.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _require_room(config.folder, into.parent)
-    # Under a unique name: another backup to the same place could clear a fixed one, and another user redirect it.
+    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    _require_disk_space(config.folder, target.parent)
+    # The name is random, so that neither a concurrent backup nor another user's symlink can interfere.
     with (
         sigterm_as_ctrl_c(),
-        TemporaryDirectory(suffix=".part", prefix=f".{into.name}.", dir=into.parent) as beside,
+        TemporaryDirectory(suffix=".part", prefix=f".{target.name}.", dir=target.parent) as temporary,
     ):
-        made = ClusterFolder(Path(beside, into.name), config.folder.config_name)
-        report = _take(config, made)
-        require_agreement(report, "no backup was made, since the copied files do not agree")
-        _sync_folders(made.root)
-        _require_free(into)
-        made.root.replace(into)
-        fsync_directory(into.parent)
+        staging = ClusterFolder(Path(temporary, target.name), config.folder.config_name)
+        report = _copy_and_audit(config, staging)
+        require_clean(report, "no backup was made, because the copied databases are inconsistent")
+        _fsync_tree(staging.root)
+        _require_unused(target)
+        staging.root.replace(target)
+        fsync_directory(target.parent)
     return report
 
 
-def _require_free(into: Path) -> None:
-    if into.exists() and (not into.is_dir() or any(into.iterdir())):
-        raise CommandError(f"{into} already exists and is not empty: choose another folder")
-    if into.is_mount():  # which nothing can replace
-        raise CommandError(f"a disk is mounted at {into}: choose a new folder on it, such as {into / 'backup'}")
+def _require_unused(target: Path) -> None:
+    if target.exists() and (not target.is_dir() or any(target.iterdir())):
+        raise CommandError(f"{target} already exists and is not empty: choose another folder")
+    if target.is_mount():  # A rename cannot replace a mount point.
+        raise CommandError(
+            f"a disk is mounted at {target}: choose a new folder on it, such as {target / 'backup'}"
+        )
 
 
-def _require_room(folder: ClusterFolder, parent: Path) -> None:
-    """Refuse to fill a disk that nodes may write to: all payments would fail until the copy is gone."""
+def _require_disk_space(folder: ClusterFolder, parent: Path) -> None:
+    """Refuse to fill a disk, because the nodes may be writing to the same one."""
     needed = DISK_FULL
     for path in (*folder.state.glob("*.db"), *folder.state.glob("*.db-wal")):
-        with suppress(FileNotFoundError):  # the outbox has a log only while a shell writes
+        with suppress(FileNotFoundError):  # The outbox has a WAL only while a shell writes to it.
             needed += path.stat().st_size
     free = shutil.disk_usage(parent).free
     if free < needed:
         raise CommandError(
-            f"there is no room for a backup in {parent}, which has {free / 1024**2:,.0f} MiB free:"
-            " delete old backups, or name a folder on another disk"
+            f"there is not enough space for a backup in {parent}, which has {free / 1024**2:,.0f} MiB free:"
+            " delete old backups, or choose a folder on another disk"
         )
 
 
-def _take(config: ClusterConfig, made: ClusterFolder) -> AuditReport:
-    """Copy everything and audit the copy; retry if it is inconsistent because a node restarted meanwhile."""
+def _copy_and_audit(config: ClusterConfig, staging: ClusterFolder) -> AuditReport:
+    """Retry an inconsistent copy of a running cluster: a node that restarts resumes its checkpoints."""
     folder = config.folder
-    for _ in range(_TRIES):
-        shutil.rmtree(made.root, ignore_errors=True)
-        made.root.mkdir(mode=0o700)
-        made.state.mkdir(mode=0o700)
+    for _ in range(_ATTEMPTS):
+        shutil.rmtree(staging.root, ignore_errors=True)
+        staging.root.mkdir(mode=0o700)
+        staging.state.mkdir(mode=0o700)
         with cluster_read_lock(folder.state):
-            is_up = is_responding(folder.control_socket)
+            is_running = is_responding(folder.control_socket)
             if folder.outbox.exists():
-                # Copy the outbox first, so that every outcome in it is on record by the time of the cut.
-                with make_writable(folder.outbox) as outbox:
-                    Outbox(outbox).copy_to(made.outbox)
-            copy = _copy_running if is_up else _copy_stopped
-            copy(config, made)
-            copy_settings(config, made)
-        _forget_addresses(made.database(GATEWAY))
-        report = audit_copy(made, config)
-        if not (is_up and report.findings):
+                # The outbox is copied first, so that the snapshot contains every outcome in it.
+                with writable_copy(folder.outbox) as outbox:
+                    Outbox(outbox).copy_to(staging.outbox)
+            if is_running:
+                _copy_running(config, staging)
+            else:
+                for node in config.addresses:
+                    copy_stopped_database(node, folder.database(node), staging.database(node))
+            copy_configuration(config, staging)
+        clear_bank_addresses(staging.database(GATEWAY))
+        report = audit_copy(staging, config)
+        if not (is_running and report.findings):
             break
     return report
 
 
-def audit_copy(made: ClusterFolder, config: ClusterConfig) -> AuditReport:
-    """Audit copied books, with the outbox beside them if there is one."""
-    books = {name: made.database(name) for name in config.banks}
-    return audit_files(made, books, read_receipts(made.outbox))
-
-
-def _copy_stopped(config: ClusterConfig, made: ClusterFolder) -> None:
-    for node in config.addresses:
-        copy_stopped_database(config.folder.database(node), made.database(node))
-
-
-def _copy_running(config: ClusterConfig, made: ClusterFolder) -> None:
-    with ExitStack() as lines:
-        gateway = lines.enter_context(connect_gateway(config))
-        banks = [lines.enter_context(connect_bank(config, bank)) for bank in config.banks]
-        for line in (gateway, *banks):
-            lines.callback(_thaw, line.resume_checkpoints)
-        cut = {bank.bank for bank in gateway.take_snapshot(pause_checkpoints=True).banks}
-        if cut != config.banks.keys():
+def _copy_running(config: ClusterConfig, staging: ClusterFolder) -> None:
+    with ExitStack() as stack:
+        gateway = stack.enter_context(connect_gateway(config))
+        banks = [stack.enter_context(connect_bank(config, bank)) for bank in config.banks]
+        for node in (gateway, *banks):
+            stack.callback(_resume_checkpoints, node)
+        running = {bank.bank for bank in gateway.take_snapshot(pause_checkpoints=True).banks}
+        if running != config.banks.keys():
             raise CommandError(
-                f"cluster.yaml has {', '.join(sorted(config.banks))}, but {', '.join(sorted(cut))} run:"
-                " `cluster up` waits for banks that are starting, and says what else to do"
+                f"cluster.yaml has the banks {', '.join(sorted(config.banks))}, but the running ones are"
+                f" {', '.join(sorted(running))}: run `cluster up` first"
             )
-        for node in config.addresses:
-            copy_file(config.folder.database(node), made.database(node))
+        for name in config.addresses:
+            copy_file(config.folder.database(name), staging.database(name))
 
 
-def _thaw(thaw_file: Callable[[], None]) -> None:
-    # A node that does not answer has ended and thaws when it starts, or thaws by itself once its log is long.
+def _resume_checkpoints(node: AdminClient) -> None:
+    # A node that misses this call resumes by itself, when it restarts or its WAL grows too long.
     with suppress(ClientError):
-        thaw_file()
+        node.resume_checkpoints()
 
 
-def copy_settings(config: ClusterConfig, to: ClusterFolder) -> None:
-    """Copy the files that people wrote, then the certificates with their keys; ``to`` has none yet."""
+# -- shared with restore --------------------------------------------------------
+
+
+def audit_copy(copy: ClusterFolder, config: ClusterConfig) -> AuditReport:
+    """Audit the databases in ``copy``, and its outbox if it has one."""
+    return audit_files(copy, {name: copy.database(name) for name in config.banks}, read_receipts(copy.outbox))
+
+
+def require_clean(report: AuditReport, message: str) -> None:
+    """Raise `CommandError` with ``message`` and the first findings, if the report has any."""
+    if report.findings:
+        raise CommandError(f"{message}: {'; '.join(map(str, report.findings[:_FINDINGS_SHOWN]))}")
+
+
+def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:
+    """Copy cluster.yaml, the users file and, last, the certificates and keys. ``target`` must have no keys yet."""
     source = config.folder
-    atomic_write(to.config, source.config.read_bytes())
-    users = find_users(config)
-    if users:
-        atomic_write(to.root / users, config.users.read_bytes())
+    atomic_write(target.config, source.config.read_bytes())
+    if users := relative_users_path(config):
+        atomic_write(target.root / users, config.users.read_bytes())
     if source.has_certificates:
-        beside = to.certs.with_name(".certs.part")
-        shutil.rmtree(beside, ignore_errors=True)
-        shutil.copytree(source.certs, beside, copy_function=lambda key, copy: copy_file(Path(key), Path(copy)))
-        _sync_folders(beside)
-        beside.replace(to.certs)
+        partial = target.certs.with_name(".certs.part")
+        shutil.rmtree(partial, ignore_errors=True)
+        shutil.copytree(source.certs, partial, copy_function=lambda file, copy: copy_file(Path(file), Path(copy)))
+        _fsync_tree(partial)
+        partial.replace(target.certs)
 
 
-def find_users(config: ClusterConfig) -> Path | None:
-    """Return the path of the users file within the cluster's folder; None if it is outside and so not saved."""
+def relative_users_path(config: ClusterConfig) -> Path | None:
+    """Return the path of the users file within the cluster's folder. None if it is outside, and not backed up."""
     users = Path(os.path.normpath(config.users))
     return users.relative_to(config.folder.root) if users.is_relative_to(config.folder.root) else None
 
 
-def copy_file(source: Path, copy: Path) -> None:
-    """Copy a file durably, readable only by its owner; ``copy`` must not exist."""
-    descriptor = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with errors_with_path(copy), os.fdopen(descriptor, "wb") as to, source.open("rb") as file:
-        shutil.copyfileobj(file, to, _CHUNK_BYTES)
-        to.flush()
-        os.fsync(to.fileno())
+def copy_file(source: Path, target: Path) -> None:
+    """Copy a file durably to ``target``, which must not exist. Only its owner can read the copy."""
+    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    with errors_with_path(target), os.fdopen(descriptor, "wb") as copy, source.open("rb") as file:
+        shutil.copyfileobj(file, copy, _CHUNK_BYTES)
+        copy.flush()
+        os.fsync(copy.fileno())
 
 
-def _sync_folders(root: Path) -> None:
+def _fsync_tree(root: Path) -> None:
     for path in (root, *root.rglob("*")):
         if path.is_dir():
             fsync_directory(path)
-
-
-def require_agreement(report: AuditReport, said: str) -> None:
-    """Raise `CommandError`, with ``said`` and the differences, if the copied files do not agree."""
-    if report.findings:
-        found = "; ".join(map(str, report.findings[:_SHOWN]))
-        raise CommandError(f"{said}: {found}")
-
-
-def _forget_addresses(gateway: Path) -> None:
-    """Remove the addresses of the banks, which every bank reports again when it starts.
-
-    A copy that is tried elsewhere would otherwise call the original banks.
-    """
-    connection = apsw.Connection(str(gateway))
-    connection.execute("DELETE FROM bank")
-    connection.close()

@@ -1,68 +1,92 @@
-"""Payments in doubt: what each bank holds, what the gateway says about it, and how an operator settles it."""
+"""Lists in-doubt transactions, retries their inquiries, and records heuristic decisions."""
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2, operator_pb2
-from nodes.core.validation import parse_payment_id
+from nodes.core.validation import format_payment_id, parse_payment_id
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.ops.admin_client import connect_bank, connect_gateway, query_banks
-from orchestrator.output.errors import CommandError
-
-Held = tuple[str, bank_pb2.HoldRecord, str]
-"""(bank, held transaction, the gateway's answer about it)."""
+from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway, query_banks
+from orchestrator.ops.audit import require_known_banks
 
 
-def list_in_doubt(config: ClusterConfig) -> tuple[list[Held], dict[str, str]]:
-    """Return everything that banks hold in doubt, and the banks that cannot be asked, with the reason."""
-    found, silent = query_banks(config, lambda bank: bank.list_in_doubt())
-    held = [(name, hold) for name, holds in found.items() for hold in holds]
-    return [(bank, hold, said) for (bank, hold), said in zip(held, _judge(config, held), strict=True)], silent
+class InDoubtTransaction(NamedTuple):
+    """A transaction that a bank has prepared without knowing the decision."""
+
+    bank: str
+    payment_id: str
+    payer: str
+    epoch: int
+    at_us: int
+    amount_minor: int
+    currency: str
+    debit_account: str
+    credit_account: str
+    gateway: str
+    """Its status according to the gateway, or why the gateway could not be queried."""
 
 
-def _judge(config: ClusterConfig, held: Sequence[tuple[str, bank_pb2.HoldRecord]]) -> list[str]:
-    if not held:
-        return []
+def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict[str, str]]:
+    """Return the in-doubt transactions of all banks, and the error of each bank that could not be queried."""
+    results, errors = query_banks(config, AdminClient.list_in_doubt)
+    holds = [(bank, hold) for bank, of_bank in results.items() for hold in of_bank]
+    statuses = _query_gateway(config, [hold.key for _, hold in holds])
+    transactions = [
+        InDoubtTransaction(
+            bank=bank,
+            payment_id=format_payment_id(hold.key.payment_id),
+            payer=hold.key.payer,
+            epoch=hold.key.epoch,
+            at_us=hold.at_us,
+            amount_minor=hold.amount_minor,
+            currency=hold.currency,
+            debit_account=hold.debit_account,
+            credit_account=hold.credit_account,
+            gateway=status,
+        )
+        for (bank, hold), status in zip(holds, statuses, strict=True)
+    ]
+    return transactions, errors
+
+
+def _query_gateway(config: ClusterConfig, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
     try:
         with connect_gateway(config) as gateway:
-            return gateway.describe_in_doubt([hold.key for _, hold in held])
+            return gateway.describe_in_doubt(keys)
     except (Unavailable, OutcomeUnknown) as error:
-        return [f"cannot be asked: {error}"] * len(held)
+        return [f"cannot be queried: {error}"] * len(keys)
 
 
-def ask_gateway(config: ClusterConfig, banks: Sequence[str]) -> tuple[dict[str, tuple[int, int]], dict[str, str]]:
-    """Make banks ask the gateway now, all if none is named.
+def retry_in_doubt(
+    config: ClusterConfig, banks: Sequence[str]
+) -> tuple[dict[str, tuple[int, int]], dict[str, str]]:
+    """Make banks, by default all, send the gateway an inquiry now.
 
-    Return how many transactions each asked about and got answered, and why other banks could not be reached.
+    Returns how many transactions were (asked about, answered) by bank, and the errors of the other banks.
     """
-    for name in banks:
-        _require_bank(config, name)
-    return query_banks(config, lambda bank: bank.retry_in_doubt(), banks)
+    require_known_banks(config, banks)
+    return query_banks(config, AdminClient.retry_in_doubt, banks)
 
 
 def resolve_in_doubt(
-    config: ClusterConfig, bank: str, payment_id: str, *, is_commit: bool, who: str, why: str
+    config: ClusterConfig, bank: str, payment_id: str, *, commit: bool, actor: str, reason: str
 ) -> list[str]:
-    """Settle what ``bank`` holds under a payment id; return the payers.
+    """Record a heuristic decision on what ``bank`` holds under a payment id, and return the payers.
 
-    Raises `interbank.ClientError` with the reason if that is not allowed.
+    Raises `interbank.ClientError` if the bank holds nothing under that id, or the gateway rejects the decision.
     """
-    _require_bank(config, bank)
-    wanted = parse_payment_id(payment_id)
-    with connect_bank(config, bank) as holder, connect_gateway(config) as gateway:
-        keys = [hold.key for hold in holder.list_in_doubt() if hold.key.payment_id == wanted]
+    require_known_banks(config, [bank])
+    with connect_bank(config, bank) as participant, connect_gateway(config) as gateway:
+        wanted = parse_payment_id(payment_id)
+        keys = [hold.key for hold in participant.list_in_doubt() if hold.key.payment_id == wanted]
         if not keys:
             raise NotFound(f"{bank} holds no payment {payment_id} in doubt")
         for key in keys:
             gateway.resolve_in_doubt(
                 operator_pb2.ResolveInDoubtRequest(
-                    bank=bank, transaction=key, commit=is_commit, actor=who, reason=why
+                    bank=bank, transaction=key, commit=commit, actor=actor, reason=reason
                 )
             )
-        holder.retry_in_doubt()
+        participant.retry_in_doubt()
     return [key.payer for key in keys]
-
-
-def _require_bank(config: ClusterConfig, name: str) -> None:
-    if name not in config.banks:
-        raise CommandError(f"there is no bank {name}; known banks: {', '.join(config.banks)}")

@@ -1,184 +1,219 @@
-"""Replaces a cluster's books with those of a backup; the old books are kept.
+"""Gets lost data back: `restore_backup` replaces all databases, and `recover_node` rebuilds one from the others.
 
-Existing settings, users, passwords and certificates stay; otherwise a key that was revoked or a user who was
-disabled since the backup would be admitted again. So do the payments that wait in the outbox. A folder without
-certificates has never been up and gets everything. The backup itself names the path of its users file, which could
-point at a program, so only a valid users file is written there.
+Both need a stopped cluster, and keep the files that they replace.
+
+A restore keeps the current configuration, users, passwords and certificates, so that it does not readmit a key
+that was revoked or a user who was disabled after the backup. It also keeps the payments that are waiting in the
+outbox. Only a folder that has no certificates, and so has never been started, gets everything from the backup.
 """
 
+import json
 import os
 import shutil
 import time
-from collections.abc import Iterable
-from contextlib import closing, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from subprocess import PIPE, Popen
+from typing import Any, NamedTuple
 
 import apsw
 
 from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
-from nodes.storage.sqlite.database import DatabaseError, fsync_directory
-from nodes.storage.sqlite.reader import read_own_passwords
+from nodes.storage.sqlite.database import SchemaVersionError, fsync_directory
+from nodes.storage.sqlite.reader import check_databases
+from nodes.storage.sqlite.swap import checkpoint_wal, reset_sessions
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.users import read_users
-from orchestrator.ops.backup import audit_copy, copy_file, copy_settings, find_users, require_agreement
+from orchestrator.config.users import ensure_accounts, read_users
+from orchestrator.ops.audit import bank_databases
+from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import cluster_lock, is_held
+from orchestrator.supervisor.process import module_command
 
 
-class Restored(NamedTuple):
-    """The audit report of the backup, where the old files are, and whether settings were restored as well."""
+class RestoreResult(NamedTuple):
+    """The audit report of the backup, the folder with the replaced files, and what was restored."""
 
     report: AuditReport
-    kept: Path
-    has_settings: bool
+    previous_files: Path
+    includes_configuration: bool
 
 
-def restore_backup(folder: ClusterFolder, backup: Path) -> Restored:
-    """Replace the books with those of a backup; the cluster continues from them at its next start.
-
-    Raises `CommandError`, and `ConfigError` if the backup's users are needed but invalid.
-    """
-    saved = ClusterFolder(backup.resolve(), folder.config_name)
-    if not (saved.config.is_file() and saved.database(GATEWAY).is_file()):
-        raise CommandError(
-            f"{backup} is not a backup of a cluster: {saved.config_name} or state/gateway.db is missing"
-        )
-    config = load_config(saved.config)
+@contextmanager
+def _stopped(folder: ClusterFolder) -> Iterator[None]:
+    """Require a stopped cluster, and keep it stopped. SIGTERM unwinds the block before the lock is released."""
     with sigterm_as_ctrl_c(), cluster_lock(folder.state):
         if is_held(folder.supervisor_lock):
             raise CommandError("the cluster is up: run `cluster down` first")
+        yield
+
+
+def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
+    """Replace the databases in ``folder`` with those of the backup at ``path``.
+
+    Raises `CommandError`, `DatabaseError`, and the errors of an invalid cluster.yaml or users file in the backup.
+    """
+    backup = ClusterFolder(path.resolve(), folder.config_name)
+    if not (backup.config.is_file() and backup.database(GATEWAY).is_file()):
+        raise CommandError(
+            f"{path} is not a backup of a cluster: {backup.config_name} or state/gateway.db is missing"
+        )
+    config = load_config(backup.config)
+    with _stopped(folder):
+        for each in (backup, folder):
+            _require_current_schema(each, config.banks)
         is_new = not folder.has_certificates
         if not is_new:
             _require_banks(folder, config)
-        made = ClusterFolder(folder.state / "restored", folder.config_name)
+        staging = ClusterFolder(folder.state / "restored", folder.config_name)
         try:
-            _copy_books(saved, made)
+            _copy_databases(backup, staging)
             if is_new:
-                copy_settings(config, made)
-                config = load_config(made.config)
-                users = _find_sound_users(config)
-            report = audit_copy(made, config)
-            require_agreement(report, f"{backup} was not restored, since its files do not agree")
-            _fold_logs(made)
-            _lock_out(made.database(GATEWAY), folder.database(GATEWAY))
-            _keep_waiting(made.outbox, folder.outbox)
-            kept = folder.state / f"before-restore-{time.time_ns()}"
-            kept.mkdir(mode=0o700)
-            _replace_books(made, folder, kept)
+                config = _stage_configuration(config, staging)
+            report = audit_copy(staging, config)
+            require_clean(report, f"{path} was not restored, because its databases are inconsistent")
+            # A backup has no WAL files, but a copy of the folder of killed nodes does.
+            for database in staging.state.glob("*.db"):
+                checkpoint_wal(database)
+            reset_sessions(staging.database(GATEWAY), passwords_from=folder.database(GATEWAY))
+            _merge_outbox(staging.outbox, folder.outbox)
+            previous = folder.state / f"before-restore-{time.time_ns()}"
+            previous.mkdir(mode=0o700)
+            _replace_databases(staging, folder, previous)
             if is_new:
-                _keep_settings(folder, users, kept)
-                copy_settings(config, folder)
+                _replace_configuration(config, folder, previous)
             folder.restoring.unlink()
         finally:
-            shutil.rmtree(made.root, ignore_errors=True)
-    return Restored(report, kept, is_new)
+            shutil.rmtree(staging.root, ignore_errors=True)
+    return RestoreResult(report, previous, is_new)
+
+
+def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
+    for error in check_databases(folder.database(GATEWAY), map(folder.database, banks)):
+        if isinstance(error, SchemaVersionError):
+            raise error
 
 
 def _require_banks(folder: ClusterFolder, config: ClusterConfig) -> None:
-    missing = sorted(config.banks.keys() - load_config(folder.config).banks.keys())
-    if missing:
+    if missing := sorted(config.banks.keys() - load_config(folder.config).banks.keys()):
         raise CommandError(
-            f"{folder.config} lacks {', '.join(missing)}, whose books are in the backup: add them there"
+            f"{folder.config} lacks {', '.join(missing)}, whose databases are in the backup: add them to it"
         )
 
 
-def _find_sound_users(config: ClusterConfig) -> Path | None:
-    """Return the path of the users file within the folder, if there is one; raises `ConfigError`."""
-    users = find_users(config)
-    if users:
-        read_users(config)
-    return users
+def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
+    shutil.rmtree(staging.root, ignore_errors=True)
+    staging.state.mkdir(mode=0o700, parents=True)
+    for path in (*backup.state.glob("*.db"), *backup.state.glob("*.db-wal")):
+        copy_file(path, staging.state / path.name)
 
 
-def _keep_settings(folder: ClusterFolder, users: Path | None, kept: Path) -> None:
-    # Copied, not linked like the books: ``kept`` is in the state folder, which may be on another disk.
-    copy_file(folder.config, kept / folder.config_name)
-    if users and (folder.root / users).exists():
-        copy_file(folder.root / users, kept / users.name)
+def _stage_configuration(config: ClusterConfig, staging: ClusterFolder) -> ClusterConfig:
+    """Copy the backup's configuration, and validate the copy.
 
-
-def _copy_books(saved: ClusterFolder, made: ClusterFolder) -> None:
-    shutil.rmtree(made.root, ignore_errors=True)
-    made.state.mkdir(mode=0o700, parents=True)
-    for path in (*saved.state.glob("*.db"), *saved.state.glob("*.db-wal")):
-        copy_file(path, made.state / path.name)
-
-
-def _fold_logs(made: ClusterFolder) -> None:
-    """Checkpoint write-ahead logs into their files; a backup has no logs, but the folder of killed nodes does."""
-    for path in made.state.glob("*.db"):
-        connection = apsw.Connection(str(path))
-        # SQLite discovers a log only when it reads the file; without that, the checkpoint would do nothing.
-        connection.pragma("schema_version")
-        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-        connection.close()
-
-
-def _lock_out(made: Path, here: Path) -> None:
-    """End all logins, and keep the passwords that users have now, if the current gateway file can be read."""
-    with closing(apsw.Connection(str(made))) as connection, suppress(apsw.SQLError), connection:
-        # A backup from an older version may lack these tables: then it has no logins, and users.json counts.
-        connection.execute("DELETE FROM session")
-        with suppress(DatabaseError):
-            passwords = read_own_passwords(here)
-            connection.execute("DELETE FROM password_override")
-            connection.executemany("INSERT INTO password_override VALUES (?, ?, ?)", passwords)
-
-
-def _keep_waiting(made: Path, here: Path) -> None:
-    """Keep the payments that wait now, not those that waited at the backup, which may have been cancelled since.
-
-    Payments that ended since the backup are left out: the restored books know nothing of them.
+    The backup chooses the path of its users file. Unless that file is validated, it could overwrite a program.
     """
-    if not here.exists():
-        return  # lost: only the backup knows what was waiting
-    ended_then = _find_ended(Outbox(made).all_items())
+    copy_configuration(config, staging)
+    staged = load_config(staging.config)
+    if relative_users_path(staged):
+        read_users(staged)
+    return staged
+
+
+def _replace_configuration(staged: ClusterConfig, folder: ClusterFolder, previous: Path) -> None:
+    # Copies instead of hard links, because the state folder may be on another disk.
+    copy_file(folder.config, previous / folder.config_name)
+    users = relative_users_path(staged)
+    if users and (folder.root / users).exists():
+        copy_file(folder.root / users, previous / users.name)
+    copy_configuration(staged, folder)
+
+
+def _merge_outbox(staged: Path, current: Path) -> None:
+    """Stage the current outbox without the payments that ended after the backup, which the ledgers will lack.
+
+    The backup's own outbox is used only if the current one is lost: its waiting payments may have been canceled.
+    """
+    if not current.exists():
+        return
+    ended_before = _final_keys(Outbox(staged).all_items())
     try:
-        items = Outbox(here).all_items()
+        ended_now = _final_keys(Outbox(current).all_items())
     except OutboxError:
-        return  # damaged, or from a newer version: likewise
-    made.unlink(missing_ok=True)
-    Outbox(here).copy_to(made)
-    with closing(apsw.Connection(str(made))) as connection, connection:
-        connection.executemany(
-            "DELETE FROM item WHERE user = ? AND payment_id = ?", _find_ended(items) - ended_then
-        )
+        return
+    staged.unlink(missing_ok=True)
+    Outbox(current).copy_to(staged)
+    with closing(apsw.Connection(str(staged))) as connection, connection:
+        connection.executemany("DELETE FROM item WHERE user = ? AND payment_id = ?", ended_now - ended_before)
 
 
-def _find_ended(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:
+def _final_keys(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:
     return {(item.user, item.request.payment_id) for item in items if item.state.is_final}
 
 
-def _replace_books(made: ClusterFolder, folder: ClusterFolder, kept: Path) -> None:
-    """Replace each file atomically: a crash at any point loses none, and the restore can be repeated.
+def _replace_databases(staging: ClusterFolder, folder: ClusterFolder, previous: Path) -> None:
+    """Replace each file atomically, and roll back on an error.
 
-    `up` refuses to start as long as ``folder.restoring`` exists. If a step fails, everything is put back.
+    A crash loses no file. It leaves ``folder.restoring`` behind, which blocks `up` until the restore is repeated.
     """
-    was_killed_before = folder.restoring.exists()
-    new = {path.name: path for path in sorted(made.state.glob("*.db"))}
-    # Logs first: SQLite would write their content over the new files.
+    was_incomplete = folder.restoring.exists()
+    new = {path.name: path for path in sorted(staging.state.glob("*.db"))}
     old = {path.name: path for path in (*folder.state.glob("*.db-wal"), *folder.state.glob("*.db"))}
     for name, path in old.items():
-        os.link(path, kept / name)
-    fsync_directory(kept)
+        os.link(path, previous / name)
+    fsync_directory(previous)
     folder.restoring.touch()
     fsync_directory(folder.state)
     try:
+        # The old WAL files go first, or SQLite would apply them to the new databases.
         for name in old.keys() - new.keys():
             old[name].unlink()
         for name, path in new.items():
             path.replace(folder.state / name)
         fsync_directory(folder.state)
-    except BaseException:  # also Ctrl-C
+    except BaseException:  # including Ctrl-C
         for name in new.keys() - old.keys():
             (folder.state / name).unlink(missing_ok=True)
-        for path in sorted(kept.iterdir()):  # each log after its file
+        for path in sorted(previous.iterdir()):  # each database before its WAL
             path.replace(folder.state / path.name)
-        shutil.rmtree(kept)
-        if not was_killed_before:
+        shutil.rmtree(previous)
+        if not was_incomplete:
             folder.restoring.unlink()
         raise
+
+
+def recover_node(
+    config: ClusterConfig, node: str, bank_files: Mapping[str, Path], *, actor: str, reason: str, dry_run: bool
+) -> dict[str, Any]:
+    """Rebuild the database of ``node``, and return the result that `nodes.recovery` prints for it.
+
+    ``bank_files`` are databases copied from remote banks. The recovery runs the nodes' own code, so it runs in a
+    process of its own, as a node does. Raises `CommandError`.
+    """
+    folder = config.folder
+    command = [*module_command("nodes.recovery"), node, f"--gateway={folder.database(GATEWAY)}"]
+    command += [f"--by={actor}", f"--reason={reason}", *(["--dry-run"] if dry_run else [])]
+    with _stopped(folder):
+        if node == GATEWAY:
+            banks = bank_databases(config, bank_files)
+        else:
+            # Recovering a bank needs no other bank's database, so those of remote banks may be missing.
+            banks = {bank: folder.database(bank) for bank in config.banks} | dict(bank_files)
+            ensure_accounts(config)
+            command.append(f"--accounts={folder.accounts(node)}")
+        for bank, path in banks.items():
+            command += ["--bank", bank, str(path)]
+        with Popen(command, stdout=PIPE, stderr=PIPE, text=True) as process:  # noqa: S603 - our own program
+            try:
+                stdout, stderr = process.communicate()
+            finally:
+                process.kill()  # If interrupted, it must release the databases before the cluster can start.
+                process.wait()
+    if process.returncode:
+        raise CommandError(stderr.strip().partition("Error: ")[2] or "the recovery exited unexpectedly")
+    result: dict[str, Any] = json.loads(stdout)
+    return result

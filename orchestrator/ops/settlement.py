@@ -1,57 +1,57 @@
-"""What the banks owe each other: in total at one moment, or as the change between two."""
+"""Net settlement positions: what the banks owe each other at a snapshot, or the change between two."""
 
 import json
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 
 from interbank.money import format_amount
 from nodes.core.settlement import Clearing, Positions, check_positions, subtract
 from nodes.wire.codec import clearing_from_proto
-from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 
-_COLUMNS_MAX = 10
-_LOOKS = 3
-"""A connection renewed during a cut may show a false difference, so only one that persists counts."""
+_BILATERAL_COLUMNS_MAX = 10
+_ATTEMPTS = 3
+"""A reconnect during a snapshot can cause a spurious imbalance, so only one that persists is reported."""
 
 
 class Settlement(NamedTuple):
-    """What banks owe each other at a moment, after so many decisions; with ``since``, the change since then."""
+    """The positions at the time ``at`` (RFC 3339) after that many ``decisions``, or their change ``since``."""
 
     at: str
     decisions: int
     positions: Positions
     since: str | None = None
 
-    def describe(self, *, is_wide: bool = False) -> list[str]:
-        """Return a table for each currency, and the time that it applies to.
+    def describe(self, *, wide: bool = False) -> list[str]:
+        """Return a table for each currency, and a line with the period.
 
-        With many banks, who owes whom is left out unless ``is_wide``, since no terminal has room for it.
+        With more than ten banks, the bilateral positions are shown only if ``wide``.
         """
         lines: list[str] = []
         for currency in sorted({currency for currencies in self.positions.values() for currency in currencies}):
             banks = sorted(bank for bank, currencies in self.positions.items() if currency in currencies)
-            others = banks if is_wide or len(banks) <= _COLUMNS_MAX else []
+            others = banks if wide or len(banks) <= _BILATERAL_COLUMNS_MAX else []
             rows = [["BANK", *(f"WITH {bank}" for bank in others), "NET", "CURRENCY"]]
-            nets = []
+            total_minor = 0
             for bank in banks:
                 due_to = self.positions[bank][currency].due_to
-                nets.append(-sum(due_to.values()))
-                owed = ["-" if other == bank else _show(-due_to.get(other, 0), currency) for other in others]
-                rows.append([bank, *owed, _show(nets[-1], currency), currency])
-            rows.append(["sum", *("" for _ in others), _show(sum(nets), currency), currency])
+                net_minor = -sum(due_to.values())
+                total_minor += net_minor
+                owed = ["-" if other == bank else _signed(-due_to.get(other, 0), currency) for other in others]
+                rows.append([bank, *owed, _signed(net_minor, currency), currency])
+            rows.append(["sum", *("" for _ in others), _signed(total_minor, currency), currency])
             lines += render_table(rows)
-        when = f"from {self.since} to {self.at}" if self.since else f"at {self.at}"
-        return [*lines, f"{when}, {pluralize(self.decisions, 'decision')}"]
+        period = f"from {self.since} to {self.at}" if self.since else f"at {self.at}"
+        return [*lines, f"{period}, {pluralize(self.decisions, 'decision')}"]
 
-    def make_document(self) -> list[dict[str, Any]]:
-        """Return the format that `read_settlement` reads: an entry for each bank and currency."""
+    def to_json(self) -> list[dict[str, object]]:
+        """Return the document that `cluster settlement -o json` prints: an entry for each bank and currency."""
         return [
             {
                 "since": self.since,
@@ -67,21 +67,21 @@ class Settlement(NamedTuple):
         ]
 
 
-def ask_settlement(folder: ClusterFolder) -> Settlement:
-    """Return the current positions of the banks in a running cluster."""
-    with connect_gateway(load_config(folder.config)) as gateway:
-        for _ in range(_LOOKS):
-            cut = gateway.take_snapshot()
-            positions = {bank.bank: clearing_from_proto(bank) for bank in cut.banks}
+def current_settlement(config: ClusterConfig) -> Settlement:
+    """Return the positions of a running cluster. Raises `interbank.ClientError` while a node is unavailable."""
+    with connect_gateway(config) as gateway:
+        for _ in range(_ATTEMPTS):
+            snapshot = gateway.take_snapshot()
+            positions = {bank.bank: clearing_from_proto(bank) for bank in snapshot.banks}
             if not check_positions(positions):
                 break
-    return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), cut.head.last_sequence, positions)
+    return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), snapshot.head.last_sequence, positions)
 
 
-def compare_settlements(earlier_file: Path, later_file: Path) -> Settlement:
-    """Return the change between two files."""
-    earlier, later = read_settlement(earlier_file), read_settlement(later_file)
-    # Both must be out of order: a clock may have been ahead, and a restored backup has fewer decisions.
+def settlement_between(earlier_file: Path, later_file: Path) -> Settlement:
+    """Return the change between two files with the output of `Settlement.to_json`. Raises `click.UsageError`."""
+    earlier, later = _load(earlier_file), _load(later_file)
+    # Either alone proves nothing: a clock may have been ahead, and a restored backup has fewer decisions.
     if earlier.at > later.at and earlier.decisions >= later.decisions:
         raise click.UsageError(
             f"{earlier_file} is from {earlier.at}, after {later_file} from {later.at}: swap them"
@@ -90,8 +90,7 @@ def compare_settlements(earlier_file: Path, later_file: Path) -> Settlement:
     return Settlement(later.at, later.decisions - earlier.decisions, positions, earlier.at)
 
 
-def read_settlement(path: Path) -> Settlement:
-    """Read the output of `Settlement.make_document` for one moment; a change between two is refused."""
+def _load(path: Path) -> Settlement:
     positions: dict[str, dict[str, Clearing]] = {}
     try:
         rows = json.loads(path.read_text())
@@ -102,9 +101,9 @@ def read_settlement(path: Path) -> Settlement:
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise click.UsageError(f"{path} was not written by `cluster settlement -o json`") from error
     if since:
-        raise click.UsageError(f"{path} has the changes since {since}, not the positions at one moment")
+        raise click.UsageError(f"{path} has the changes since {since}, not the positions at one time")
     return Settlement(at, decisions, positions)
 
 
-def _show(minor: int, currency: str) -> str:
-    return ("+" if minor > 0 else "") + format_amount(minor, currency)
+def _signed(amount_minor: int, currency: str) -> str:
+    return ("+" if amount_minor > 0 else "") + format_amount(amount_minor, currency)

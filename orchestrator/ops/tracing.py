@@ -15,7 +15,7 @@ from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
-from orchestrator.ops.audit import read_items
+from orchestrator.ops.audit import read_outbox
 from orchestrator.ops.explain import Asking, Evidence
 from orchestrator.ops.logs import LogFilter, LogLine, read_last
 from orchestrator.output.errors import CommandError
@@ -44,7 +44,7 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
     else:
         banks = [bank for trace in traces for bank in trace.banks]
         silent = {bank.bank: bank.error for bank in banks if bank.error}
-    sent = [item for item in read_items(folder.outbox) if item.request.payment_id == payment_id]
+    sent = [item for item in read_outbox(folder.outbox) if item.request.payment_id == payment_id]
     items = {item.user: item for item in sent}
     lines = read_last(
         folder.logs, ["shell", "gateway", *config.banks], LogFilter(payment_id=payment_id), _LINES_MAX

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.altered_books import alter
+from tests.support.tampering import alter
 from tests.support.watching import wait_until
 
 pytestmark = pytest.mark.cluster

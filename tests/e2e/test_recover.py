@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.support.altered_books import alter
+from tests.support.tampering import alter
 from tests.support.watching import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]  # many starts

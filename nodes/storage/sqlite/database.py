@@ -1,31 +1,26 @@
-"""One SQLite file, opened so that committed data survives a power cut.
+"""Opens a node's SQLite database so that every commit survives a power loss.
 
-Every node keeps its state in one database, opened by one connection and committed once a turn. `open_database`
-demands, and checks:
+A node keeps its state in one database, with one connection and one commit per batch. `open_database` ensures:
 
 - a library without the WAL-reset bug (fixed in 3.51.3), which apsw ships;
-- WAL with synchronous=FULL: a commit returns after its fsync;
-- an exclusive lock for as long as the file is open: a second opener is refused, so two processes can never serve
-  the same books. The lock dies with its process.
+- WAL mode with synchronous=FULL, so that a commit returns only after its fsync;
+- an exclusive lock while the file is open, so that two processes never serve the same database;
+- the current schema version. A file of any other version is refused, and not modified.
 
-An I/O error is fatal by design: the caller lets `apsw.Error` end the process, and the next start recovers. Nothing
-is retried on a connection that has failed.
+An I/O error is fatal by design: the caller lets `apsw.Error` end the process, and the next start recovers. After
+a failed fsync not even the page cache can be trusted, because Linux shows the data as written and never writes
+it. Each start therefore rewrites the WAL before using it.
 
-After a failed sync not even the page cache can be trusted: Linux shows the data as if it were on disk, but never
-writes it. So each start rewrites the log before it uses it.
-
-Source: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous,
-wiki.postgresql.org/wiki/Fsync_Errors.
+Sources: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous, wiki.postgresql.org/wiki/Fsync_Errors.
 """
 
 import errno
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import apsw
@@ -33,29 +28,41 @@ import apsw
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 
-_LIBRARY_MIN = (3, 51, 3)
-_CHUNK_SIZES = (512, 64, 8, 1)
-_ROWS_AT_ONCE = (128, 16, 4, 2, 1)
-_LOG_PAGES = 1000
-"""The length at which the write-ahead log is checkpointed into the file: 4 MB."""
-_LOG_PAGES_FROZEN = 64 * 1024
-"""How long the log may grow beside a frozen file: 256 MB."""
-_PART_BYTES = 64 * 1024
-"""The most that SQLite ever writes at once; its file system layer refuses more."""
-_CACHE_KIB = 32 * 1024
-"""Keeps the accounts of some 100,000 users and the newest entries of each index in memory."""
-
-
 DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
-"""After one of these a process cannot know what is durable. It must end, no matter whose request failed."""
+"""After one of these a process cannot know what is durable. It must exit, whichever request failed."""
+
+_SQLITE_VERSION_MIN = (3, 51, 3)
+_CHECKPOINT_PAGES = 1000
+"""The WAL length that triggers a checkpoint: 4 MB."""
+_PAUSED_WAL_PAGES_MAX = 64 * 1024
+"""The WAL length at which paused checkpoints resume by themselves: 256 MB."""
+_VFS_WRITE_BYTES_MAX = 64 * 1024
+_CACHE_KIB = 32 * 1024
+"""Enough for the accounts of about 100,000 users and the newest pages of each index."""
+_KEYS_PER_SELECT = (512, 64, 8, 1)
+_ROWS_PER_INSERT = (128, 16, 4, 2, 1)
+
+
+# -- errors ---------------------------------------------------------------------
 
 
 class DatabaseError(ConfigError):
-    """The file cannot be used. The message says which, why and what to do."""
+    """A database cannot be used. The message gives the file, the cause and the remedy."""
 
 
 class DatabaseInUse(DatabaseError, TransientError):
-    """Another process has the file open, possibly only for a moment."""
+    """Another process has the database open, possibly only briefly."""
+
+
+class SchemaVersionError(DatabaseError):
+    """The database was written by an older or newer version of this program."""
+
+    def __init__(self, path: Path, found: int, expected: int) -> None:
+        super().__init__(
+            f"{path} was written by {'a newer' if found > expected else 'an older'} version of this program"
+            f" (schema version {found}, expected {expected}) and was left unchanged: run the version that wrote"
+            " it, or start over in a new folder"
+        )
 
 
 class CorruptDatabase(DatabaseError):
@@ -64,26 +71,13 @@ class CorruptDatabase(DatabaseError):
     hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
 
 
-class SchemaVersionError(DatabaseError):
-    """The file is intact, but comes from a version of this program that this one cannot continue from."""
-
-    def __init__(self, path: Path, found: int, version: int) -> None:
-        is_newer = found > version
-        how = "a newer version of this program" if is_newer else "too old a version of this program"
-        where = "Upgrades in README.md" if is_newer else "Upgrading in CHANGELOG.md"
-        super().__init__(
-            f"{path} was written by {how} (its schema is {found}, this one's is {version}): run the"
-            f" version that wrote it, or see {where}"
-        )
-
-
 class TamperDetected(CorruptDatabase):
-    """Something other than the node itself has changed the file, so nothing in it can be served as true."""
+    """Something other than the node has modified the database."""
 
-    def __init__(self, path: Path, altered: Sequence[str]) -> None:
-        more = f" (and {len(altered) - 1} more; `cluster audit --files` lists all)" if len(altered) > 1 else ""
+    def __init__(self, path: Path, errors: Sequence[str]) -> None:
+        more = f" (and {len(errors) - 1} more; `cluster audit --files` lists all)" if len(errors) > 1 else ""
         super().__init__(
-            f"{path} was changed by something other than its node, which refuses to serve it: {altered[0]}{more};"
+            f"{path} was changed by something other than its node, which refuses to serve it: {errors[0]}{more};"
             " restore the newest intact copy"
         )
 
@@ -94,57 +88,96 @@ class SnapshotExpired(Exception):
 
 @contextmanager
 def translate_corruption(path: Path) -> Iterator[None]:
-    """Raise `CorruptDatabase` if SQLite finds damage within the block."""
+    """Raise `CorruptDatabase` if SQLite detects corruption within the block."""
     try:
         yield
     except apsw.CorruptError as error:
-        raise CorruptDatabase(f"{path} is damaged: {error}; restore the newest intact copy") from error
+        raise CorruptDatabase(f"{path} is corrupt: {error}; restore the newest intact copy") from error
 
 
-def require_untampered(connection: apsw.Connection, path: Path, altered: Sequence[str]) -> None:
-    """Close the file and raise `TamperDetected` if ``altered`` is not empty."""
-    if altered:
+def require_untampered(connection: apsw.Connection, path: Path, errors: Sequence[str]) -> None:
+    """Close the database and raise `TamperDetected` if there are any ``errors``."""
+    if errors:
         connection.close()
-        raise TamperDetected(path, altered)
+        raise TamperDetected(path, errors)
 
 
-def open_database(
-    path: Path, schema: str, version: int, upgrades: Mapping[int, str] = MappingProxyType({})
-) -> apsw.Connection:
-    """Open the database at ``path``, ready to commit durably; create it the first time.
+# -- opening --------------------------------------------------------------------
 
-    ``schema`` is run once, in one transaction, on a new file. ``version`` is stored in the file (user_version). An
-    older file is upgraded step by step, also in one transaction: ``upgrades`` has the statements that turn each
-    version into the next. Raises `DatabaseError`.
+
+def open_database(path: Path, schema: str, version: int) -> apsw.Connection:
+    """Open the database at ``path`` for durable commits. A new one gets ``schema`` and its ``version``.
+
+    Raises `DatabaseError`.
     """
-    if tuple(int(part) for part in apsw.sqlite_lib_version().split(".")) < _LIBRARY_MIN:
+    if tuple(int(part) for part in apsw.sqlite_lib_version().split(".")) < _SQLITE_VERSION_MIN:
         raise DatabaseError(
             f"SQLite {apsw.sqlite_lib_version()} can lose commits (WAL-reset bug): install apsw 3.51.3 or newer"
         )
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _keep_private(path)
-        connection = apsw.Connection(str(path), statementcachesize=200)
+        _create_private(path)
+        connection = connect_unmodified(path, version)
         try:
-            _require_durability(connection)
-            _prepare_schema(connection, path, schema, version, upgrades)
+            _configure(connection)
+            _recover_and_create(connection, schema, version)
         except BaseException:
-            connection.close()  # or it keeps its lock for as long as anybody holds the error, and others wait
+            connection.close()  # Otherwise the traceback would keep the connection, and with it the lock.
             raise
     except apsw.BusyError as error:
         raise DatabaseInUse(f"{path} is in use by another process: stop that one first") from error
     except (apsw.NotADBError, apsw.CorruptError, apsw.SQLError) as error:
-        # An SQL error means that the file's tables are not those of its version.
-        said = f"{path} is damaged, or not a database: restore the newest intact copy"
-        raise CorruptDatabase(said) from error
+        raise CorruptDatabase(f"{path} is corrupt, or not a database: restore the newest intact copy") from error
     except (apsw.Error, OSError) as error:
-        cause = _look_for_cause(path, error)
+        cause = _root_cause(path, error)
         raise DatabaseError(f"cannot open the database {path}: {cause}") from cause
     return connection
 
 
-def _look_for_cause(path: Path, error: Exception) -> Exception:
-    """Return the reason that SQLite conceals when it cannot open a file, or else its own error."""
+def connect_unmodified(path: Path, version: int, *, busy_ms: int = 0) -> apsw.Connection:
+    """Lock an existing database and check its schema version. Neither this nor closing it modifies a file.
+
+    Raises `SchemaVersionError` and `apsw.Error`. Version 0 passes: a crash before the first commit leaves it.
+    """
+    has_wal = wal_path(path).exists()
+    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=200)
+    try:
+        # Closing would checkpoint an existing WAL. Otherwise it only deletes the empty one that opening creates.
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
+        # A file from another host could have an endless view in place of a table.
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
+        connection.set_busy_timeout(busy_ms)
+        connection.pragma("locking_mode", "EXCLUSIVE")
+        found = connection.pragma("user_version")
+    except BaseException:
+        connection.close()
+        raise
+    if found not in (0, version):
+        connection.close()
+        raise SchemaVersionError(path, found, version)
+    return connection
+
+
+def wal_path(database: Path) -> Path:
+    """Return the path of a database's write-ahead log."""
+    return database.with_name(f"{database.name}-wal")
+
+
+def _create_private(path: Path) -> None:
+    """Create the file if it is missing, and restrict it to its owner. A new WAL inherits its mode.
+
+    An existing file is never opened here, because closing it would release this process's POSIX locks on it.
+    """
+    with suppress(FileExistsError):
+        os.close(os.open(os.path.realpath(path), os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+    for file in (path, wal_path(path)):
+        with suppress(FileNotFoundError):
+            if file.stat().st_mode & 0o077:
+                file.chmod(0o600)
+
+
+def _root_cause(path: Path, error: Exception) -> Exception:
+    """Return the cause behind SQLite's "unable to open database file", or else ``error`` itself."""
     if path.parent.exists() and os.statvfs(path.parent).f_flag & os.ST_RDONLY:
         return OSError(errno.EROFS, "its disk is mounted read-only, as after an error (see dmesg)")
     if isinstance(error, apsw.Error) and not os.access(path, os.R_OK | os.W_OK):
@@ -152,28 +185,8 @@ def _look_for_cause(path: Path, error: Exception) -> Exception:
     return error
 
 
-def _keep_private(path: Path) -> None:
-    """Make the file readable by its owner only, creating it if necessary. The log beside it inherits the mode.
-
-    Never opens an existing file: closing it again would drop the locks that this process holds on it.
-    """
-    with suppress(FileExistsError):
-        os.close(os.open(os.path.realpath(path), os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-    for file in (path, path.with_name(f"{path.name}-wal"), path.with_name(f"{path.name}-shm")):
-        # Another process that shares an outbox may close it, and thereby remove its log, at any moment.
-        with suppress(FileNotFoundError):
-            if file.stat().st_mode & 0o077:
-                file.chmod(0o600)
-
-
-def forbid_views(connection: apsw.Connection) -> None:
-    """Read from tables only: a file from another host may have an endless view in place of a table."""
-    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
-
-
-def _require_durability(connection: apsw.Connection) -> None:
-    forbid_views(connection)
-    connection.pragma("locking_mode", "EXCLUSIVE")
+def _configure(connection: apsw.Connection) -> None:
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
     connection.pragma("journal_mode", "WAL")
     connection.pragma("synchronous", "FULL")
     connection.pragma("foreign_keys", True)
@@ -181,108 +194,102 @@ def _require_durability(connection: apsw.Connection) -> None:
     # Otherwise REPLACE deletes a row without firing the triggers that forbid it.
     connection.pragma("recursive_triggers", True)
     connection.pragma("cache_size", -_CACHE_KIB)
-    resume_checkpoints(connection)
     connection.pragma("journal_size_limit", 64 * 1024 * 1024)
+    resume_checkpoints(connection)
     found = connection.pragma("journal_mode"), connection.pragma("synchronous")
     if found != ("wal", 2):
         raise DatabaseError(f"{connection.filename} has journal mode and synchronous {found}, not ('wal', 2)")
 
 
-def _prepare_schema(
-    connection: apsw.Connection, path: Path, schema: str, version: int, upgrades: Mapping[int, str]
-) -> None:
-    # The first write takes the exclusive lock, so a second opener fails here and not later.
+def _recover_and_create(connection: apsw.Connection, schema: str, version: int) -> None:
     connection.execute("BEGIN EXCLUSIVE")
-    _write_log_anew(connection)
-    found = connection.pragma("user_version")
-    if found != version:
-        steps = (schema,) if found == 0 else tuple(upgrades.get(step) for step in range(found, version))
-        if not steps or None in steps:
-            # Leave the file untouched: closing the connection would otherwise checkpoint a leftover WAL into it.
-            has_wal = Path(connection.filename_wal).stat().st_size > 0
-            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(has_wal))
-            raise SchemaVersionError(path, found, version)
-        for statements in filter(None, steps):
-            connection.execute(statements)
+    _rewrite_wal(connection)
+    if connection.pragma("user_version") == 0:
+        connection.execute(schema)
         connection.pragma("user_version", version)
         failpoint("node.schema.before-commit")
     connection.execute("COMMIT")
-    # Checkpoint now: if the file cannot be written, the node fails here and not while it serves.
+    # If the database file is not writable, the node fails now instead of while it serves.
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
-def _write_log_anew(connection: apsw.Connection) -> None:
-    """Write the log over itself and sync it, so that what was read from it is on disk, whatever failed before.
+def _rewrite_wal(connection: apsw.Connection) -> None:
+    """Write the WAL over itself and fsync it, so that what was read from the page cache is really on disk.
 
-    Needs the exclusive lock. After a power cut in between the bytes are the same, old or new.
+    This needs the exclusive lock. A power loss in between is harmless, because the bytes do not change.
     """
-    log = apsw.VFSFile("", connection.filename_wal, [apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_READWRITE, 0])
+    wal = apsw.VFSFile("", connection.filename_wal, [apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_READWRITE, 0])
     try:
-        size = log.xFileSize()
-        for start in range(0, size, _PART_BYTES):
-            log.xWrite(log.xRead(min(_PART_BYTES, size - start), start), start)
+        size = wal.xFileSize()
+        for offset in range(0, size, _VFS_WRITE_BYTES_MAX):
+            wal.xWrite(wal.xRead(min(_VFS_WRITE_BYTES_MAX, size - offset), offset), offset)
         if size:
-            log.xSync(apsw.SQLITE_SYNC_NORMAL)
+            wal.xSync(apsw.SQLITE_SYNC_NORMAL)
     finally:
-        log.xClose()
+        wal.xClose()
+
+
+# -- checkpoints and copies -----------------------------------------------------
+
+
+def pause_checkpoints(connection: apsw.Connection) -> None:
+    """Checkpoint the WAL, then leave the database file unchanged so that a backup can copy it.
+
+    Later commits stay in the WAL until `resume_checkpoints`, or until it is too long: the backup may have died.
+    """
+
+    def resume_if_too_long(_: apsw.Connection, __: str, wal_pages: int) -> int:
+        if wal_pages >= _PAUSED_WAL_PAGES_MAX:
+            resume_checkpoints(connection)
+        return apsw.SQLITE_OK
+
+    connection.set_wal_hook(resume_if_too_long)
+    # This fails while a statement is open. The backup's audit then finds the file stale, and the backup retries.
+    with suppress(apsw.LockedError):
+        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def resume_checkpoints(connection: apsw.Connection) -> None:
+    """Checkpoint the WAL whenever it is long enough, and fail the commit if that fails.
+
+    SQLite's own automatic checkpoint ignores errors, so the WAL would grow until the disk is full.
+    """
+
+    def checkpoint_if_due(connection: apsw.Connection, _: str, wal_pages: int) -> int:
+        if wal_pages >= _CHECKPOINT_PAGES:
+            with suppress(apsw.LockedError):  # A statement is open; a later commit retries.
+                connection.wal_checkpoint()
+        return apsw.SQLITE_OK
+
+    connection.set_wal_hook(checkpoint_if_due)
 
 
 def copy_database(connection: apsw.Connection, path: Path) -> None:
-    """Copy an open database, as it is on disk, to ``path``, which must not exist."""
+    """Copy an open database, including the commits in its WAL, to ``path``, which must not exist."""
     os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     with closing(apsw.Connection(str(path))) as copy:
         try:
             with copy.backup("main", connection, "main") as backup:
                 backup.step()
         except apsw.FullError as error:
-            # SQLite calls it "not an error".
+            # SQLite's message for this is "not an error".
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
 
 
-def pause_checkpoints(connection: apsw.Connection) -> None:
-    """Checkpoint the file, then leave it unchanged so that it can be copied.
-
-    Whoever requested this may never return, so a log that grows too long thaws the file as well.
-    """
-
-    def limit(_: apsw.Connection, __: str, log_pages: int) -> int:
-        if log_pages >= _LOG_PAGES_FROZEN:
-            resume_checkpoints(connection)
-        return apsw.SQLITE_OK
-
-    connection.set_wal_hook(limit)
-    # Impossible while a statement is open. The backup then finds the file older than the cut, and starts over.
-    with suppress(apsw.LockedError):
-        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-
-
-def resume_checkpoints(connection: apsw.Connection) -> None:
-    """Checkpoint the log whenever it is long enough. If that fails, so does the commit.
-
-    SQLite's own automatic checkpoint hides failures: the log would grow until the disk is full.
-    """
-
-    def write_back(connection: apsw.Connection, _: str, log_pages: int) -> int:
-        if log_pages >= _LOG_PAGES:
-            # Impossible while a statement is open. A later commit will do it.
-            with suppress(apsw.LockedError):
-                connection.wal_checkpoint()
-        return apsw.SQLITE_OK
-
-    connection.set_wal_hook(write_back)
-
-
-def fsync_directory(folder: Path) -> None:
-    """Make durable which files a folder contains."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+def fsync_directory(directory: Path) -> None:
+    """Make the creation, removal and renaming of files in a directory durable."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
+# -- statements -----------------------------------------------------------------
+
+
 class CommitCounter:
-    """Counts the transactions that a connection commits. Each is one fsync of the write-ahead log."""
+    """Counts the commits of a connection. Each is one fsync of the WAL."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self.total = 0
@@ -290,33 +297,30 @@ class CommitCounter:
 
     def _count(self) -> bool:
         self.total += 1
-        return False  # do not roll back
+        return False  # True would roll back.
 
 
 def select_in(connection: apsw.Connection, query: str, keys: Sequence[bytes | str]) -> Iterator[tuple[Any, ...]]:
-    """Yield the rows of a query that ends in ``IN``, for any number of keys.
+    """Yield the rows of a query that ends in ``IN``. This costs a fifth of one statement per key."""
+    for start, size in _chunks(len(keys), _KEYS_PER_SELECT):
+        placeholders = ", ".join("?" * size)
+        yield from connection.execute(f"{query} ({placeholders})", keys[start : start + size])
 
-    One statement looks up as many as 512 keys, at a fifth of the cost of separate ones. There are only a few
-    sizes, so few statements are compiled.
+
+def insert_rows(
+    connection: apsw.Connection, insert: str, rows: Sequence[tuple[Any, ...]], on_conflict: str = ""
+) -> None:
+    """Insert rows of equal length in order, several per statement, which saves a third of the cost.
+
+    ``insert`` is ``INSERT INTO table``, and ``on_conflict`` an optional ``ON CONFLICT`` clause.
     """
-    for start, size in _split(len(keys), _CHUNK_SIZES):
-        marks = ", ".join("?" * size)
-        yield from connection.execute(f"{query} ({marks})", keys[start : start + size])
-
-
-def insert_rows(connection: apsw.Connection, into: str, rows: Sequence[tuple[Any, ...]], else_: str = "") -> None:
-    """Run ``into`` (``INSERT INTO table``) with all rows, in order. They must be equally long.
-
-    One statement adds several rows, at two thirds of the cost of separate ones. ``else_`` (``ON CONFLICT ...``)
-    says what to do with rows that exist already.
-    """
-    for start, size in _split(len(rows), _ROWS_AT_ONCE):
+    for start, size in _chunks(len(rows), _ROWS_PER_INSERT):
         values = tuple(chain.from_iterable(rows[start : start + size]))
-        connection.execute(_write_insert(into, len(rows[0]), size, else_), values)
+        connection.execute(_insert_statement(insert, len(rows[0]), size, on_conflict), values)
 
 
-def _split(count: int, sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield (start, size) of the parts that ``count`` items are split into: of few sizes, the largest first."""
+def _chunks(count: int, sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Split ``count`` items into (start, size), largest first. Few sizes mean few prepared statements."""
     start = 0
     for size in sizes:
         while size <= count - start:
@@ -325,6 +329,6 @@ def _split(count: int, sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
 
 
 @lru_cache(maxsize=64)
-def _write_insert(into: str, width: int, rows: int, else_: str) -> str:
-    row = f"({', '.join('?' * width)})"
-    return f"{into} VALUES {', '.join([row] * rows)} {else_}"
+def _insert_statement(insert: str, columns: int, rows: int, on_conflict: str) -> str:
+    row = f"({', '.join('?' * columns)})"
+    return f"{insert} VALUES {', '.join([row] * rows)} {on_conflict}"

@@ -1,13 +1,13 @@
-"""Crash points inside a commit: between SQLite's writes and its syncs.
+"""Failpoints inside a commit and a checkpoint, between SQLite's writes and its fsyncs.
 
-A commit appends to the write-ahead log and syncs it. A checkpoint copies pages from the log to the database file
-and syncs that, before the log starts over. SQLite does both through a replaceable file system layer (a VFS). In
-processes that accept orders to crash, and in no others, a layer with crash points wraps the real one.
+SQLite does all file I/O through a replaceable layer, the VFS. Only a process that has failpoints enabled wraps
+the default VFS in this one.
 
-Source: sqlite.org/vfs.html, sqlite.org/wal.html (Checkpointing).
+Sources: sqlite.org/vfs.html, sqlite.org/wal.html (Checkpointing).
 """
 
 import os
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,34 +17,32 @@ from nodes.common.failpoints import enable_failpoints, failpoint
 
 
 def enable_storage_failpoints(path: Path | None) -> None:
-    """Enable failpoints, including those inside SQLite's file operations."""
-    global _files  # noqa: PLW0603 - SQLite has one default VFS, which must live as long as it is used
+    """Call `enable_failpoints`, and enable the failpoints inside SQLite as well."""
     enable_failpoints(path)
-    if path is not None and _files is None:
-        _files = _CrashingFiles()
+    if path is not None:
+        _register_vfs()
 
 
-class _CrashingFiles(apsw.VFS):
-    def __init__(self) -> None:
-        super().__init__("crashing", "", makedefault=True)
+@cache  # SQLite does not keep the object alive; the cache does.
+def _register_vfs() -> apsw.VFS:
+    return _FailpointVfs("failpoints", "", makedefault=True)
 
+
+class _FailpointVfs(apsw.VFS):
     def xFullPathname(self, name: str) -> str:  # noqa: N802 - SQLite's name
-        # The real one marks a path with a symlink by a result code that apsw takes for an error.
+        # For a symlink the default VFS returns SQLITE_OK_SYMLINK, which apsw treats as an error.
         return os.path.realpath(name)
 
     def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:  # noqa: N802 - SQLite's name
         if flags[0] & apsw.SQLITE_OPEN_WAL:
-            return _Log("unix", name, flags)
+            return _WalFile("unix", name, flags)
         if flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
-            return _Books("unix", name, flags)
+            return _DatabaseFile("unix", name, flags)
         return apsw.VFSFile("unix", name, flags)
 
 
-_files: _CrashingFiles | None = None
-
-
-class _Log(apsw.VFSFile):
-    """A write-ahead log."""
+class _WalFile(apsw.VFSFile):
+    """A commit appends to this file and fsyncs it."""
 
     def xSync(self, flags: int) -> None:  # noqa: N802 - SQLite's name
         failpoint("store.commit.before-fsync")
@@ -52,8 +50,8 @@ class _Log(apsw.VFSFile):
         failpoint("store.commit.after-fsync")
 
 
-class _Books(apsw.VFSFile):
-    """A database file. Once it exists, only checkpoints write to it."""
+class _DatabaseFile(apsw.VFSFile):
+    """A checkpoint copies pages from the WAL into this file and fsyncs it."""
 
     def xWrite(self, data: Any, offset: int) -> None:  # noqa: N802 - SQLite's name
         super().xWrite(data, offset)

@@ -1,75 +1,109 @@
-"""Finds damage in a node's database file below the level of records.
+"""Detects corruption of a database below the level of its records: schema, indexes, constraints and counters.
 
-The chain of hashes proves the records. But records are found through indexes, and forbidden writes are stopped by
-triggers and constraints: one flipped bit in an index, and a payment that was carried out is carried out again.
-A start checks as much as fits into a quarter of a second, an audit everything.
+The hash chain protects the records. But they are looked up through indexes and guarded by triggers, and one
+flipped bit in an index could let a payment be executed twice. A node checks at startup what fits into a quarter
+of a second; an audit of the files checks everything. Every function returns its errors as text.
 """
 
-from functools import lru_cache
+from contextlib import closing
+from functools import cache
 
 import apsw
 
-_CHECKED_PAGES = 3_000
-"""Files of up to this many pages (12 MB, some 90,000 payments) are checked completely when their node starts."""
-_NEWEST = 20_000
-"""In larger files, this many of the newest records are looked up through the index."""
-_SHOWN = 10
+_FULL_CHECK_PAGES_MAX = 3_000
+"""A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at startup."""
+_SAMPLED_RECORDS = 20_000
+"""In a larger one, this many of the newest records are looked up through the index."""
+_ERRORS_MAX = 10
 _EPOCH_MAX = 3 * 2**61
-"""Far above the highest epoch that a recovery accepts, and far below the one after which no gateway can start."""
+"""Far above the highest epoch that a recovery accepts, and far below an overflow."""
+_COUNT_DECISIONS = """
+SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(max(epoch) FILTER (
+    WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
+), 0) FROM decision
+"""
+"""(committed, declined, newest epoch). The epoch of a heuristic decision can be ahead of the gateway's."""
+_COMPARE_HISTORY_INDEX = """
+WITH party (user, sequence) AS (
+    SELECT payer, sequence FROM decision
+    UNION ALL SELECT payee, sequence FROM decision WHERE outcome = 2 AND payee <> payer
+)
+SELECT
+    count(*) FILTER (
+        WHERE user_payment.user IS NULL AND party.sequence <= (SELECT max(sequence) FROM user_payment_progress)
+    ),
+    (SELECT count(*) FROM user_payment) - count(user_payment.user)
+FROM party LEFT JOIN user_payment ON user_payment.user = party.user AND user_payment.sequence = party.sequence
+"""
+"""(missing rows, rows of a user who is not a party to the payment)."""
 
 
 def quick_check(connection: apsw.Connection, schema: str, table: str, index: str) -> list[str]:
-    """Return the damage that can be found quickly in a file created with ``schema``.
-
-    ``index`` is the index through which payments are looked up in ``table``.
-    """
-    changed = check_schema(connection, schema)
-    if changed:
-        return changed
-    if connection.pragma("page_count") <= _CHECKED_PAGES:
+    """Run the checks of a startup. ``index`` is the one through which payments are looked up in ``table``."""
+    if errors := check_schema(connection, schema):
+        return errors
+    if connection.pragma("page_count") <= _FULL_CHECK_PAGES_MAX:
         return check_integrity(connection)
-    lost = connection.execute(
-        f"SELECT count(*) FROM {table} AS kept"  # noqa: S608 - our own text
-        f" WHERE sequence > (SELECT max(sequence) - {_NEWEST} FROM {table}) AND NOT EXISTS"
-        f" (SELECT 1 FROM {table} AS found INDEXED BY {index} WHERE found.payment_id IS kept.payment_id"
-        "  AND found.payer = kept.payer AND found.sequence = kept.sequence)"
+    missing = connection.execute(
+        f"SELECT count(*) FROM {table} AS record"  # noqa: S608 - the names are constants
+        f" WHERE sequence > (SELECT max(sequence) - {_SAMPLED_RECORDS} FROM {table}) AND NOT EXISTS"
+        f" (SELECT 1 FROM {table} AS found INDEXED BY {index} WHERE found.payment_id IS record.payment_id"
+        "  AND found.payer = record.payer AND found.sequence = record.sequence)"
     ).get
-    return [f"{lost} of its newest records are missing from index {index}"] if lost else []
-
-
-def check_integrity(connection: apsw.Connection) -> list[str]:
-    """Have SQLite check all indexes against their tables and all rows' constraints: 1 to 5 µs a payment."""
-    said = [
-        line for (text,) in connection.execute(f"PRAGMA integrity_check({_SHOWN})") for line in text.splitlines()
-    ]
-    return [] if said == ["ok"] else [line for line in said if not line.startswith("***")]
-
-
-def check_counters(connection: apsw.Connection) -> list[str]:
-    """Return which single-row tables of the gateway's file do not have exactly one row, or an impossible epoch."""
-    tables = ("epoch", "counters", "user_payment_progress")
-    counts = {table: connection.execute(f"SELECT count(*) FROM {table}").get for table in tables}  # noqa: S608 - our own text
-    lost = [f"its table {table} has {count} rows, not one" for table, count in counts.items() if count != 1]
-    epoch = connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get
-    return [*lost, f"its epoch {epoch} is impossibly high"] if epoch > _EPOCH_MAX else lost
+    return [f"{missing} of its newest records are missing from index {index}"] if missing else []
 
 
 def check_schema(connection: apsw.Connection, schema: str) -> list[str]:
-    """Return each difference between the tables, indexes and triggers of a file and those of ``schema``."""
-    found, made = _read_schema(connection), _make_schema(schema)
-    lacking = [f"its schema lacks {name}" for name in made if name not in found]
-    strange = [name for name, text in found.items() if made.get(name) != text]
-    return [*lacking, *(f"{name} in its schema was not made by this program" for name in strange)]
+    """Compare all tables, indexes and triggers with those that ``schema`` creates."""
+    found, expected = _definitions(connection), _expected_definitions(schema)
+    errors = [f"its schema lacks {name}" for name in expected if name not in found]
+    unexpected = (name for name, definition in found.items() if expected.get(name) != definition)
+    return errors + [f"{name} in its schema was not created by this program" for name in unexpected]
 
 
-@lru_cache
-def _make_schema(schema: str) -> dict[str, str]:
-    connection = apsw.Connection(":memory:")
-    connection.execute(schema)
-    return _read_schema(connection)
+def check_integrity(connection: apsw.Connection) -> list[str]:
+    """Run SQLite's check of all indexes and constraints, which takes 1 to 5 microseconds per payment."""
+    rows = connection.execute(f"PRAGMA integrity_check({_ERRORS_MAX})")
+    lines = [line for (text,) in rows for line in text.splitlines()]
+    return [] if lines == ["ok"] else [line for line in lines if not line.startswith("***")]
 
 
-def _read_schema(connection: apsw.Connection) -> dict[str, str]:
-    """Return the text of each table, index and trigger by name, with the same spacing whatever upgrade made it."""
-    written = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL"  # SQLite's own indexes have no text.
-    return {name: " ".join(text.split()) for name, text in connection.execute(written)}
+def check_counters(connection: apsw.Connection) -> list[str]:
+    """Check that the gateway's single-row tables have one row each, and that its epoch is plausible."""
+    errors = []
+    for table in ("epoch", "counters", "user_payment_progress"):
+        count = connection.execute(f"SELECT count(*) FROM {table}").get  # noqa: S608 - the names are constants
+        if count != 1:
+            errors.append(f"its table {table} has {count} rows, not one")
+    epoch = connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get
+    if epoch > _EPOCH_MAX:
+        errors.append(f"its epoch {epoch} is impossibly high")
+    return errors
+
+
+def check_derived_tables(connection: apsw.Connection) -> list[str]:
+    """Compare the gateway's counters, epoch and payment history index with all of its decisions."""
+    errors = check_counters(connection)
+    committed, declined, newest_epoch = connection.execute(_COUNT_DECISIONS).get
+    for counters in connection.execute("SELECT committed, declined FROM counters"):
+        if counters != (committed, declined):
+            errors.append(f"its table counters has {counters}, but the decisions are {committed, declined}")
+    for (epoch,) in connection.execute("SELECT number FROM epoch"):
+        if epoch < newest_epoch:
+            errors.append(f"a decision is of epoch {newest_epoch}, but only {epoch} have started")
+    missing, wrong = connection.execute(_COMPARE_HISTORY_INDEX).get
+    if missing or wrong:
+        errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
+    return errors
+
+
+@cache
+def _expected_definitions(schema: str) -> dict[str, str]:
+    with closing(apsw.Connection(":memory:")) as connection:
+        connection.execute(schema)
+        return _definitions(connection)
+
+
+def _definitions(connection: apsw.Connection) -> dict[str, str]:
+    """Return the SQL of each table, index and trigger by name. SQLite's automatic indexes have none."""
+    return dict(connection.execute("SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL"))

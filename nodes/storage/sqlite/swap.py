@@ -1,86 +1,81 @@
-"""Replaces a node's database that was lost, or is an old copy, with a rebuilt one.
+"""Prepares replacement databases and swaps them in atomically, for recovery, backup and restore.
 
-No process may have either file open, except a node that writes back its own file while it runs.
+No process may have the files open, except for a running node that writes its own database back.
 """
 
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import apsw
 
 from nodes.common.errors import ConfigError
 from nodes.common.file_watch import FileWatch, file_versions
-from nodes.recovery.rebuilding import Unrecoverable
-from nodes.storage.sqlite.database import CorruptDatabase, fsync_directory
+from nodes.storage.sqlite.database import DatabaseError, fsync_directory, wal_path
+from nodes.storage.sqlite.reader import read_password_overrides
+from nodes.storage.sqlite.sessions import SessionStore
 
 
 class DatabaseReplaced(Exception):
-    """The database was removed or replaced while in use, and has been written back; the message says so."""
+    """The database was removed or replaced while in use, and has been written back. The process must exit."""
 
 
 @contextmanager
 def staging_path(database: Path) -> Iterator[Path]:
-    """Yield the path at which to build the replacement of ``database``. Nothing is left there at the end."""
-    made = database.with_name(f"{database.name}.recovering")
-    _remove(made)
+    """Yield the path at which to build the replacement of ``database``. It is cleared before and afterwards."""
+    staging = database.with_name(f"{database.name}.recovering")
+
+    def clear() -> None:
+        for suffix in ("", "-wal", "-shm", "-journal"):
+            Path(f"{staging}{suffix}").unlink(missing_ok=True)
+
+    clear()
     try:
-        yield made
+        yield staging
     finally:
-        _remove(made)
+        clear()
 
 
-@contextmanager
-def open_old() -> Iterator[None]:
-    """If an old file opened within the block is not intact, add to the error that it is not needed."""
-    try:
-        yield
-    except CorruptDatabase as error:
-        raise Unrecoverable(
-            f"{error}, or move it away and have everything rebuilt from the other nodes' records"
-        ) from error
-
-
-def swap_in(made: Path, database: Path) -> Path | None:
-    """Replace the file in one step; return where the old one is kept, None if there was none."""
-    kept = database.with_name(f"{database.name}.before-recovery-{time.time_ns()}")
-    log = _log(database)
-    if log.exists():
-        # It belongs to a file that was lost without it. SQLite would apply it to the new one.
-        log.rename(_log(kept))
+def swap_in(staging: Path, database: Path) -> Path | None:
+    """Replace ``database`` atomically. Return the new name of the previous file, or None if there was none."""
+    previous = database.with_name(f"{database.name}.before-recovery-{time.time_ns()}")
+    if wal_path(database).exists():
+        # SQLite would apply it to the new database.
+        wal_path(database).rename(wal_path(previous))
         fsync_directory(database.parent)
-    has_old = database.exists()
-    if has_old:
-        os.link(database, kept)
-    made.replace(database)
+    existed = database.exists()
+    if existed:
+        os.link(database, previous)
+    staging.replace(database)
     fsync_directory(database.parent)
-    return kept if has_old else None
+    return previous if existed else None
 
 
 def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], None]) -> None:
-    """Write the open database back if it, or its log, is removed or replaced.
+    """Write an open database back with ``copy_to`` if its file or its WAL is removed or replaced.
 
-    Otherwise it would be gone when the process ends,. `DatabaseReplaced` must end
-    the process before its next turn, which would be written to a file that nobody can find.
+    An unlinked file vanishes when the process exits, with every acknowledged payment in it. After the write-back
+    ``watch`` raises `DatabaseReplaced`, because further commits would still go to the unlinked file.
     """
+    wal = wal_path(database)
 
-    def find_inodes() -> list[int | None]:
-        return [stamp and stamp[0] for stamp in file_versions(database, _log(database))]
+    def inodes() -> list[int | None]:
+        return [version and version[0] for version in file_versions(database, wal)]
 
-    in_use = find_inodes()
+    open_inodes = inodes()
 
-    def require_in_place() -> None:
-        if find_inodes() == in_use:
+    def write_back_if_replaced() -> None:
+        if inodes() == open_inodes:
             return
         try:
             database.parent.mkdir(mode=0o700, exist_ok=True)
-            with staging_path(database) as made:
-                copy_to(made)
-                if find_inodes()[1] == in_use[1]:
-                    _log(database).unlink()  # the copy has all of it, and the file that is there now is another
-                kept = swap_in(made, database)
+            with staging_path(database) as staging:
+                copy_to(staging)
+                if inodes()[1] == open_inodes[1]:
+                    wal.unlink()  # It is ours, so the copy includes it, and it does not fit the file found there.
+                previous = swap_in(staging, database)
         except FileNotFoundError as error:
             raise ConfigError(
                 f"{database} is gone with its folder: move the folder back, or run `cluster down` and `up` in it"
@@ -88,19 +83,38 @@ def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], N
         except (OSError, apsw.Error) as error:
             raise ConfigError(
                 f"{database} was removed or replaced, cannot be written back ({error}), and is lost when process"
-                f" {os.getpid()} ends: fix this, then run `touch {database}` to try again"
+                f" {os.getpid()} exits: fix this, then run `touch {database}` to retry"
             ) from error
-        beside = f"; the file found in its place is now {kept}" if kept else ""
-        raise DatabaseReplaced(f"{database} was removed or replaced while in use, and was written back{beside}")
+        moved = f"; the file found in its place is now {previous}" if previous else ""
+        raise DatabaseReplaced(f"{database} was removed or replaced while in use, and was written back{moved}")
 
-    watch.add(require_in_place, database, _log(database))
-
-
-def _remove(made: Path) -> None:
-    """Remove what an unfinished recovery has left, including its log."""
-    for beside in ("", "-wal", "-shm", "-journal"):
-        made.with_name(f"{made.name}{beside}").unlink(missing_ok=True)
+    watch.add(write_back_if_replaced, database, wal)
 
 
-def _log(database: Path) -> Path:
-    return database.with_name(f"{database.name}-wal")
+# -- copies made by backup and restore ------------------------------------------
+
+
+def checkpoint_wal(copy: Path) -> None:
+    """Move all commits from a database's WAL into its file."""
+    with closing(apsw.Connection(str(copy))) as connection:
+        connection.pragma("schema_version")  # SQLite discovers the WAL only when it reads the database.
+        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def clear_bank_addresses(gateway_copy: Path) -> None:
+    """Delete the banks' addresses, so that a backup started elsewhere does not call the original banks.
+
+    Every bank registers again when it starts.
+    """
+    with closing(apsw.Connection(str(gateway_copy))) as connection:
+        connection.execute("DELETE FROM bank")
+
+
+def reset_sessions(gateway_copy: Path, *, passwords_from: Path) -> None:
+    """End all sessions, and take over the changed passwords of another gateway database if it is readable."""
+    with closing(apsw.Connection(str(gateway_copy))) as connection:
+        store = SessionStore(connection)
+        overrides = None
+        with suppress(DatabaseError):
+            overrides = dict.fromkeys(store.load_overrides()) | read_password_overrides(passwords_from)
+        store.commit(ended=[session.token_id for session in store.load_sessions()], overrides=overrides)

@@ -92,7 +92,7 @@ def judge(evidence: Evidence) -> list[Check]:
 
 
 _AUDITED = (
-    ("told", "outcomes", "every outcome that a client was told is in the files"),
+    ("receipt", "outcomes", "every outcome that a client was told is in the files"),
     ("atomicity", "decisions", "each payment happened at all of its banks, or at none"),
     ("exactly once", "entries", "no payment happened twice"),
     ("money", "currencies", "no money was made or lost"),
@@ -100,7 +100,7 @@ _AUDITED = (
     ("double entry", "entries", "the balance of every account matches its journal"),
     ("holds", "entries", "nothing is held or in doubt"),
     ("chain", "decisions", "no record was altered"),
-    ("heads", "decisions", "no record is missing from the end of a file"),
+    ("checkpoint", "decisions", "no record is missing from the end of a file"),
     ("asked", "all decisions", "every recorded payment was requested by a client"),
 )
 """Each check of the files: its name, what it examines, and its claim."""

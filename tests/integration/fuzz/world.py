@@ -458,7 +458,7 @@ class World:
         bank = self.banks["ICICI"]
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, registered)
         auditing = AuditService(
-            bank.store.chain, bank.loop.snapshots.find, bank.service.read_records, bank.store.resume_checkpoints
+            bank.store.chain, bank.loop.snapshots.get, bank.service.read_records, bank.store.resume_checkpoints
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
         _add_watched(registered, lambda _: None)

@@ -1,4 +1,4 @@
-"""The audit of running nodes: no false alarms under load, and every alteration is found."""
+"""The audit of running nodes raises no false alarm under load, and detects tampering."""
 
 import json
 import signal
@@ -13,9 +13,9 @@ import pytest
 from interbank.names import PeerKind
 from interbank.v1 import operator_pb2, operator_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from tests.support.altered_books import alter
 from tests.support.load import ROUTES
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
+from tests.support.tampering import alter
 from tests.support.watching import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -41,10 +41,10 @@ class Streams:
             thread.join(DEADLINE_S)
 
     def _pay_on(self, user, payer, payee):
-        has_room = threading.Semaphore(2)
+        window = threading.Semaphore(2)
 
         def messages():
-            while has_room.acquire() and not self._ends.is_set():
+            while window.acquire() and not self._ends.is_set():
                 requests = [caller.request(payee, 1, payer=payer) for _ in range(self.PAYMENTS_A_MESSAGE)]
                 yield pb.PayManyRequest(payments=requests)
 
@@ -55,28 +55,28 @@ class Streams:
                 answered += len(response.results)
                 while answered >= self.PAYMENTS_A_MESSAGE:
                     answered -= self.PAYMENTS_A_MESSAGE
-                    has_room.release()
+                    window.release()
 
 
 OPENING_MINOR = 1_000_000
-PAST = 40_000
+PRELOADED = 40_000
 """Payments made earlier: more than a node checks when it starts."""
 
 
-def write_past(folder):
+def preload(folder):
     words = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
     for bank in BANKS:
         accounts = folder / f"{bank}.accounts.json"
         opening = dict.fromkeys(("alice", "bob", "charlie"), OPENING_MINOR)
         accounts.write_text(json.dumps({"currency": "INR", "accounts": opening}))
         words += ["--bank", bank, str(folder / f"{bank}.db"), str(accounts)]
-    command = [sys.executable, "-m", "nodes.recovery.preload", *words, "--payees=3", f"--payments={PAST}"]
+    command = [sys.executable, "-m", "nodes.recovery.preload", *words, "--payees=3", f"--payments={PRELOADED}"]
     subprocess.run(command, check=True, timeout=60)
 
 
 @pytest.mark.timeout(600)  # seconds of work, on a core that others may need as well
-def test_under_the_heaviest_load_every_cut_is_exact_and_one_altered_record_is_found(tmp_path):
-    write_past(tmp_path)
+def test_under_full_load_every_snapshot_is_consistent_and_one_altered_record_is_found(tmp_path):
+    preload(tmp_path)
     nodes = RunningNodes(tmp_path)
     alter(tmp_path / "gateway.db", "UPDATE decision SET amount_minor = 7 WHERE sequence = 5")
     streams = None
@@ -88,7 +88,7 @@ def test_under_the_heaviest_load_every_cut_is_exact_and_one_altered_record_is_fo
             goal = len(streams.outcomes) + 2_000
             wait_until(lambda goal=goal: len(streams.outcomes) > goal, "payments", 250)
             reports.append(nodes.audit())
-        wait_until(lambda: nodes.status("gateway").gateway.balance_check, "the gateway has added up")
+        wait_until(lambda: nodes.status("gateway").gateway.balance_check, "the balance monitor has run")
         money = nodes.status("gateway").gateway.balance_check
         streams.stop()
     finally:
@@ -99,20 +99,20 @@ def test_under_the_heaviest_load_every_cut_is_exact_and_one_altered_record_is_fo
         broken, *found = sorted(map(str, report.findings))[::-1]
         assert broken == "chain: gateway: records 1 to 10000 were altered (chain entry 1)"
         assert len(found) == 2
-        assert all("1 INR from" in said and "the decision was 7 INR from" in said for said in found)
+        assert all("1 INR from" in message and "the decision was 7 INR from" in message for message in found)
         assert report.money["INR"].is_conserved
         assert report.money["INR"].paid_in == 9 * OPENING_MINOR
-    assert reports[-1].decisions > reports[0].decisions + 2_000 > PAST + 4_000
+    assert reports[-1].decisions > reports[0].decisions + 2_000 > PRELOADED + 4_000
     assert money.startswith("OK ")
     assert streams.outcomes.count(pb.OUTCOME_COMMITTED) > 4_000
 
 
-def test_an_alteration_on_disk_is_found_while_the_nodes_run(doomed_nodes):
+def test_tampering_on_disk_is_detected_while_the_nodes_run(doomed_nodes):
     payment_id, altered = uuid4(), ("gateway", "HDFC")
     with doomed_nodes.client("alice") as alice:
         alice.pay("bob@HDFC", 500, payment_id=str(payment_id))
     assert doomed_nodes.audit().findings == []  # by now every bank has posted it
-    for name in altered:  # so that everything is in the file, and nothing in the log beside it
+    for name in altered:  # so that everything is in the file, and nothing in the WAL
         doomed_nodes.kill(name, signal.SIGTERM)
         assert doomed_nodes.processes[name].wait(DEADLINE_S) == 0
     doomed_nodes.start(*altered)
@@ -123,11 +123,11 @@ def test_an_alteration_on_disk_is_found_while_the_nodes_run(doomed_nodes):
             file.write(content)
     found = [str(each) for each in doomed_nodes.audit().findings]
     for name in altered:
-        assert any(said.startswith(f"chain: {name}: records") for said in found), found
+        assert any(message.startswith(f"chain: {name}: records") for message in found), found
 
 
 def test_a_bank_whose_ledger_was_replaced_is_refused(doomed_nodes):
-    """Its file is whole, but the gateway has heard of another chain."""
+    """Its database is intact, but the gateway has checkpoints of another chain."""
     with doomed_nodes.client("alice") as alice:
         alice.pay("bob@HDFC", 500)
         alice.pay("bob@HDFC", 500)
@@ -146,8 +146,8 @@ def test_a_bank_whose_ledger_was_replaced_is_refused(doomed_nodes):
         assert not status.is_ready
 
 
-def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed_nodes):
-    def cut():
+def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_snapshot(doomed_nodes):
+    def snapshot():
         with doomed_nodes.channel("gateway", doomed_nodes.operator_files, PeerKind.OPERATOR) as channel:
             return operator_pb2_grpc.OperatorServiceStub(channel).CreateSnapshot(
                 operator_pb2.CreateSnapshotRequest(), timeout=20
@@ -157,11 +157,11 @@ def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_cut(doomed
         alice.pay("bob@HDFC", 5)
     doomed_nodes.kill("SBI")
     with pytest.raises(grpc.RpcError, match="SBI is unavailable"):
-        cut()
+        snapshot()
     doomed_nodes.kill("gateway")
     doomed_nodes.spawn("gateway", doomed_nodes.expect("HDFC", "ICICI"))
     doomed_nodes.wait_ready("gateway")
-    assert cut().snapshot_number
+    assert snapshot().snapshot_number
     with doomed_nodes.channel("gateway", doomed_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
         request = registry_pb2.RegisterBankRequest(name="SBI", address=doomed_nodes.addresses["SBI"])
         with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):

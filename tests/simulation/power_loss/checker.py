@@ -71,7 +71,7 @@ def check_image(kind: type[Subject], path: Path, files: dict[str, bytes], record
 def _check_contents(subject: Subject, states: list[str], acknowledged: int) -> str:
     errors = [*subject.check_integrity(), *subject.check_ledger()]
     if errors:
-        return f"is damaged: {errors[0]}"
+        return f"is corrupt: {errors[0]}"
     found = fingerprint(subject.rows())
     if found in states[acknowledged : acknowledged + 2]:
         return ""

@@ -14,10 +14,9 @@ from nodes.core.models import Decision, Outcome, PaymentKey, Reason
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected
-from nodes.recovery import bank as recover_bank
-from nodes.recovery.bank import Bank
-from nodes.recovery.gateway import recover
-from nodes.recovery.rebuilding import Unrecoverable
+from nodes.recovery.bank import LostBank, recover_bank
+from nodes.recovery.gateway import recover_gateway
+from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite.bank import BankStore
@@ -65,11 +64,11 @@ def _recover(node: str, folder: Path) -> bool:
     action = "eve", "disk lost"
     try:
         if node == GATEWAY:
-            recover(folder / "gateway.db", files, *action)
+            recover_gateway(folder / "gateway.db", files, *action)
         else:
             accounts = OpeningAccounts("INR", dict.fromkeys(USERS, OPENING_MINOR))
-            recover_bank.recover(Bank(node, files.pop(node), accounts), folder / "gateway.db", files, *action)
-    except Unrecoverable as error:
+            recover_bank(LostBank(node, files.pop(node), accounts), folder / "gateway.db", files, *action)
+    except RecoveryError as error:
         if "there is nothing to recover" in str(error):
             return False
         raise

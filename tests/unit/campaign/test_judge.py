@@ -11,8 +11,8 @@ from nodes.audit.reconcile import Finding
 from orchestrator.chaos.run.couriers import read_item
 from orchestrator.chaos.run.history import COMMITTED, DECLINED, REFUSED, UNKNOWN, Attempt, Look
 from orchestrator.chaos.run.judge import Evidence, judge
-from tests.support.altered_books import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.tampering import alter
 
 
 class Case:
@@ -73,15 +73,18 @@ LOST = PaymentRequest("01890a5d-ac96-774b-bcce-b302099a8057", "alice@ICICI", "bo
 LIES = {
     "committed, and in no file": (
         lambda case: [attempt(LOST, COMMITTED)],
-        {"told": f"payment {LOST.payment_id} of alice: was told committed; on record: no decision"},
+        {"receipt": f"payment {LOST.payment_id} of alice: the client received committed; on record: no decision"},
     ),
     "committed, though it was declined": (
         lambda case: [attempt(case.declined, COMMITTED)],
-        {"told": "was told committed; on record: declined", "stable": "then committed"},
+        {"receipt": "the client received committed; on record: declined", "stable": "then committed"},
     ),
     "committed, and then declined": (
         lambda case: [attempt(case.paid, DECLINED, "insufficient_funds", client="alice-1")],
-        {"told": "was told declined", "stable": "was committed  to alice-0, then declined insufficient_funds"},
+        {
+            "receipt": "the client received declined",
+            "stable": "was committed  to alice-0, then declined insufficient_funds",
+        },
     ),
     "declined for another reason": (
         lambda case: [attempt(case.declined, DECLINED, "bank_unavailable")],
@@ -122,7 +125,7 @@ def test_a_false_answer_to_a_client_is_found(case, lines, found):
 def test_a_false_answer_is_found_even_if_it_is_the_only_one(case, told, field):
     reason = "insufficient_funds" if told == DECLINED else ""
     case.lines[1:2] = [attempt(replace(case.paid, **field), told, reason)]
-    assert set(case.failed()) == {"told"}
+    assert set(case.failed()) == {"receipt"}
 
 
 def test_a_payment_that_nobody_asked_for_is_found(case):
@@ -240,7 +243,7 @@ def test_whatever_did_not_end_in_time_is_found(case):
     ("state", "checks"),
     [
         (OutboxState.COMMITTED, set()),
-        (OutboxState.DECLINED, {"told"}),
+        (OutboxState.DECLINED, {"receipt"}),
         (OutboxState.REJECTED, {"reasons"}),
         (OutboxState.EXPIRED, {"reasons"}),
         (OutboxState.UNKNOWN, {"ended"}),
@@ -265,4 +268,4 @@ def test_a_valid_payment_refused_to_an_outbox_is_found_though_it_is_on_no_record
 def test_an_outbox_must_not_have_an_outcome_that_nobody_decided(case, state):
     request = PaymentRequest(str(uuid4()), "alice@ICICI", "bob@HDFC", 100, "INR")
     case.lines.append(read_item(OutboxItem("alice", request, state, "insufficient_funds", 0.0)))
-    assert set(case.failed()) == {"told"}
+    assert set(case.failed()) == {"receipt"}

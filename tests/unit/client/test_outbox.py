@@ -176,7 +176,7 @@ def test_concurrent_writers_of_an_outbox_wait_for_each_other(outbox):
 def test_a_file_that_is_not_an_outbox_is_named(outbox):
     outbox.path.parent.mkdir()
     outbox.path.write_text("not a database, but long enough to be taken for one" * 100)
-    with pytest.raises(OutboxError, match=r"outbox\.db is damaged: move it away, and check the history"):
+    with pytest.raises(OutboxError, match=r"outbox\.db is corrupt: move it away, and check the history"):
         outbox.items("alice")
 
 

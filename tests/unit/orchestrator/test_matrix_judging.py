@@ -12,8 +12,8 @@ from orchestrator.chaos.matrix import judging
 from orchestrator.chaos.matrix.ground import SHELL_USER
 from orchestrator.chaos.matrix.judging import audit_files, find_lingering, find_money_faults, find_shell_faults
 from orchestrator.chaos.matrix.load import Told
-from tests.support.altered_books import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.tampering import alter
 
 MEMO = "matrix 1"
 

@@ -9,8 +9,8 @@ from nodes.core.models import Outcome, Reason
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, TamperDetected
-from tests.support.altered_books import alter, flip_bit
 from tests.support.query_plans import find_scans
+from tests.support.tampering import alter, flip_bit
 
 ID = bytes(range(16))
 HOLD = Hold(ID, "alice", 3, "alice", "@ICICI/INR", 400, "INR", 7)
@@ -131,7 +131,7 @@ def test_the_ledger_of_another_bank_is_not_opened(store, path):
 
 def test_a_file_that_is_not_a_database_is_named(path):
     path.write_text("not a database, but long enough to be looked at as one " * 20)
-    with pytest.raises(DatabaseError, match=r"HDFC\.db is damaged, or not a database"):
+    with pytest.raises(DatabaseError, match=r"HDFC\.db is corrupt, or not a database"):
         BankStore.open(path, "HDFC")
 
 
@@ -155,8 +155,8 @@ ALTERATIONS = [
     ("a chain entry is gone", "DELETE FROM chain_link WHERE number = 1", "chain entries 1 to 1 are missing", "chain entries 1 to 1 are missing"),
     ("a checkpoint is inserted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "peer checkpoints after chain entry 2 were never", "peer checkpoints after chain entry 2 were never"),
     ("a payment that has ended is held", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, 'bob', '@HDFC/INR', 5, 'INR', 7 FROM journal WHERE sequence = 3; UPDATE account SET held = 5 WHERE name = 'bob'; UPDATE account SET incoming = 5 WHERE name = '@HDFC/INR'", "1 transactions have both a hold and a journal entry", "1 transactions have both a hold and a journal entry"),
-    ("a rule", "PRAGMA writable_schema = 1; UPDATE sqlite_schema SET sql = replace(sql, 'posted >= held OR', 'true OR') WHERE name = 'account'", "account in its schema was not made by this program", "account in its schema was not made by this program"),
-    ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "sqlite_t in its schema was not made by this program", "sqlite_t in its schema was not made by this program"),
+    ("a rule", "PRAGMA writable_schema = 1; UPDATE sqlite_schema SET sql = replace(sql, 'posted >= held OR', 'true OR') WHERE name = 'account'", "account in its schema was not created by this program", "account in its schema was not made by this program"),
+    ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "sqlite_t in its schema was not created by this program", "sqlite_t in its schema was not made by this program"),
     ("the end is truncated", "DELETE FROM journal WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
 ]  # fmt: skip
 """Name, statement, and the error at startup: for a short journal, which is checked whole, and for a long one.
@@ -201,7 +201,7 @@ def test_a_tampered_file_is_not_opened(filled_path, monkeypatch, case, is_long):
 def test_a_file_with_a_damaged_index_is_not_opened(filled_path, monkeypatch, is_large):
     """Otherwise the payment would be posted again when it is requested again."""
     if is_large:
-        monkeypatch.setattr("nodes.storage.sqlite.integrity._CHECKED_PAGES", 0)
+        monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     BankStore.open(filled_path, "ICICI").close()
     flip_bit(filled_path, "journal_by_transaction", ID)
     with pytest.raises(TamperDetected, match="journal_by_transaction"):
@@ -209,7 +209,7 @@ def test_a_file_with_a_damaged_index_is_not_opened(filled_path, monkeypatch, is_
 
 
 def test_an_unreadable_file_is_refused_with_what_to_do(filled_path, monkeypatch):
-    monkeypatch.setattr("nodes.storage.sqlite.integrity._CHECKED_PAGES", 0)
+    monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     connection = apsw.Connection(str(filled_path))
     page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'account'").get
     size = connection.pragma("page_size")
@@ -217,7 +217,7 @@ def test_an_unreadable_file_is_refused_with_what_to_do(filled_path, monkeypatch)
     with filled_path.open("r+b") as file:
         file.seek((page - 1) * size)
         file.write(bytes(size))
-    with pytest.raises(DatabaseError, match=r"is damaged: .*; restore the newest intact copy"):
+    with pytest.raises(DatabaseError, match=r"is corrupt: .*; restore the newest intact copy"):
         BankStore.open(filled_path, "ICICI")
 
 

@@ -12,8 +12,8 @@ from nodes.core.records import RebuiltRecords, Recovery
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.support.altered_books import alter, flip_bit
 from tests.support.query_plans import find_scans
+from tests.support.tampering import alter, flip_bit
 
 
 @pytest.fixture
@@ -228,7 +228,7 @@ ALTERATIONS = [
     (
         "a trigger is added",
         "CREATE TRIGGER planted AFTER INSERT ON decision BEGIN DELETE FROM bank; END",
-        "planted in its schema was not made by this program",
+        "planted in its schema was not created by this program",
     ),
 ]
 
@@ -253,7 +253,7 @@ def test_a_file_with_a_damaged_index_is_not_opened(store, tmp_path, monkeypatch,
     store.commit([decision(1), decision(2)], [], 0)
     store.close()
     if is_large:
-        monkeypatch.setattr("nodes.storage.sqlite.integrity._CHECKED_PAGES", 0)
+        monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     GatewayStore.open(tmp_path / "gateway.db").close()
     flip_bit(tmp_path / "gateway.db", "decision_by_payment", decision(2).payment.payment_id)
     with pytest.raises(TamperDetected, match=r"decision_by_payment.*; restore the newest intact copy"):

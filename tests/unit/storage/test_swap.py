@@ -1,4 +1,4 @@
-"""A database that is removed or replaced while its process uses it is written back."""
+"""Swapping in a replacement, and the write-back of a database that is removed while in use."""
 
 import errno
 from contextlib import closing
@@ -7,9 +7,9 @@ import pytest
 
 from nodes.common.file_watch import FileWatch
 from nodes.storage.sqlite.database import copy_database, open_database
-from nodes.storage.sqlite.swap import DatabaseReplaced, guard_database
+from nodes.storage.sqlite.swap import DatabaseReplaced, guard_database, staging_path, swap_in
 
-SCHEMA = "CREATE TABLE kept (number INTEGER) STRICT"
+SCHEMA = "CREATE TABLE item (number INTEGER) STRICT"
 
 
 @pytest.fixture
@@ -22,14 +22,14 @@ def watch(database):
     with closing(open_database(database, SCHEMA, 1)) as connection:
         watch = FileWatch(lambda _: None)
         guard_database(watch, database, lambda path: copy_database(connection, path))
-        connection.execute("INSERT INTO kept VALUES (7)")
+        connection.execute("INSERT INTO item VALUES (7)")
         watch.poll()
         yield watch
 
 
 def read(database):
     with closing(open_database(database, SCHEMA, 1)) as connection:
-        return connection.execute("SELECT number FROM kept").fetchall()
+        return connection.execute("SELECT number FROM item").fetchall()
 
 
 def test_a_database_is_written_back_when_its_whole_folder_was_removed(database, watch):
@@ -43,7 +43,7 @@ def test_a_database_is_written_back_when_its_whole_folder_was_removed(database, 
     assert read(database) == [(7,)]
 
 
-def test_a_database_is_written_back_when_only_its_log_was_removed(database, watch):
+def test_a_database_is_written_back_when_only_its_wal_was_removed(database, watch):
     database.with_name("HDFC.db-wal").unlink()
     with pytest.raises(DatabaseReplaced):
         watch.poll()
@@ -60,15 +60,15 @@ def test_another_file_that_was_put_in_its_place_is_kept_beside_it(database, watc
     assert read(beside) == []
 
 
-def test_the_log_of_a_file_that_was_put_in_its_place_is_kept_beside_it_too(database, watch):
+def test_the_wal_of_a_file_that_was_put_in_its_place_is_kept_too(database, watch):
     open_database(database.with_name("old.db"), SCHEMA, 1).close()
     database.with_name("old.db").replace(database)
     database.with_name("old.db-wal").write_text("what it had not written yet")
     database.with_name("old.db-wal").replace(f"{database}-wal")
     with pytest.raises(DatabaseReplaced):
         watch.poll()
-    (log,) = database.parent.glob("*.before-recovery-*-wal")
-    assert log.read_text() == "what it had not written yet"
+    (wal,) = database.parent.glob("*.before-recovery-*-wal")
+    assert wal.read_text() == "what it had not written yet"
 
 
 def test_a_cluster_whose_folder_was_moved_is_not_recreated_at_its_old_place(database, watch):
@@ -95,3 +95,19 @@ def test_a_failure_to_write_back_is_reported_and_the_attempt_repeated(database, 
     with pytest.raises(DatabaseReplaced):
         watch.poll()
     assert read(database) == [(7,)]
+
+
+def test_the_wal_of_a_lost_database_is_not_applied_to_its_replacement(tmp_path):
+    database, wal = tmp_path / "node.db", tmp_path / "node.db-wal"
+    with closing(open_database(database, SCHEMA, 1)) as lost:
+        lost.execute("INSERT INTO item VALUES (1)")
+        left_by_a_crash = wal.read_bytes()
+    database.unlink()
+    wal.write_bytes(left_by_a_crash)
+    with staging_path(database) as staging:
+        with closing(open_database(staging, SCHEMA, 1)) as replacement:
+            replacement.execute("INSERT INTO item VALUES (2)")
+        assert swap_in(staging, database) is None
+    assert read(database) == [(2,)]
+    [previous] = tmp_path.glob("node.db.before-recovery-*")
+    assert previous.name.endswith("-wal")

@@ -1,10 +1,10 @@
-"""Matching: records that agree are never suspect, in whatever order they arrive; all others are."""
+"""Records that agree are matched in whatever order they arrive, and no others are."""
 
 from itertools import permutations
 
 import pytest
 
-from nodes.audit.matching import Matching, find_repeated_decisions
+from nodes.audit.matching import Matcher, duplicate_decisions
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
 
@@ -18,25 +18,25 @@ def entry(payment_id, debit, credit, amount_minor=5, outcome=2, currency="INR"):
     return (9, payment_id, "alice", 1, outcome, 0, debit, credit, amount_minor, currency, 3)
 
 
-ABROAD = entry(A, "@SBI/INR", "bob", currency="USD")
+IN_DOLLARS = entry(A, "@SBI/INR", "bob", currency="USD")
 PAID, RECEIVED = entry(A, "alice", "@HDFC/INR"), entry(A, "@SBI/INR", "bob")
 ABORTED = entry(A, "", "", 0, outcome=3)
 INSIDE = entry(B, "alice", "bob")
 OPENING = entry(None, "@paid-in/INR", "alice")
 
 
-def suspects(*pages):
-    matching = Matching(["SBI", "HDFC"])
+def unmatched(*pages):
+    matcher = Matcher(["SBI", "HDFC"])
     for bank, *rows in pages:
         page = list(zip(*rows, strict=True))
         if bank == "gateway":
-            matching.take_decisions(page)
+            matcher.add_decisions(page)
         else:
-            matching.take_entries(bank, page)
-    return {key[0] for key in matching.suspects()}
+            matcher.add_entries(bank, page)
+    return {key[0] for key in matcher.unmatched()}
 
 
-def test_records_that_agree_are_not_suspect_in_any_order():
+def test_records_that_agree_are_matched_in_any_order():
     both = ("gateway", decision(A), decision(B, "SBI", "SBI")), ("SBI", OPENING, PAID, INSIDE), ("HDFC", RECEIVED)
     apart = (
         ("gateway", decision(A)),
@@ -45,18 +45,18 @@ def test_records_that_agree_are_not_suspect_in_any_order():
         ("HDFC", RECEIVED),
     )
     for pages in (*permutations(both), *permutations(apart)):
-        assert suspects(*pages) == set()
+        assert unmatched(*pages) == set()
 
 
-def test_a_payment_declined_and_aborted_in_one_epoch_is_never_suspect():
+def test_a_decline_is_matched_with_any_subset_of_its_aborts():
     """Otherwise an audit would hold every payment ever declined in memory."""
     declined = "gateway", decision(A, outcome=3)
     for pages in (declined, ("SBI", ABORTED), ("HDFC", ABORTED)), (declined, ("HDFC", ABORTED)), (declined,):
         for order in permutations(pages):
-            assert suspects(*order) == set()
+            assert unmatched(*order) == set()
 
 
-SUSPECT = [
+MISMATCHES = [
     ("it was not posted", [("gateway", decision(A)), ("SBI", PAID)]),
     ("it was not decided", [("SBI", PAID)]),
     ("it was declined", [("gateway", decision(A, outcome=3)), ("SBI", PAID), ("HDFC", RECEIVED)]),
@@ -65,7 +65,7 @@ SUSPECT = [
     ("another epoch was aborted", [("gateway", decision(A, outcome=3, epoch=2)), ("SBI", ABORTED)]),
     ("it was aborted twice", [("gateway", decision(A, outcome=3)), ("SBI", ABORTED), ("SBI", ABORTED)]),
     ("another amount", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", entry(A, "@SBI/INR", "bob", 6))]),
-    ("another currency", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", ABROAD)]),
+    ("another currency", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", IN_DOLLARS)]),
     ("another account", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", entry(A, "@SBI/INR", "eve"))]),
     ("another epoch was posted", [("gateway", decision(A, epoch=2)), ("SBI", PAID), ("HDFC", RECEIVED)]),
     ("it was posted twice", [("gateway", decision(A)), ("SBI", PAID, PAID), ("HDFC", RECEIVED)]),
@@ -74,18 +74,18 @@ SUSPECT = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("pages", [case[1] for case in SUSPECT], ids=[case[0] for case in SUSPECT])
-def test_only_payments_whose_records_differ_are_suspect(pages):
-    fits = ("gateway", decision(B, "SBI", "SBI")), ("SBI", INSIDE)
+@pytest.mark.parametrize("pages", [case[1] for case in MISMATCHES], ids=[case[0] for case in MISMATCHES])
+def test_only_payments_whose_records_differ_stay_unmatched(pages):
+    matching = ("gateway", decision(B, "SBI", "SBI")), ("SBI", INSIDE)
     for order in permutations(pages):
-        assert suspects(fits[0], *order, fits[1]) == {A}
+        assert unmatched(matching[0], *order, matching[1]) == {A}
 
 
-@pytest.mark.parametrize("parts", [1, 2, 7])
-def test_payments_decided_more_than_once_are_found_in_any_number_of_parts(parts):
+@pytest.mark.parametrize("partitions", [1, 2, 7])
+def test_duplicate_decisions_are_found_with_any_number_of_partitions(partitions):
     ids = [bytes(15) + bytes([number]) for number in range(60)]
     once, twice = ids[:30], ids[30:]
     pages = [
         list(zip(*map(decision, each), strict=True)) for each in (once + twice[:15], twice[:15] + 2 * twice[15:])
     ]
-    assert {key[0] for key in find_repeated_decisions(lambda: iter(pages), parts)} == set(twice)
+    assert {key[0] for key in duplicate_decisions(lambda: iter(pages), partitions)} == set(twice)

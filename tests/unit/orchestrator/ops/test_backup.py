@@ -1,4 +1,4 @@
-"""A restore leaves the old books or the restored ones, never none. Logins ended since the backup stay ended."""
+"""A backup is complete or absent. A restore is all or nothing, and revives no access."""
 
 import os
 import shutil
@@ -10,24 +10,27 @@ from types import SimpleNamespace
 from typing import ClassVar
 
 import apsw
+import psutil
 import pytest
 from click.testing import CliRunner
 
 from interbank import Outbox, OutboxState, PaymentRequest, Unavailable, new_payment_id
 from nodes.common.errors import ConfigError
+from nodes.storage.sqlite.database import SchemaVersionError
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
-from orchestrator.cli.restore import restore
+from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops import backup as taking
-from orchestrator.ops import restore as restoring
-from orchestrator.ops.backup import audit_copy, find_users, take_backup
-from orchestrator.ops.restore import restore_backup
+from orchestrator.ops import backup as backup_module
+from orchestrator.ops import restore as restore_module
+from orchestrator.ops.backup import audit_copy, relative_users_path, take_backup
+from orchestrator.ops.restore import recover_node, restore_backup
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.lock import file_lock
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.tampering import alter
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
@@ -58,7 +61,7 @@ def save(folder):
     return into, take_backup(load_config(folder.config), into)
 
 
-def test_a_restore_replaces_only_the_books_and_keeps_the_old_ones(folder):
+def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     backup, report = save(folder)
     pay(folder)
     folder.ca_key.write_text("the key of now")
@@ -66,30 +69,30 @@ def test_a_restore_replaces_only_the_books_and_keeps_the_old_ones(folder):
     left.write_text("of a node that was killed")
     newest = folder.database("gateway").read_bytes()
     restored = restore_backup(folder, backup)
-    assert (restored.report.decisions, report.decisions, restored.has_settings) == (1, 1, False)
+    assert (restored.report.decisions, report.decisions, restored.includes_configuration) == (1, 1, False)
     assert folder.ca_key.read_text() == "the key of now"
     assert not left.exists()
-    assert (restored.kept / left.name).read_text() == "of a node that was killed"
-    assert (restored.kept / "gateway.db").read_bytes() == newest
+    assert (restored.previous_files / left.name).read_text() == "of a node that was killed"
+    assert (restored.previous_files / "gateway.db").read_bytes() == newest
 
 
 def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
     """The record is permanent. If it blocked backups, one false report by a stolen bank key would end them."""
     with closing(apsw.Connection(str(folder.database("gateway")))) as gateway:
-        said = "HDFC holds a transaction of epoch 9", "epoch 1"
-        gateway.execute("INSERT INTO contradiction VALUES (NULL, randomblob(16), 'alice', 9, ?, ?, 7)", said)
+        texts = "HDFC holds a transaction of epoch 9", "epoch 1"
+        gateway.execute("INSERT INTO contradiction VALUES (NULL, randomblob(16), 'alice', 9, ?, ?, 7)", texts)
     backup, report = save(folder)
-    assert [found.said for found in report.alarms] == ["; on record: ".join(said)]
+    assert [found.message for found in report.alarms] == ["; on record: ".join(texts)]
     assert restore_backup(folder, backup).report == report
 
 
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_restore_revives_no_ended_login_and_no_replaced_password(folder, is_here):
+def test_a_restore_revives_no_session_and_no_replaced_password(folder, is_here):
     """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
-    login = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
+    session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
     then, now = PasswordOverride("of then", "first"), PasswordOverride("of now", "first")
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        SessionStore(file).commit(created=[login], overrides={"alice": then, "bob": then})
+        SessionStore(file).commit(created=[session], overrides={"alice": then, "bob": then})
     backup, _ = save(folder)
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
         SessionStore(file).commit(ended=["stolen"], overrides={"alice": now, "bob": None})
@@ -102,9 +105,7 @@ def test_a_restore_revives_no_ended_login_and_no_replaced_password(folder, is_he
 
 
 @pytest.mark.parametrize("is_in_backup", [True, False])
-def test_the_shell_sends_what_waits_now_and_nothing_that_was_cancelled_or_ended_since_the_backup(
-    folder, is_in_backup
-):
+def test_a_restore_keeps_the_pending_payments_and_drops_those_that_ended_after_the_backup(folder, is_in_backup):
     outbox = Outbox(folder.outbox)
 
     def queue():
@@ -137,7 +138,7 @@ def test_a_payment_cancelled_since_the_backup_stays_so_when_it_is_restored_twice
         assert outbox.waiting("alice") == []
 
 
-def test_where_the_outbox_is_lost_or_damaged_the_shell_sends_what_waited_at_the_backup(folder):
+def test_the_backups_outbox_is_used_if_the_current_one_is_lost_or_corrupt(folder):
     outbox = Outbox(folder.outbox)
     waited = outbox.save("alice", PaymentRequest(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
     backup, _ = save(folder)
@@ -149,7 +150,7 @@ def test_where_the_outbox_is_lost_or_damaged_the_shell_sends_what_waited_at_the_
     assert outbox.waiting("alice") == [waited]
 
 
-def test_restoring_a_folder_copied_by_hand_includes_its_write_ahead_logs(folder):
+def test_restoring_a_folder_of_killed_nodes_includes_their_wal_files(folder):
     running = InProcessCluster(folder.state)
     running.pay()
     copied = Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
@@ -172,11 +173,11 @@ def test_a_backup_does_not_follow_a_planted_symlink(folder, tmp_path, name):
 
 def test_two_concurrent_backups_to_one_path_leave_one_complete_backup(folder, monkeypatch):
     def audit_while_another_comes(made, config):
-        monkeypatch.setattr(taking, "audit_copy", audit_copy)
+        monkeypatch.setattr(backup_module, "audit_copy", audit_copy)
         save(folder)
         return audit_copy(made, config)
 
-    monkeypatch.setattr(taking, "audit_copy", audit_while_another_comes)
+    monkeypatch.setattr(backup_module, "audit_copy", audit_while_another_comes)
     with pytest.raises(CommandError, match="already exists"):
         save(folder)
     assert restore_backup(folder, folder.root / "saved").report.decisions == 1
@@ -185,25 +186,25 @@ def test_two_concurrent_backups_to_one_path_leave_one_complete_backup(folder, mo
 
 def test_a_backup_that_would_fill_the_disk_is_refused(folder, monkeypatch):
     free = 16 * 1024**2 + folder.database("gateway").stat().st_size
-    monkeypatch.setattr(taking.shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
-    with pytest.raises(CommandError, match="no room for a backup in"):
+    monkeypatch.setattr(backup_module.shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    with pytest.raises(CommandError, match="not enough space for a backup in"):
         save(folder)
 
 
-def test_a_log_that_disappears_with_its_shell_prevents_no_backup(folder):
+def test_an_outbox_wal_that_disappears_does_not_fail_a_backup(folder):
     (folder.state / "outbox.db-wal").symlink_to("gone")  # still listed, but not there
     save(folder)
 
 
 def test_a_terminated_backup_leaves_no_partial_copy(folder, monkeypatch):
     """A crontab with `timeout` may terminate one every hour."""
-    monkeypatch.setattr(taking, "audit_copy", lambda *_: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(backup_module, "audit_copy", lambda *_: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(KeyboardInterrupt):
         save(folder)
     assert not list(folder.root.glob(".saved*"))
 
 
-def test_a_restore_that_dies_halfway_loses_no_file_and_can_be_repeated(folder, monkeypatch):
+def test_a_restore_that_crashes_halfway_loses_no_file_and_can_be_repeated(folder, monkeypatch):
     backup, _ = save(folder)
     pay(folder)
     replace, done = Path.replace, []
@@ -228,7 +229,7 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
     break_restore(folder, backup, monkeypatch, Path, "replace")
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(folder)
-    break_restore(folder, backup, monkeypatch, restoring, "audit_copy", is_killed=False)
+    break_restore(folder, backup, monkeypatch, restore_module, "audit_copy", is_killed=False)
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(folder)
     restore_backup(folder, backup)
@@ -237,7 +238,7 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
 
 def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
     backup, _ = save(folder)
-    break_restore(folder, backup, monkeypatch, restoring, "audit_copy")
+    break_restore(folder, backup, monkeypatch, restore_module, "audit_copy")
     require_databases(folder)
 
 
@@ -256,9 +257,9 @@ def fail(*_):
 
 
 @pytest.mark.parametrize(
-    "strike", [fail, lambda: signal.raise_signal(signal.SIGTERM)], ids=["a disk error", "a signal"]
+    "interrupt", [fail, lambda: signal.raise_signal(signal.SIGTERM)], ids=["a disk error", "a signal"]
 )
-def test_an_interrupted_restore_rolls_back(folder, monkeypatch, strike):
+def test_an_interrupted_restore_rolls_back(folder, monkeypatch, interrupt):
     backup, _ = save(folder)
     pay(folder)
     (folder.state / "HDFC.db-wal").write_text("of a node that was killed")
@@ -269,7 +270,7 @@ def test_an_interrupted_restore_rolls_back(folder, monkeypatch, strike):
     def fail_once(path, target):
         done.append(target)
         if len(done) == len(BANKS) + 1:
-            strike()
+            interrupt()
         return replace(path, target)
 
     monkeypatch.setattr(Path, "replace", fail_once)
@@ -279,21 +280,21 @@ def test_an_interrupted_restore_rolls_back(folder, monkeypatch, strike):
 
 
 def read_state(folder):
-    """Return all files that have content: SQLite leaves empty logs."""
+    """Return all files that have content."""
     return {path.name: path.read_bytes() for path in folder.state.iterdir() if path.stat().st_size}
 
 
-def test_a_restore_into_an_unused_folder_includes_settings_and_keys(folder):
+def test_a_restore_into_a_new_folder_includes_configuration_and_keys(folder):
     backup, _ = save(folder)
     shutil.rmtree(folder.certs)
     folder.config.write_text("banks: {}")
     restored = restore_backup(folder, backup)
-    assert restored.has_settings
+    assert restored.includes_configuration
     assert (folder.config.read_text(), folder.ca_key.read_text()) == (CONFIG, "the key of then")
-    assert (restored.kept / "cluster.yaml").read_text() == "banks: {}"
+    assert (restored.previous_files / "cluster.yaml").read_text() == "banks: {}"
 
 
-def test_an_unused_folder_may_have_its_books_on_another_disk(folder):
+def test_a_new_folder_may_have_its_state_on_another_disk(folder):
     backup, _ = save(folder)
     new = ClusterFolder(folder.root.with_name("new"))
     new.root.mkdir()
@@ -302,7 +303,7 @@ def test_an_unused_folder_may_have_its_books_on_another_disk(folder):
         new.state.symlink_to(disk)
         restored = restore_backup(new, backup)
         assert (new.config.read_text(), new.ca_key.read_text()) == (CONFIG, "the key of then")
-        assert (restored.kept / "cluster.yaml").read_text() == "banks: {}"
+        assert (restored.previous_files / "cluster.yaml").read_text() == "banks: {}"
 
 
 def test_a_backup_can_be_named_by_a_relative_path(folder, monkeypatch):
@@ -311,7 +312,7 @@ def test_a_backup_can_be_named_by_a_relative_path(folder, monkeypatch):
     new.root.mkdir()
     new.config.write_text(CONFIG)
     monkeypatch.chdir(new.root)
-    assert restore_backup(new, Path("../cluster/saved")).has_settings
+    assert restore_backup(new, Path("../cluster/saved")).includes_configuration
     assert (new.root / "users.json").read_text() == '{"users": []}'
 
 
@@ -322,7 +323,7 @@ def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monke
     monkeypatch.chdir(new)
     done = CliRunner().invoke(restore, [str(backup)])
     assert (done.exit_code, list(folder.state.glob("before-restore-*"))) == (1, [])
-    assert "there is no cluster.yaml here: `cluster init` creates one" in done.output
+    assert "there is no cluster.yaml here: `cluster init` creates one" in str(done.exception)
     monkeypatch.chdir(folder.root)
     assert CliRunner().invoke(restore, [str(backup)]).exit_code == 0
 
@@ -334,7 +335,7 @@ def test_a_backup_with_an_unknown_bank_is_not_restored(folder):
         restore_backup(folder, backup)
 
 
-def test_inconsistent_books_are_neither_saved_nor_restored(folder):
+def test_inconsistent_databases_are_neither_backed_up_nor_restored(folder):
     old, _ = save(folder)
     pay(folder)
     gateway = folder.database("gateway")
@@ -364,10 +365,10 @@ def test_a_backup_has_no_bank_addresses(folder):
         assert copied.banks() == {}
 
 
-class Line:
-    """A connection to a running node. ``frozen`` names the nodes whose files are frozen."""
+class FakeClient:
+    """A client of a running node. ``paused`` names the nodes whose checkpoints are paused."""
 
-    frozen: ClassVar[set[str]] = set()
+    paused: ClassVar[set[str]] = set()
 
     def __init__(self, name, banks):
         self.name = name
@@ -375,39 +376,39 @@ class Line:
 
     def take_snapshot(self, *, pause_checkpoints):
         assert pause_checkpoints
-        self.frozen.clear()
-        self.frozen.update(("gateway", *self.banks))
+        self.paused.clear()
+        self.paused.update(("gateway", *self.banks))
         return SimpleNamespace(banks=[SimpleNamespace(bank=bank) for bank in self.banks])
 
-    def thaw_file(self):
-        self.frozen.discard(self.name)
+    def resume_checkpoints(self):
+        self.paused.discard(self.name)
 
 
 @pytest.mark.parametrize("banks", [BANKS[:2], (*BANKS, "AXIS"), BANKS])
-def test_a_live_backup_has_every_bank_or_fails_and_thaws_the_files(folder, monkeypatch, banks):
-    monkeypatch.setattr(taking, "is_responding", lambda _: True)
-    monkeypatch.setattr(taking, "connect_gateway", lambda *_: nullcontext(Line("gateway", banks)))
-    monkeypatch.setattr(taking, "connect_bank", lambda *given: nullcontext(Line(given[-1], ())))
+def test_a_backup_of_a_running_cluster_has_every_bank_or_fails_and_resumes_checkpoints(folder, monkeypatch, banks):
+    monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
+    monkeypatch.setattr(backup_module, "connect_gateway", lambda *_: nullcontext(FakeClient("gateway", banks)))
+    monkeypatch.setattr(backup_module, "connect_bank", lambda *given: nullcontext(FakeClient(given[-1], ())))
     if banks == BANKS:
         assert save(folder)[1].decisions == 1
     else:
-        with pytest.raises(CommandError, match=f"{', '.join(sorted(banks))} run"):
+        with pytest.raises(CommandError, match=f"the running ones are {', '.join(sorted(banks))}:"):
             save(folder)
-    assert Line.frozen <= {"AXIS"}
+    assert FakeClient.paused <= {"AXIS"}
 
 
-def test_a_failed_cut_thaws_the_files(folder, monkeypatch):
-    class Failing(Line):
+def test_a_failed_snapshot_resumes_checkpoints(folder, monkeypatch):
+    class Failing(FakeClient):
         def take_snapshot(self, *, pause_checkpoints):
             super().take_snapshot(pause_checkpoints=pause_checkpoints)
-            raise Unavailable("SBI went away")
+            raise Unavailable("SBI is unavailable")
 
-    monkeypatch.setattr(taking, "is_responding", lambda _: True)
-    monkeypatch.setattr(taking, "connect_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
-    monkeypatch.setattr(taking, "connect_bank", lambda *given: nullcontext(Line(given[-1], ())))
+    monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
+    monkeypatch.setattr(backup_module, "connect_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
+    monkeypatch.setattr(backup_module, "connect_bank", lambda *given: nullcontext(FakeClient(given[-1], ())))
     with pytest.raises(Unavailable):
         save(folder)
-    assert Line.frozen == set()
+    assert FakeClient.paused == set()
 
 
 def test_a_backup_refuses_a_folder_that_is_not_empty(folder):
@@ -416,7 +417,7 @@ def test_a_backup_refuses_a_folder_that_is_not_empty(folder):
         take_backup(load_config(folder.config), backup)
 
 
-def test_a_backup_to_the_top_of_a_disk_is_refused_before_anything_is_copied(folder, monkeypatch):
+def test_a_backup_to_a_mount_point_is_refused_before_anything_is_copied(folder, monkeypatch):
     disk = folder.root / "disk"
     disk.mkdir()
     monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
@@ -435,9 +436,9 @@ def test_only_its_owner_can_change_the_folder_of_all_backups(folder):
 
 
 def test_a_users_file_outside_the_folder_is_not_saved(folder):
-    assert find_users(load_config(folder.config)) == Path("users.json")
+    assert relative_users_path(load_config(folder.config)) == Path("users.json")
     folder.config.write_text(f"users: ../users.json\n{CONFIG}")
-    assert find_users(load_config(folder.config)) is None
+    assert relative_users_path(load_config(folder.config)) is None
 
 
 @pytest.mark.parametrize("users", ["cluster", "nodes/bank/__main__.py", "sitecustomize.py"])
@@ -452,3 +453,35 @@ def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
         restore_backup(folder, backup)
     assert not (folder.root / users).exists()
     assert folder.database("gateway").read_bytes() == newest
+
+
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+def test_an_older_database_is_neither_backed_up_nor_restored_nor_replaced(folder, node):
+    def databases(cluster):
+        return {path.name: path.read_bytes() for path in cluster.state.glob("*.db*")}
+
+    backup, _ = save(folder)
+    for older in (folder, ClusterFolder(backup)):
+        alter(older.database(node), "PRAGMA user_version = 1")
+        before = databases(older)
+        with pytest.raises(SchemaVersionError, match=f"{older.database(node)} was written by an older version"):
+            restore_backup(folder, backup)
+        with pytest.raises(SchemaVersionError, match=f"{older.database(node)} was written by an older version"):
+            take_backup(load_config(older.config), folder.root / "another")
+        assert databases(older) == before
+
+
+def test_no_database_is_recovered_while_the_cluster_is_up(folder):
+    with file_lock(folder.supervisor_lock), pytest.raises(CommandError, match="the cluster is up"):
+        recover_node(load_config(folder.config), "gateway", {}, actor="eve", reason="lost", dry_run=False)
+
+
+def test_a_terminated_recovery_stops_its_process(folder, monkeypatch):
+    """Otherwise the gateway of the next `cluster up` would find its database locked."""
+    pid_file = folder.root / "pid"
+    # The output exceeds the pipe, so the signal comes only once the command is waiting for the process.
+    script = f"echo $$ > {pid_file}; head -c 1M /dev/zero; kill -TERM $PPID; exec sleep 60"
+    monkeypatch.setattr(restore_module, "module_command", lambda _: ("sh", "-c", script))
+    with pytest.raises(KeyboardInterrupt):
+        recover_node(load_config(folder.config), "gateway", {}, actor="eve", reason="lost", dry_run=False)
+    assert not psutil.pid_exists(int(pid_file.read_text()))

@@ -1,4 +1,4 @@
-"""A node whose file was altered by hand does not start, and says why."""
+"""A node refuses a database that was tampered with, and writes back one that is removed under it."""
 
 import pytest
 
@@ -6,14 +6,14 @@ from interbank.v1 import payment_pb2
 from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.support.altered_books import alter
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
+from tests.support.tampering import alter
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize(
-    ("name", "statement", "said"),
+    ("name", "statement", "message"),
     [
         (
             "HDFC",
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.cluster
         ("gateway", "UPDATE counters SET committed = 1", "1 decisions were counted"),
     ],
 )
-def test_a_node_refuses_to_serve_altered_books(tmp_path, name, statement, said):
+def test_a_node_refuses_to_serve_a_tampered_database(tmp_path, name, statement, message):
     with RunningNodes(tmp_path) as nodes:
         database = tmp_path / f"{name}.db"
         if name == "gateway":
@@ -34,12 +34,12 @@ def test_a_node_refuses_to_serve_altered_books(tmp_path, name, statement, said):
             store.close()
         alter(database, statement)
         assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_CONFIG
-        assert said in nodes.stderr(name)
+        assert message in nodes.stderr(name)
         assert "refuses to serve it" in nodes.stderr(name)
         assert len(nodes.stderr(name).splitlines()) == 1
 
 
-def test_a_node_whose_file_was_removed_writes_it_back_and_ends(tmp_path):
+def test_a_node_whose_database_was_removed_writes_it_back_and_exits(tmp_path):
     with RunningNodes(tmp_path) as nodes:
         nodes.start("gateway", "HDFC", "ICICI")
         with nodes.client() as alice:

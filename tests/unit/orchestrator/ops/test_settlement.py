@@ -1,4 +1,4 @@
-"""What banks owe each other is reported as wrong only if it stays wrong, and then in the exit code, too."""
+"""Net positions at a snapshot and between two. Only an imbalance that persists is reported."""
 
 import json
 from contextlib import nullcontext
@@ -9,39 +9,42 @@ from click.testing import CliRunner
 
 from interbank.v1 import bank_pb2
 from nodes.core.settlement import Clearing
-from orchestrator.cli.settlement import settlement
-from orchestrator.ops import settlement as inspected
+from orchestrator.cli.ledger import settlement
+from orchestrator.ops.settlement import Settlement
 
-FITS, DIFFERS = -5, -4
+BALANCED, IMBALANCED = -5, -4
 
 
 @pytest.mark.parametrize(
-    ("owed", "exit_code", "said"),
+    ("owed", "exit_code", "message"),
     [
-        ([FITS], 0, ""),
-        ([DIFFERS, FITS], 0, ""),
-        ([DIFFERS] * 3, 8, "HDFC and SBI disagree by 1 INR on what they owe each other\n"),
+        ([BALANCED], 0, ""),
+        ([IMBALANCED, BALANCED], 0, ""),
+        ([IMBALANCED] * 3, 8, "HDFC and SBI disagree by 1 INR on what they owe each other\n"),
     ],
 )
-def test_a_difference_that_the_next_cut_does_not_show_is_ignored(tmp_path, monkeypatch, owed, exit_code, said):
-    cuts = iter(owed)
+def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(
+    tmp_path, monkeypatch, owed, exit_code, message
+):
+    snapshots = iter(owed)
 
     def take_snapshot():
-        due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(cuts)}}
+        due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(snapshots)}}
         totals = {bank: bank_pb2.SnapshotTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
         banks = [bank_pb2.BankSnapshot(bank=bank, totals=[each]) for bank, each in totals.items()]
         return SimpleNamespace(banks=banks, head=bank_pb2.ChainHead(last_sequence=7))
 
     monkeypatch.setattr(
-        inspected, "connect_gateway", lambda *_: nullcontext(SimpleNamespace(take_snapshot=take_snapshot))
+        "orchestrator.ops.settlement.connect_gateway",
+        lambda *_: nullcontext(SimpleNamespace(take_snapshot=take_snapshot)),
     )
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}, SBI: {address: localhost:2}}")
     done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
-    assert (done.exit_code, done.stderr) == (exit_code, said)
+    assert (done.exit_code, done.stderr) == (exit_code, message)
     assert {(each["bank"], each["decisions"]) for each in json.loads(done.stdout)} == {("HDFC", 7), ("SBI", 7)}
 
 
-def write_evening(path, at, decisions, owed_minor, since=None):
+def write_positions(path, at, decisions, owed_minor, since=None):
     moment = {"since": since, "at": at, "decisions": decisions, "currency": "INR"}
     path.write_text(
         json.dumps(
@@ -55,8 +58,8 @@ def write_evening(path, at, decisions, owed_minor, since=None):
 
 
 def test_a_settlement_between_two_files_is_their_difference(tmp_path):
-    thursday = write_evening(tmp_path / "thursday.json", "2026-12-17T18:00:00Z", 100, 2_000)
-    friday = write_evening(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
+    thursday = write_positions(tmp_path / "thursday.json", "2026-12-17T18:00:00Z", 100, 2_000)
+    friday = write_positions(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
     both = CliRunner().invoke(settlement, ["--between", thursday, friday])
     assert both.output.splitlines() == [
         "BANK  WITH HDFC  WITH SBI     NET  CURRENCY",
@@ -69,20 +72,20 @@ def test_a_settlement_between_two_files_is_their_difference(tmp_path):
     difference.write_text(CliRunner().invoke(settlement, ["--between", thursday, friday, "-o", "json"]).output)
     other = tmp_path / "other.json"
     other.write_text('[{"bank": "HDFC"}]')
-    for files, said in (
+    for files, message in (
         ([friday, thursday], "swap them"),
         ([str(difference), friday], "has the changes since 2026-12-17T18:00:00Z"),
         ([thursday, str(other)], "was not written by `cluster settlement -o json`"),
     ):
         refused = CliRunner().invoke(settlement, ["--between", *files])
-        assert (refused.exit_code, said in refused.output) == (2, True)
+        assert (refused.exit_code, message in refused.output) == (2, True)
 
 
 def test_banks_without_payments_between_them_owe_nothing_on_either_side():
     """After a declined first payment, only the payer's bank has an entry for the other, of zero."""
     due = {"HDFC": {"SBI": 0}, "SBI": {}}
     positions = {bank: {"INR": Clearing(0, to)} for bank, to in due.items()}
-    rows = inspected.Settlement("2026-12-17T18:00:00Z", 1, positions).describe()[1:3]
+    rows = Settlement("2026-12-17T18:00:00Z", 1, positions).describe()[1:3]
     assert [row.split() for row in rows] == [
         ["HDFC", "-", "0.00", "0.00", "INR"],
         ["SBI", "0.00", "-", "0.00", "INR"],
@@ -90,17 +93,17 @@ def test_banks_without_payments_between_them_owe_nothing_on_either_side():
 
 
 def test_files_are_ordered_by_their_decisions_and_not_by_the_clock(tmp_path):
-    """Told to name friday first, operators would have each bank pay what it is owed."""
-    thursday = write_evening(tmp_path / "thursday.json", "2027-12-17T18:00:00Z", 100, 2_000)
-    friday = write_evening(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
+    """With the files swapped, each bank would pay what it is owed."""
+    thursday = write_positions(tmp_path / "thursday.json", "2027-12-17T18:00:00Z", 100, 2_000)
+    friday = write_positions(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
     both = CliRunner().invoke(settlement, ["--between", thursday, friday])
     assert "HDFC          -    -30.00  -30.00  INR" in both.output.splitlines()
 
 
-def test_of_many_banks_only_what_each_is_owed_in_all_is_shown_unless_more_is_asked_for():
+def test_with_many_banks_only_net_positions_are_shown_unless_the_output_wide():
     """Forty columns would wrap, and nobody could read them."""
     banks = [f"BANK{number:02d}" for number in range(11)]
     positions = {bank: {"INR": Clearing(0, {other: 0 for other in banks if other != bank})} for bank in banks}
-    found = inspected.Settlement("2026-12-18T18:00:00Z", 7, positions)
+    found = Settlement("2026-12-18T18:00:00Z", 7, positions)
     assert found.describe()[:2] == ["BANK     NET  CURRENCY", "BANK00  0.00  INR"]
-    assert "WITH BANK10" in found.describe(is_wide=True)[0]
+    assert "WITH BANK10" in found.describe(wide=True)[0]

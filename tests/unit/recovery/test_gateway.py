@@ -1,10 +1,11 @@
-"""A gateway's lost or outdated file is rebuilt from the banks' books, without guessing."""
+"""A gateway database that is lost or an old copy is rebuilt from the banks' ledgers, without guessing."""
 
 import shutil
+from operator import itemgetter
 
 import pytest
 
-from nodes.bank import batch as bank_turn
+from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided, IdempotencyConflict, RecordConflict
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
@@ -13,25 +14,25 @@ from nodes.core.models import DecisionMessage, Outcome, Payment, Reason
 from nodes.core.participant import Participant
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.gateway import main, recover
-from nodes.recovery.rebuilding import Unrecoverable
+from nodes.recovery.gateway import external_sort, recover_gateway
+from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError, TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session
-from tests.support.altered_books import alter, make_chain_anew
 from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.tampering import alter, rehash_chain
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    """Stop a cluster whose gateway file was copied after the first of its payments."""
+    """Stop a cluster whose gateway database was copied after the first of its payments."""
     cluster = InProcessCluster(tmp_path)
     cluster.first = cluster.pay()
     cluster.gateway.copy_to(tmp_path / "copy.db")
     cluster.second = cluster.pay(7)
     cluster.half = cluster.pay(8, missed_by="HDFC")
-    cluster.refused = cluster.pay(99_999)
+    cluster.declined = cluster.pay(99_999)
     cluster.lost = cluster.pay(9, missed_by="HDFC ICICI")
     cluster.stop()
     return cluster
@@ -41,19 +42,19 @@ def banks(cluster):
     return {name: cluster.paths[name] for name in BANKS}
 
 
-def restore(cluster):
+def put_back_old_copy(cluster):
     shutil.move(cluster.paths["gateway"].with_name("copy.db"), cluster.paths["gateway"])
 
 
-def run(cluster, **options):
-    return recover(cluster.paths["gateway"], banks(cluster), "eve", "disk lost", **options)
+def recover(cluster, **options):
+    return recover_gateway(cluster.paths["gateway"], banks(cluster), "eve", "disk lost", **options)
 
 
 def findings(cluster):
     return sorted(str(found) for found in cluster.audit().findings_and_alarms)
 
 
-def ask(store, payment_id, amount_minor, memo="rent"):
+def resend(store, payment_id, amount_minor, memo="rent"):
     """Return the answer that a client gets when it repeats a payment of alice's."""
     coordinator = Coordinator(epoch=store.begin_epoch(), last_sequence=store.last_sequence(), timeout_ms=1000)
     for name in BANKS:
@@ -69,62 +70,62 @@ def ask(store, payment_id, amount_minor, memo="rent"):
 def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_declined(cluster, is_old):
     cluster.paths["gateway"].unlink()
     if is_old:
-        restore(cluster)
-    done = run(cluster)
-    assert (done.committed, done.declined, done.epoch) == (2 if is_old else 3, 1, 1)
+        put_back_old_copy(cluster)
+    result = recover(cluster)
+    assert (result.committed, result.declined, result.epoch) == (2 if is_old else 3, 1, 1)
     lost = f"payment {cluster.lost} of alice"
-    assert done.unknown == [f"{lost}: {bank} holds it for epoch 1" for bank in ("HDFC", "ICICI")]
-    said = "on record: nothing: the gateway's records of it were lost"
+    assert result.unknown == [f"{lost}: {bank} holds it for epoch 1" for bank in ("HDFC", "ICICI")]
+    message = "on record: nothing: the gateway's records of it were lost"
     assert findings(cluster) == [
-        f"alarm: gateway: {lost}: {bank} holds it for epoch 1; {said}" for bank in ("HDFC", "ICICI")
+        f"alarm: gateway: {lost}: {bank} holds it for epoch 1; {message}" for bank in ("HDFC", "ICICI")
     ]
     [recovery] = cluster.audit().recoveries
     assert (recovery.who, recovery.why) == ("eve", "disk lost")
 
     store = GatewayStore.open(cluster.paths["gateway"])
     for payment_id, amount_minor in ((cluster.first, 100), (cluster.second, 7), (cluster.half, 8)):
-        answer = ask(store, payment_id, amount_minor, "" if is_old and payment_id == cluster.first else "rent")
+        answer = resend(store, payment_id, amount_minor, "" if is_old and payment_id == cluster.first else "rent")
         assert isinstance(answer, Decided)
         assert (answer.decision.outcome, answer.replayed) == (Outcome.COMMITTED, True)
-        assert ask(store, payment_id, 5) == IdempotencyConflict("amount_minor")
-    assert ask(store, cluster.refused, 99_999).decision[3:5] == (Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)
-    assert isinstance(ask(store, cluster.lost, 9), RecordConflict)
+        assert resend(store, payment_id, 5) == IdempotencyConflict("amount_minor")
+    assert resend(store, cluster.declined, 99_999).decision[3:5] == (Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)
+    assert isinstance(resend(store, cluster.lost, 9), RecordConflict)
     store.close()
 
 
 @pytest.mark.parametrize(
-    ("made_up", "said"),
+    ("forgery", "message"),
     [
         (
             f"UPDATE peer_checkpoint SET number = {2**56} WHERE link = (SELECT max(link) FROM peer_checkpoint)",
-            "link",
+            "chain entry",
         ),
         (f"UPDATE journal SET epoch = {2**56} WHERE payment_id IS NOT NULL", "epoch"),
     ],
 )
-def test_a_bad_bank_cannot_use_up_the_numbers_of_the_gateway(cluster, made_up, said):
+def test_a_compromised_bank_cannot_exhaust_the_gateways_counters(cluster, forgery, message):
     cluster.paths["gateway"].unlink()
-    alter(cluster.paths["HDFC"], made_up)
-    make_chain_anew(cluster.paths["HDFC"], "HDFC")
-    with pytest.raises(Unrecoverable, match=f"HDFC's books name {said} {2**56} of the gateway"):
-        run(cluster)
+    alter(cluster.paths["HDFC"], forgery)
+    rehash_chain(cluster.paths["HDFC"], "HDFC")
+    with pytest.raises(RecoveryError, match=f"HDFC's ledger refers to {message} {2**56} of the gateway"):
+        recover(cluster)
     assert not cluster.paths["gateway"].exists()
 
 
-@pytest.mark.parametrize("made_up", [f"at_us = {2**62}", "payer = 'x' || char(27, 34, 10)", "reason = 99"])
-def test_a_bad_bank_cannot_plant_an_impossible_record_in_the_gateways_file(cluster, made_up):
+@pytest.mark.parametrize("forgery", [f"at_us = {2**62}", "payer = 'x' || char(27, 34, 10)", "reason = 99"])
+def test_a_compromised_bank_cannot_insert_an_impossible_record(cluster, forgery):
     cluster.paths["gateway"].unlink()
-    alter(cluster.paths["ICICI"], f"UPDATE journal SET {made_up} WHERE outcome = {Outcome.DECLINED}")
-    make_chain_anew(cluster.paths["ICICI"], "ICICI")
-    with pytest.raises(Unrecoverable, match="ICICI's books have a record that no bank writes"):
-        run(cluster)
+    alter(cluster.paths["ICICI"], f"UPDATE journal SET {forgery} WHERE outcome = {Outcome.DECLINED}")
+    rehash_chain(cluster.paths["ICICI"], "ICICI")
+    with pytest.raises(RecoveryError, match="ICICI's ledger has a record that no bank writes"):
+        recover(cluster)
     assert not cluster.paths["gateway"].exists()
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
-def test_a_resolution_after_the_recovery_is_final_for_the_payer_too(cluster, tmp_path, commit):
+def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(cluster, tmp_path, commit):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     again = InProcessCluster(tmp_path)
     half = cluster.half.bytes, "alice", 1
     held = cluster.lost.bytes, "alice", 1
@@ -139,68 +140,68 @@ def test_a_resolution_after_the_recovery_is_final_for_the_payer_too(cluster, tmp
     again.stop()
 
     assert findings(cluster) == []
-    assert [word.commit for word in cluster.audit().resolutions] == [commit]
+    assert [resolution.commit for resolution in cluster.audit().resolutions] == [commit]
     store = GatewayStore.open(cluster.paths["gateway"])
-    answer = ask(store, cluster.lost, 9)
+    answer = resend(store, cluster.lost, 9)
     assert isinstance(answer, Decided)
     assert (answer.decision.is_committed, answer.replayed) == (commit, True)
-    assert ask(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
+    assert resend(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
     assert store.history("alice", 99, 1) == [answer.decision]
     assert store.history("bob", 99, 1)[0].payment.payment_id == (cluster.lost if commit else cluster.half).bytes
     store.close()
 
 
-def test_a_resolution_against_what_the_payer_was_told_is_reported_but_fails_no_audit(cluster, tmp_path):
-    """It cannot be taken back, and no backup was possible any more."""
+def test_a_heuristic_decision_that_overrules_a_receipt_is_an_alarm_but_no_finding(cluster, tmp_path):
+    """It is irreversible, so a finding would block every later backup."""
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     again = InProcessCluster(tmp_path)
     again.settle(cluster.lost, commit=False)
     again.stop()
-    told = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
-    report = cluster.audit((told,))
+    receipt = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
+    report = cluster.audit((receipt,))
     assert report.findings == []
-    assert [found.said for found in report.alarms] == ["was told committed; on record: declined"]
+    assert [found.message for found in report.alarms] == ["the client received committed; on record: declined"]
 
 
 def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(cluster):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     [recovery] = store.recoveries()
-    assert recovery.link > max(told.number for told in recovery.superseded().values())
+    assert recovery.link > max(checkpoint.number for checkpoint in recovery.superseded().values())
     assert store.chain.head.number > recovery.link
     assert store.chain.check_links(whole=True) == []
 
-    def explain(bank, told):
-        return check_gateway_checkpoint(store.chain, [recovery], bank, told)
+    def check(bank, checkpoint):
+        return check_gateway_checkpoint(store.chain, [recovery], bank, checkpoint)
 
-    for bank, told in recovery.superseded().items():
-        assert explain("other", told)
-        assert explain(bank, told) == ""
-        assert explain(bank, told._replace(hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
-        assert "was truncated" in explain(bank, told._replace(number=store.chain.head.number + 1))
+    for bank, checkpoint in recovery.superseded().items():
+        assert check("other", checkpoint)
+        assert check(bank, checkpoint) == ""
+        assert check(bank, checkpoint._replace(hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
+        assert "was truncated" in check(bank, checkpoint._replace(number=store.chain.head.number + 1))
         link = store.chain.head_at(recovery.link)
-        assert explain(bank, told._replace(number=link.number, hash=link.hash)) == ""
+        assert check(bank, checkpoint._replace(number=link.number, hash=link.hash)) == ""
     store.close()
 
 
-def test_the_recovered_file_knows_the_newest_link_of_each_bank(cluster):
+def test_the_recovered_database_has_a_checkpoint_of_each_banks_chain_head(cluster):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
-    heard = {name: store.chain.last_checkpoint(name).number for name in BANKS}
+    numbers = {name: store.chain.last_checkpoint(name).number for name in BANKS}
     store.close()
     for name in BANKS:
-        books = BankStore.open(cluster.paths[name], name)
-        assert heard[name] == books.chain.head.number
-        books.close()
+        ledger = BankStore.open(cluster.paths[name], name)
+        assert numbers[name] == ledger.chain.head.number
+        ledger.close()
 
 
 def leave_a_hold_of_epoch_9(cluster):
-    """Give SBI a hold of an epoch that the gateway's new file has not begun."""
+    """Give SBI a hold of an epoch that the gateway's new database has not started."""
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     alter(
         cluster.paths["SBI"],
         "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
@@ -211,34 +212,35 @@ def leave_a_hold_of_epoch_9(cluster):
 
 def test_a_hold_of_a_later_epoch_is_reason_enough_to_recover(cluster):
     leave_a_hold_of_epoch_9(cluster)
-    assert run(cluster).epoch == 9
+    assert recover(cluster).epoch == 9
     store = GatewayStore.open(cluster.paths["gateway"])
     assert store.begin_epoch() == 10
     store.close()
 
 
 def test_recovered_epochs_clear_the_alarms_that_their_absence_had_raised(cluster):
-    """After an `up` without the lost file, every later audit reported each payment that had been in flight."""
+    """Starting the cluster without the lost database raises an alarm for each payment that was in flight."""
     leave_a_hold_of_epoch_9(cluster)
-    said = "INSERT INTO contradiction VALUES (NULL, zeroblob(16), 'bob', {0}, 'SBI holds epoch {0}', 'epoch 1', 7)"
-    alter(cluster.paths["gateway"], said.format(9), said.format(10))
-    run(cluster)
+    message = (
+        "INSERT INTO contradiction VALUES (NULL, zeroblob(16), 'bob', {0}, 'SBI holds epoch {0}', 'epoch 1', 7)"
+    )
+    alter(cluster.paths["gateway"], message.format(9), message.format(10))
+    recover(cluster)
     [left] = [found for found in findings(cluster) if found.endswith("on record: epoch 1")]
     assert "SBI holds epoch 10" in left
 
 
-def test_a_payment_declined_before_any_bank_had_heard_of_it_is_no_finding_after_the_recovery(tmp_path):
-    """Every later audit failed, and every backup was refused."""
+def test_a_decline_that_reached_no_bank_is_no_finding_after_the_recovery(tmp_path):
     cluster = InProcessCluster(tmp_path)
     cluster.pay()
-    unheard = cluster.pay(5, payer_bank="HDFC", unavailable="HDFC")
+    unseen = cluster.pay(5, payer_bank="HDFC", unavailable="HDFC")
     cluster.stop()
-    told = ClientReceipt((unheard.bytes, "alice"), "alice@HDFC", "bob@HDFC", 5, "INR", Outcome.DECLINED)
+    receipt = ClientReceipt((unseen.bytes, "alice"), "alice@HDFC", "bob@HDFC", 5, "INR", Outcome.DECLINED)
     cluster.paths["gateway"].unlink()
-    run(cluster)
-    assert cluster.audit((told,)).findings == []
-    [found] = cluster.audit((told._replace(outcome=Outcome.COMMITTED),)).findings
-    assert found.said == "was told committed; on record: no decision"
+    recover(cluster)
+    assert cluster.audit((receipt,)).findings == []
+    [found] = cluster.audit((receipt._replace(outcome=Outcome.COMMITTED),)).findings
+    assert found.message == "the client received committed; on record: no decision"
 
 
 def test_a_removed_bank_that_never_paid_is_not_needed_though_payments_with_it_were_declined(tmp_path):
@@ -247,32 +249,34 @@ def test_a_removed_bank_that_never_paid_is_not_needed_though_payments_with_it_we
     cluster.pay(99_999, payer_bank="SBI")
     cluster.stop()
     cluster.paths["gateway"].unlink()
-    done = recover(cluster.paths["gateway"], {name: cluster.paths[name] for name in ("HDFC", "ICICI")}, "eve", "x")
-    assert (done.committed, done.declined) == (1, 1)
+    result = recover_gateway(
+        cluster.paths["gateway"], {name: cluster.paths[name] for name in ("HDFC", "ICICI")}, "eve", "x"
+    )
+    assert (result.committed, result.declined) == (1, 1)
 
 
-def test_a_payment_that_was_unknown_and_is_settled_raises_no_alarm_after_another_recovery(cluster, tmp_path):
-    """No operator could settle it any more, since no bank held it."""
+def test_a_resolved_payment_raises_no_alarm_after_another_recovery(cluster, tmp_path):
+    """No operator could clear that alarm, because no bank holds the payment any more."""
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     shutil.copy(cluster.paths["gateway"], tmp_path / "copy.db")
     again = InProcessCluster(tmp_path)
     again.settle(cluster.lost, commit=True)
     again.stop()
-    restore(cluster)
-    assert run(cluster).committed == 1
+    put_back_old_copy(cluster)
+    assert recover(cluster).committed == 1
     assert findings(cluster) == []
 
 
-def test_the_new_file_is_durably_in_place_before_success_is_reported(cluster, monkeypatch):
+def test_the_swap_is_durable_before_success_is_reported(cluster, monkeypatch):
     synced = []
     monkeypatch.setattr("nodes.storage.sqlite.swap.fsync_directory", synced.append)
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     assert synced == [cluster.paths["gateway"].parent]
 
 
-def test_an_old_head_that_a_bank_heard_late_is_not_taken_for_the_newest(cluster):
+def test_a_checkpoint_that_arrived_late_is_not_taken_for_the_newest(cluster):
     store = GatewayStore.open(cluster.paths["gateway"])
     late = store.chain.head_at(1)
     store.close()
@@ -280,7 +284,7 @@ def test_an_old_head_that_a_bank_heard_late_is_not_taken_for_the_newest(cluster)
     hdfc.chain.add_checkpoint("gateway", late)
     hdfc.close()
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     assert (
         check_gateway_checkpoint(
@@ -291,9 +295,9 @@ def test_an_old_head_that_a_bank_heard_late_is_not_taken_for_the_newest(cluster)
     store.close()
 
 
-def test_heads_heard_since_the_recovery_are_checked_from_its_own_link_on(cluster):
+def test_checkpoints_made_after_the_recovery_are_verified_again(cluster):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     [recovery] = store.recoveries()
     store.close()
@@ -302,152 +306,151 @@ def test_heads_heard_since_the_recovery_are_checked_from_its_own_link_on(cluster
     hdfc.chain.add_checkpoint("gateway", ChainHead(recovery.link, 0, bytes(32)))
     hdfc.chain.append([], 10**12)
     hdfc.close()
-    said = f"its chain was rewritten: entry {recovery.link} does not match the checkpoint at HDFC"
-    assert [line for line in findings(cluster) if line not in before] == [f"heads: gateway: {said}"]
+    message = f"its chain was rewritten: entry {recovery.link} does not match the checkpoint at HDFC"
+    assert [line for line in findings(cluster) if line not in before] == [f"checkpoint: gateway: {message}"]
 
 
-def test_a_commit_by_hand_that_one_bank_has_not_heard_of_counts_as_on_its_way(cluster, tmp_path):
+def test_a_heuristic_commit_that_has_not_reached_one_bank_is_money_in_transit(cluster, tmp_path):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     again = InProcessCluster(tmp_path)
     again.settle(cluster.lost, commit=True, missed_by="HDFC")
     again.stop()
     report = cluster.audit()
     assert report.findings == []
-    # The 8 were decided before the file was lost, and HDFC has not heard of that either.
+    # The 8 were decided before the database was lost, and HDFC has not received that decision either.
     assert report.money["INR"].in_transit == 8 + 9
 
 
-def test_an_earlier_commit_by_hand_without_a_decision_is_no_fault(cluster):
+def test_a_heuristic_commit_without_a_decision_row_is_no_finding(cluster):
     cluster.paths["gateway"].unlink()
-    run(cluster)
-    word = Resolution(cluster.lost.bytes, "alice", 1, True, "eve", "the shop has delivered", 5)
+    recover(cluster)
+    resolution = Resolution(cluster.lost.bytes, "alice", 1, True, "eve", "the shop has delivered", 5)
     store = GatewayStore.open(cluster.paths["gateway"])
-    store.commit([], [], 5, [word])
+    store.commit([], [], 5, [resolution])
     store.close()
     in_transit = cluster.audit().money["INR"].in_transit
     for bank, change in (("ICICI", 9), ("HDFC", 0)):
-        books = BankStore.open(cluster.paths[bank], bank)
-        participant = Participant(bank, Ledger(books.load_account, books.holds()))
-        bank_turn.process_batch(
-            participant, books, [bank_turn.Received([], [], [DecisionMessage(*word[:3], commit=True)], None)], 7
+        ledger = BankStore.open(cluster.paths[bank], bank)
+        participant = Participant(bank, Ledger(ledger.load_account, ledger.holds()))
+        bank_batch.process_batch(
+            participant,
+            ledger,
+            [bank_batch.Received([], [], [DecisionMessage(*resolution[:3], commit=True)], None)],
+            7,
         )
-        books.close()
+        ledger.close()
         report = cluster.audit()
         assert report.findings == []
         assert report.money["INR"].in_transit == in_transit + change
 
 
-def test_a_lost_file_is_rebuilt_even_if_nobody_had_paid(tmp_path):
-    """`cluster audit` advised it, and the missing file was then said to be no older than the banks'."""
+def test_a_lost_database_is_rebuilt_even_if_there_were_no_payments(tmp_path):
     cluster = InProcessCluster(tmp_path)
     cluster.stop()
     cluster.paths["gateway"].unlink()
-    assert run(cluster)[:2] == (0, 0)
+    assert recover(cluster)[:2] == (0, 0)
     assert findings(cluster) == []
 
 
-def test_a_file_that_is_lost_again_is_recovered_again(cluster):
+def test_a_database_that_is_lost_again_is_recovered_again(cluster):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     cluster.paths["gateway"].unlink()
-    done = run(cluster)
-    assert (done.committed, done.declined) == (3, 1)
+    result = recover(cluster)
+    assert (result.committed, result.declined) == (3, 1)
     assert len(findings(cluster)) == 2
 
 
-def test_the_old_file_is_kept_and_nothing_else_is_left_behind(cluster, tmp_path):
-    restore(cluster)
+def test_the_old_copy_is_kept_and_nothing_else_is_left_behind(cluster, tmp_path):
+    put_back_old_copy(cluster)
     before = cluster.paths["gateway"].read_bytes()
 
     def files():
         return set(tmp_path.glob("gateway*"))
 
     assert files() == {cluster.paths["gateway"]}
-    trial = run(cluster, is_trial=True)
+    preview = recover(cluster, dry_run=True)
     assert files() == {cluster.paths["gateway"]}
-    assert trial.kept is None
-    done = run(cluster)
+    assert preview.previous_file is None
+    result = recover(cluster)
     [kept] = files() - {cluster.paths["gateway"]}
-    assert done == trial._replace(kept=str(kept))
+    assert result == preview._replace(previous_file=str(kept))
     assert kept.read_bytes() == before
     assert cluster.paths["gateway"].stat().st_mode & 0o077 == 0
 
 
-def test_the_logins_in_an_old_copy_end(cluster):
+def test_the_sessions_in_an_old_copy_end(cluster):
     """They may have been ended since the copy was made."""
-    restore(cluster)
+    put_back_old_copy(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     own = PasswordOverride("another", "first")
     store.sessions.commit(
         created=[Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)], overrides={"alice": own}
     )
     store.close()
-    run(cluster)
+    recover(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     assert (store.sessions.load_sessions(), store.sessions.load_overrides()) == ([], {"alice": own})
     store.close()
 
 
 @pytest.mark.parametrize(
-    ("node", "statement", "said"),
+    ("node", "statement", "message"),
     [
-        (None, None, "is no older than its banks' books: there is nothing to recover"),
+        (None, None, "is up to date with the banks: there is nothing to recover"),
         ("HDFC", None, "there is no database"),
         (
             "HDFC",
             "UPDATE account SET posted = posted + 5 WHERE name = 'bob'",
-            "books are damaged: double entry: HDFC",
+            "ledgers are damaged: double entry: HDFC",
         ),
-        ("HDFC", "UPDATE journal SET reason = 7", "books are damaged: chain: HDFC"),
+        ("HDFC", "UPDATE journal SET reason = 7", "ledgers are damaged: chain: HDFC"),
         ("gateway", "UPDATE decision SET amount_minor = 5", "was changed by something other than its node"),
     ],
 )
-def test_a_recovery_from_unsound_books_or_without_need_changes_nothing(cluster, node, statement, said):
+def test_a_recovery_that_is_impossible_or_needless_changes_nothing(cluster, node, statement, message):
     if node == "gateway":
-        restore(cluster)
+        put_back_old_copy(cluster)
     if statement:
         alter(cluster.paths[node], statement)
     elif node:
         cluster.paths[node].unlink()
     before = cluster.paths["gateway"].read_bytes()
-    with pytest.raises((Unrecoverable, TamperDetected, DatabaseError), match=said):
-        run(cluster)
+    with pytest.raises((RecoveryError, TamperDetected, DatabaseError), match=message):
+        recover(cluster)
     assert cluster.paths["gateway"].read_bytes() == before
     assert list(cluster.paths["gateway"].parent.glob("*.recovering*")) == []
 
 
 def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
     """It served banks that had missed the same payments, and declined one that another bank had posted."""
-    restore(cluster)
+    put_back_old_copy(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     [first] = store.decisions_since(0)
     payment = first.payment._replace(payment_id=cluster.second.bytes, amount_minor=7)
     declined = first._replace(sequence=2, payment=payment, outcome=Outcome.DECLINED)
     store.commit([declined], [], 0)
     store.close()
-    with pytest.raises(Unrecoverable, match=r"contradict each other: .* the gateway's decision is: declined"):
-        run(cluster)
+    with pytest.raises(RecoveryError, match=r"contradict each other: .* the gateway's decision is: declined"):
+        recover(cluster)
 
 
 @pytest.mark.parametrize("altered", ["why = 'nothing happened'", "node = 'SBI'"])
-def test_a_file_with_an_altered_recovery_is_not_served(cluster, altered):
+def test_a_database_with_an_altered_recovery_record_is_not_served(cluster, altered):
     cluster.paths["gateway"].unlink()
-    run(cluster)
+    recover(cluster)
     alter(cluster.paths["gateway"], f"UPDATE recovery SET {altered}")
     with pytest.raises(TamperDetected, match="operator actions after record 0 were altered"):
         GatewayStore.open(cluster.paths["gateway"])
     assert any("operator actions" in line for line in findings(cluster))
 
 
-def test_the_program_says_in_one_line_why_it_failed(cluster, capsys, monkeypatch):
-    words = ["recover", f"--database={cluster.paths['gateway']}", "--who=eve", "--why=because"]
-    monkeypatch.setattr("sys.argv", [*words, "--bank", "SBI", str(cluster.paths["SBI"])])
-    assert main() == 1
-    monkeypatch.setattr("sys.argv", [*words, "--bank", "HDFC", str(cluster.paths["HDFC"])])
-    assert main() == 1
-    said = capsys.readouterr().err.splitlines()
-    assert said[1] == "HDFC has had payments with ICICI, whose books are also needed"
-    monkeypatch.setattr("sys.argv", [*words[:-1], "--why=", "--bank", "SBI", str(cluster.paths["SBI"])])
-    with pytest.raises(SystemExit):
-        main()
+def test_the_external_sort_agrees_with_sorted_and_leaves_no_files(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.recovery.gateway._SORT_RUN_LENGTH", 7)
+    monkeypatch.setattr("nodes.recovery.gateway._SORT_PAGE_LENGTH", 3)
+    items = [(number * 7 % 10, number) for number in range(100)]
+    with external_sort(tmp_path) as sort:
+        for some in ([], items[:7], items):
+            assert list(sort(some, key=itemgetter(0))) == sorted(some, key=itemgetter(0))
+        assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""Alters a node's database file in ways that its triggers forbid."""
+"""Tampers with a node's database file in ways that its triggers forbid."""
 
 from pathlib import Path
 
@@ -18,21 +18,21 @@ def alter(path: Path, *statements: str) -> None:
 
 def flip_bit(path: Path, index: str, key: bytes) -> None:
     """Flip a bit in an index entry. No process may have the file open, and the index must fit into one page."""
-    start, end = _find_page(path, index)
+    start, end = _page_extent(path, index)
     content = bytearray(path.read_bytes())
     content[content.index(key, start, end)] ^= 1
     path.write_bytes(content)
 
 
-def ruin_page(path: Path, table: str) -> None:
+def overwrite_page(path: Path, table: str) -> None:
     """Overwrite the first page of a table. No process may have the file open."""
-    start, end = _find_page(path, table)
+    start, end = _page_extent(path, table)
     content = bytearray(path.read_bytes())
     content[start:end] = b"\xff" * (end - start)
     path.write_bytes(content)
 
 
-def _find_page(path: Path, name: str) -> tuple[int, int]:
+def _page_extent(path: Path, name: str) -> tuple[int, int]:
     """Return where the first page of a table or index starts and ends in its file."""
     connection = apsw.Connection(str(path))
     page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = ?", (name,)).get
@@ -41,21 +41,21 @@ def _find_page(path: Path, name: str) -> tuple[int, int]:
     return (page - 1) * size, page * size
 
 
-def make_chain_anew(path, node):
-    """Do what an attacker would: recompute every link, so that the file looks intact."""
+def rehash_chain(path, node):
+    """Recompute every chain entry, as an attacker would, so that the database looks intact."""
     table, columns = ("decision", "*") if node == "gateway" else ("journal", "*")
     connection = apsw.Connection(str(path))
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     if node != "gateway":
         columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(journal)").fetchall()[1:])
     links = connection.execute("SELECT number, last_sequence FROM chain_link ORDER BY number").fetchall()
-    heard = connection.execute("SELECT * FROM peer_checkpoint ORDER BY link, node").fetchall()
+    checkpoints = connection.execute("SELECT * FROM peer_checkpoint ORDER BY link, node").fetchall()
     connection.execute("DELETE FROM chain_link; DELETE FROM peer_checkpoint")
     chain = ChainTable(connection, node, table=table, columns=columns)
     for at_us, (number, last_sequence) in enumerate(links):
-        for name, link, heard_number, hash_ in heard:
+        for name, link, peer_number, hash_ in checkpoints:
             if link == number:
-                chain.add_checkpoint(name, chain.head._replace(number=heard_number, hash=hash_))
+                chain.add_checkpoint(name, chain.head._replace(number=peer_number, hash=hash_))
         records = connection.execute(chain._select_records, (chain.head.last_sequence, last_sequence)).fetchall()
         chain.append(records, at_us * 10_000_000)
     connection.close()

@@ -1,0 +1,64 @@
+"""The recovery program, which `cluster recover` runs: ``python -m nodes.recovery --help``."""
+
+import json
+from pathlib import Path
+
+import apsw
+import click
+
+from interbank.names import is_user_name
+from nodes.bank.provisioning import load_accounts
+from nodes.common.errors import ConfigError
+from nodes.core.heuristic import WHY_MAX, is_valid_justification
+from nodes.core.records import GATEWAY
+from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
+from nodes.recovery.gateway import GatewayRecoveryResult, recover_gateway
+from nodes.recovery.rules import RecoveryError
+
+_PATH = click.Path(path_type=Path)
+
+
+@click.command()
+@click.argument("node")
+@click.option("--gateway", type=_PATH, required=True, help="The gateway's database.")
+@click.option(
+    "--bank", "banks", type=(str, _PATH), multiple=True, metavar="NAME DATABASE", help="Once for each bank."
+)
+@click.option("--accounts", type=_PATH, help="The opening balances of the bank that is recovered.")
+@click.option("--by", "who", required=True, help="The operator's name; recorded permanently.")
+@click.option("--reason", "why", required=True, help="The reason; recorded permanently.")
+@click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
+def main(  # noqa: PLR0913 - one for each option
+    *,
+    node: str,
+    gateway: Path,
+    banks: tuple[tuple[str, Path], ...],
+    accounts: Path | None,
+    who: str,
+    why: str,
+    dry_run: bool,
+) -> None:
+    """Rebuild the database of NODE, which is `gateway` or a bank's name, and print the result as JSON."""
+    if not is_user_name(who):
+        raise click.UsageError("--by must be a name")
+    if not is_valid_justification(why):
+        raise click.UsageError(f"--reason must be one line of 1 to {WHY_MAX} characters")
+    databases = dict(banks)
+    result: GatewayRecoveryResult | BankRecoveryResult
+    try:
+        if node == GATEWAY and databases:
+            result = recover_gateway(gateway, databases, who, why, dry_run=dry_run)
+        elif node in databases and accounts:
+            bank = LostBank(node, databases.pop(node), load_accounts(accounts))
+            result = recover_bank(bank, gateway, databases, who, why, dry_run=dry_run)
+        else:
+            raise click.UsageError(
+                "the gateway needs --bank for every bank; a bank needs its --bank and --accounts"
+            )
+    except (RecoveryError, ConfigError, apsw.Error, OSError) as error:
+        raise click.ClickException(str(error)) from error
+    click.echo(json.dumps(result._asdict()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,283 @@
+"""The rules of recovery. Like `nodes.core`, they do no IO and read no clock.
+
+`rebuild_decisions` infers the gateway's lost decisions from the banks' ledgers:
+
+    the banks' records of a payment         the decision
+    --------------------------------------  --------------------------------------------------------------
+    posted at any of its banks              committed, because no bank posts without the decision
+    held at all of its banks, in one epoch  unknown: it may have committed, and its payer may know that
+    anything else                           declined, because no attempt got all votes, or it was aborted
+
+An unknown payment stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started again
+under its id. The ledger of every bank that has a payment is needed, because it may hold the only record. Memos are
+lost, and so are declines that reached no bank; such a payment is attempted again if it is resent.
+
+`replay` rebuilds a bank's ledger by passing each decision, in order, to the bank's own rules again:
+
+    decision   the bank's record             result
+    ---------  ----------------------------  -------------------------------------------------
+    committed  posted                        nothing
+    committed  held for this attempt         posted
+    committed  nothing, or an older attempt  held and posted
+    committed  aborted, or a later attempt   `RecoveryError`
+    committed  insufficient funds            `RecoveryError`: the opening balances differ
+    declined   nothing, or held              aborted, so that a late prepare finds the abort
+    declined   posted                        `RecoveryError`
+
+That order is feasible, because the money that a payment spends arrived through earlier decisions. Rebuilt
+decisions must have the same property. Clocks cannot provide it, so `_merge_journals` derives it from the journals.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from heapq import heappop, heappush, merge
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from interbank.money import format_amount
+from nodes.core.heuristic import infer_payment
+from nodes.core.ledger import Entry, Hold, counterparty_bank
+from nodes.core.models import (
+    LOST_MEMO,
+    UNKNOWN_USER,
+    Contradiction,
+    Decision,
+    DecisionMessage,
+    Outcome,
+    Payment,
+    PaymentKey,
+    Prepare,
+    Reason,
+    TransactionKey,
+    Vote,
+)
+from nodes.core.participant import Participant
+from nodes.core.records import RECORDS_LOST, BankRecords, RebuiltRecords, payment_entries
+from nodes.core.validation import format_payment_id
+
+Sort = Callable[..., Iterable[Any]]
+"""Called like `sorted`, with ``key``. Years of history do not fit into memory."""
+
+
+class RecoveryError(Exception):
+    """The database cannot be rebuilt. The message gives the cause and the remedy."""
+
+
+# -- the gateway's decisions, from the banks' ledgers ---------------------------
+
+
+class _Trace(NamedTuple):
+    """A bank's ``record`` of a payment, and its ``position`` in the merged journals.
+
+    The record is None if the gateway still has the decision.
+    """
+
+    key: PaymentKey
+    position: int = 0
+    bank: str = ""
+    record: Entry | Hold | None = None
+
+
+def rebuild_decisions(
+    known: Iterable[PaymentKey], last_sequence: int, banks: Sequence[BankRecords], sort: Sort = sorted
+) -> RebuiltRecords:
+    """Return the gateway's records of all payments that the banks have, except those still ``known`` to it.
+
+    ``last_sequence`` is that of its newest decision. Raises `RecoveryError`.
+    """
+    merged = (_Trace(record[:2], at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
+    traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
+    currencies = _currencies(banks)
+    ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
+
+    def decide() -> Iterator[Decision]:
+        for key, group in groupby(traces, key=attrgetter("key")):
+            history = _PaymentHistory(key, group)
+            if history.is_known:
+                continue
+            epochs.update(record.epoch for record in history.records())
+            if not history.posted and (holds := history.held_everywhere()):
+                unknown.extend(
+                    Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
+                    for bank, hold in holds.items()
+                )
+                continue
+            decision = history.commit() if history.posted else history.decline(currencies)
+            ended[decision.outcome] += 1
+            yield decision
+
+    decisions = sort(decide(), key=attrgetter("sequence"))
+    numbered = (each._replace(sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
+    return RebuiltRecords(numbered, ended, unknown, max(epochs))
+
+
+class _PaymentHistory:
+    """All records of one payment, by bank.
+
+    The sequence of an inferred decision is the position of the record that shows how the payment ended.
+    """
+
+    def __init__(self, key: PaymentKey, traces: Iterable[_Trace]) -> None:
+        self.is_known = False
+        self.posted: dict[str, Entry] = {}
+        self._aborted: dict[str, Entry] = {}
+        self._held: dict[str, Hold] = {}
+        self._key = key
+        self._position = 0
+        for _, position, bank, record in traces:
+            if not self.posted:
+                self._position = position
+            if record is None:
+                self.is_known = True
+            elif isinstance(record, Hold):
+                self._held[bank] = record
+            elif record.outcome == Outcome.COMMITTED:
+                self.posted[bank] = record
+            else:
+                self._aborted[bank] = record
+
+    def records(self) -> Iterator[Entry | Hold]:
+        """Yield the records of all banks."""
+        return chain(self.posted.values(), self._aborted.values(), self._held.values())
+
+    def held_everywhere(self) -> dict[str, Hold]:
+        """Return the holds of the newest attempt on which all of its banks voted yes; empty if there is none."""
+        for hold in sorted(self._held.values(), key=lambda hold: -hold.epoch):
+            holds = self._holds_of(hold.epoch)
+            others = map(counterparty_bank, (hold.debit_account, hold.credit_account))
+            if all(other in holds for other in others if other):
+                return holds
+        return {}
+
+    def commit(self) -> Decision:
+        """Return the decision on a payment that a bank has posted."""
+        bank, entry = next(iter(self.posted.items()))
+        payment = infer_payment(self._key, {**self.posted, **self._held})
+        if payment.payee == UNKNOWN_USER:
+            raise RecoveryError(
+                f"payment {format_payment_id(payment.payment_id)} of {payment.payer} is posted at {bank}, but"
+                f" {payment.payee_bank} neither posted nor holds it: its database is an old copy; replace it with"
+                " the newest or, if that is lost, restore all nodes from one backup"
+            )
+        at_us = min(each.at_us for each in self.posted.values())
+        return Decision(self._position, entry.epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
+
+    def decline(self, currencies: dict[str, str]) -> Decision:
+        """Return the decision on a payment that cannot have committed. ``currencies`` is by bank."""
+        if self._held:
+            # Two attempts under one id can be different payments, so holds of different epochs do not mix.
+            payment = infer_payment(self._key, self._holds_of(max(hold.epoch for hold in self._held.values())))
+        else:
+            bank = next(iter(self._aborted))
+            payment = Payment(*self._key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
+        epoch = max(each.epoch for each in self.records())
+        at_us = min(each.at_us for each in self.records())
+        reason = next((entry.reason for entry in self._aborted.values() if entry.reason), Reason.ABORTED_BY_BANK)
+        return Decision(self._position, epoch, payment, Outcome.DECLINED, Reason(reason), at_us, at_us)
+
+    def _holds_of(self, epoch: int) -> dict[str, Hold]:
+        return {bank: hold for bank, hold in self._held.items() if hold.epoch == epoch}
+
+
+def _currencies(banks: Sequence[BankRecords]) -> dict[str, str]:
+    """Return each bank's currency. A bank without accounts gets that of another."""
+    known = {bank.name: bank.accounts[0].currency for bank in banks if bank.accounts}
+    return dict.fromkeys((bank.name for bank in banks), next(iter(known.values()), "")) | known
+
+
+class _NextRecord(NamedTuple):
+    """The record at which a bank's journal stands during the merge."""
+
+    time: tuple[int, int]
+    bank: str
+    record: Entry | Hold
+
+
+def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry | Hold]]:
+    """Yield (bank, record) for the entries and holds of all banks, in an order consistent with every journal.
+
+    A payment between two banks is in both journals. The bank that reaches it first waits for the other, so that
+    everything either did earlier comes first. If the other still has the hold, it reaches the payment at the time
+    of that hold. Timestamps order only those records that no journal orders.
+
+    If a bank received a decision after later ones, the journals disagree and banks wait in a cycle. The payer's
+    bank then goes first if possible: its money was available by then, and the payee's only arrives early.
+    """
+    journals = {bank.name: _records_by_time(bank) for bank in banks}
+    ready: list[_NextRecord] = []
+    waiting: dict[TransactionKey, _NextRecord] = {}
+    passed: set[TransactionKey] = set()  # by one of its two banks, which did not wait for the other
+
+    def advance(bank: str) -> None:
+        record = next(journals[bank], None)
+        if record is None:
+            return
+        other = counterparty_bank(record.debit_account) or counterparty_bank(record.credit_account)
+        if other and other not in journals:
+            raise RecoveryError(f"{bank} has payments with {other}, whose database is needed as well")
+        transaction, current = record[:3], _NextRecord(_time(record), bank, record)
+        if transaction in waiting:
+            heappush(ready, waiting.pop(transaction))
+        elif transaction in passed:
+            passed.remove(transaction)
+        elif isinstance(record, Hold):
+            passed.add(transaction)
+        elif other:
+            waiting[transaction] = current
+            return
+        heappush(ready, current)
+
+    for name in journals:
+        advance(name)
+    while ready or waiting:
+        if not ready:
+            first = min(waiting, key=lambda key: (waiting[key].record.debit_account.startswith("@"), waiting[key]))
+            heappush(ready, waiting.pop(first))
+            passed.add(first)
+        _, name, record = heappop(ready)
+        yield name, record
+        advance(name)
+
+
+def _records_by_time(bank: BankRecords) -> Iterator[Entry | Hold]:
+    entries = chain.from_iterable(map(payment_entries, bank.entries()))
+    return merge(entries, sorted(bank.holds, key=_time), key=_time)
+
+
+def _time(record: Entry | Hold) -> tuple[int, int]:
+    """Order by epoch first, because a clock may have been set back between two starts."""
+    return record.epoch, record.at_us
+
+
+# -- a bank's ledger, from the gateway's decisions ------------------------------
+
+
+def replay(participant: Participant, decision: Decision, recorded: Entry | None) -> bool:
+    """Apply a decision to a bank's ledger again, and return whether it is a commit that the bank had lost.
+
+    ``recorded`` is the bank's newest journal entry for the payment. Holds that have no decision must be aborted
+    before a replay, because their money may have been spent since. Raises `RecoveryError`.
+    """
+    payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = decision.payment
+    key, epoch, commit = decision.payment.key, decision.epoch, decision.is_committed
+    hold = participant.ledger.holds.get(key)
+    was_known = hold.epoch == epoch if hold else recorded is not None and recorded.outcome is Outcome.COMMITTED
+    participant.start_batch({key: recorded} if recorded else {}, decision.decided_at_us)
+    prepare = Prepare(payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency)
+    # The banks verified the payer's authorization when they voted.
+    vote = participant.prepare(prepare, is_authorized=True) if commit else None
+    conflict = (
+        vote if isinstance(vote, Contradiction) else participant.decide(DecisionMessage(*key, epoch, commit))
+    )
+    if conflict is None:
+        return commit and not was_known
+    cause = f"has on record: {conflict.recorded}"
+    if isinstance(vote, Vote) and vote.reason and (recorded is None or recorded.epoch < epoch):
+        reason = vote.reason.name.lower().replace("_", " ")
+        cause = f"declines it now ({reason}): its accounts must start with their original opening balances"
+    raise RecoveryError(
+        f"payment {format_payment_id(payment_id)}, {format_amount(amount_minor, currency)} {currency} from"
+        f" {payer}@{payer_bank} to {payee}@{payee_bank}, was {decision.outcome.name.lower()}, but"
+        f" {participant.bank} {cause}"
+    )

@@ -1,0 +1,372 @@
+"""The commands that inspect payments and ledgers: `audit`, `settlement`, `payment` and `indoubt`."""
+
+import json
+import sys
+import time
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from orchestrator.cli.options import (
+    PAYMENT_ID,
+    Group,
+    bank_files_option,
+    by_option,
+    complete_node,
+    folder_option,
+    output_option,
+)
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import print_result, render_table
+from orchestrator.output.errors import AUDIT_FAILED, FAILED, OK, CommandError
+from orchestrator.output.formats import format_money
+
+if TYPE_CHECKING:
+    from interbank.v1.operator_pb2 import PaymentTrace
+
+_WATCH_INTERVAL_S = 5.0
+_EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
+
+
+@click.command()
+@click.option("-w", "--watch", is_flag=True, help="Audit repeatedly until Ctrl-C, even while a node is down.")
+@click.option("--files", is_flag=True, help="Audit the database files of a stopped cluster.")
+@click.option(
+    "--outbox", type=_EXISTING_FILE, help="The client outbox whose outcomes are checked.  [default: the shell's]"
+)
+@bank_files_option
+@output_option
+@folder_option
+def audit(
+    *,
+    watch: bool,
+    files: bool,
+    outbox: Path | None,
+    bank_files: tuple[tuple[str, Path], ...],
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Reconcile the gateway's decisions, every bank's ledger, and the outcomes that clients received.
+
+    All records are read from one consistent snapshot, while payments continue. The audit verifies each node's
+    hash chain, each account against its journal, each payment at the gateway and at its banks, and the total of
+    all money.
+
+    An alarm names a payment on which a bank has contradicted the gateway, until an operator resolves it, or one
+    whose heuristic decision differs from the outcome that its payer received. Only findings fail the audit.
+
+    Exit code: 0 if all records agree, 8 if there are findings, 1 if the audit could not run.
+
+    \b
+    Examples:
+      cluster audit
+      cluster audit -w
+      cluster audit --files --outbox /backup/outbox.db
+      cluster audit -o json | jq '.findings[]'
+    """
+    from interbank import ClientError
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.audit import audit_running, audit_stopped, describe_report, report_to_json
+
+    if bank_files and not files:
+        raise click.UsageError("--bank needs --files: without it, the running banks are queried")
+    outbox = outbox or folder.outbox
+    while True:
+        try:
+            config = load_config(folder.config)
+            report = audit_stopped(config, dict(bank_files), outbox) if files else audit_running(config, outbox)
+        except ClientError as error:
+            if not watch:
+                raise
+            lines = [str(error), *getattr(error, "__notes__", ())]
+            _echo((f"{_time_of_day()}  cannot audit: {line}" for line in lines), err=True)
+            if output == "json":
+                click.echo(json.dumps({"error": "\n".join(lines), "exit_code": FAILED}))
+        else:
+            if output == "json":
+                click.echo(json.dumps(report_to_json(report)))
+            else:
+                *details, summary = describe_report(report)
+                _echo([*details, f"{_time_of_day()}  {summary}" if watch else summary])
+            if not watch:
+                sys.exit(AUDIT_FAILED if report.findings else OK)
+        time.sleep(_WATCH_INTERVAL_S)
+
+
+@click.command()
+@click.option(
+    "--between",
+    nargs=2,
+    type=_EXISTING_FILE,
+    metavar="EARLIER LATER",
+    help="Show the change between two files, each written with `-o json`.",
+)
+@output_option
+@folder_option
+def settlement(*, between: tuple[Path, Path] | None, output: str, folder: ClusterFolder) -> None:
+    """Show the net position of each bank: + is what the others owe it, - is what it owes them.
+
+    All positions are from one consistent snapshot, so they sum to zero. They accumulate from the first payment
+    on, and ignore what banks pay each other outside the system: save them every day, and settle the difference.
+    With more than ten banks, `-o wide` shows who owes whom.
+
+    Exit code: 0, or 8 if the positions do not sum to zero.
+
+    \b
+    Examples:
+      cluster settlement
+      cluster settlement -o json > friday.json
+      cluster settlement --between thursday.json friday.json
+    """
+    from nodes.core.settlement import check_positions
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.settlement import current_settlement, settlement_between
+
+    result = settlement_between(*between) if between else current_settlement(load_config(folder.config))
+    _echo([json.dumps(result.to_json())] if output == "json" else result.describe(wide=output == "wide"))
+    imbalances = check_positions(result.positions)
+    _echo(imbalances, err=True)
+    sys.exit(AUDIT_FAILED if imbalances else OK)
+
+
+# -- payment --------------------------------------------------------------------
+
+
+@click.group(cls=Group)
+def payment() -> None:
+    """List payments, and find out what happened to one."""
+
+
+@payment.command("ls")
+@click.option("-n", "count", default=20, show_default=True, type=click.IntRange(1), help="How many to show.")
+@click.option("--of", "user", default="", metavar="USER", help="Only payments from or to this user.")
+@output_option
+@folder_option
+def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
+    """List the latest payments, including declined ones, even while the cluster is down.
+
+    \b
+    Examples:
+      cluster payment ls
+      cluster payment ls --of alice -n 1000
+    """
+    from orchestrator.ops.logs import read_reversed
+
+    account = f'"{user}@' if user else ""
+    lines = read_reversed(folder.logs / "transactions.json", "gateway", needle=account)
+    # Filtering is much faster than parsing. The last line may be incomplete.
+    matching = (line.fields for line in lines if account in line.text and line.text.endswith("}"))
+    payments = list(islice(matching, count))
+    if output == "json":
+        click.echo(json.dumps({"payments": payments}, indent=2))
+        return
+    rows = [
+        (
+            f"{datetime.fromisoformat(each['decided_at']).astimezone():%Y-%m-%d %H:%M:%S}",
+            each["payment_id"],
+            each["payer"],
+            each["payee"],
+            format_money(each["amount_minor"], each["currency"]),
+            f"{each['outcome']}: {each['reason'].replace('_', ' ')}" if each["reason"] else each["outcome"],
+        )
+        for each in payments
+    ]
+    _echo(
+        render_table([("TIME", "ID", "PAYER", "PAYEE", "AMOUNT", "OUTCOME"), *rows]) if rows else ["No payments."]
+    )
+
+
+@payment.command("show")
+@click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
+@output_option
+@folder_option
+def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
+    """Show the gateway's decision on a payment, and each bank's record of it.
+
+    \b
+    Examples:
+      cluster payment show 01890a5d-ac96-774b-bcce-b302099a8057
+      cluster payment show 01890a5d-ac96-774b-bcce-b302099a8057 -o json
+    """
+    from google.protobuf.json_format import MessageToDict
+
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        response = gateway.show_payment(payment_id)
+    if output == "json":
+        click.echo(json.dumps(MessageToDict(response, preserving_proto_field_name=True), indent=2))
+        return
+    for trace in response.traces:
+        _echo(_describe_trace(trace))
+
+
+def _describe_trace(trace: "PaymentTrace") -> list[str]:
+    from interbank.v1.bank_pb2 import TransactionState
+    from orchestrator.ops.explain import describe_outcome
+
+    paid = trace.payment
+    requested, decided = (_timestamp(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
+    decision = f"{describe_outcome(paid)}, requested at {requested}, decided at {decided}, epoch {trace.epoch}"
+    banks = []
+    for bank in trace.banks:
+        if bank.error:
+            banks.append((f"{bank.bank}:", f"cannot be queried: {bank.error}"))
+        for each in bank.transactions:
+            state = TransactionState.Name(each.state).removeprefix("TRANSACTION_STATE_").lower()
+            banks.append((f"{bank.bank}:", f"{state} at {_timestamp(each.at_us)}, epoch {each.key.epoch}"))
+    return [
+        f"{format_money(paid.amount_minor, paid.currency)} from {paid.payer_account} to {paid.payee_account}",
+        *render_table([("gateway:", decision), *banks]),
+        *([] if banks else ["no bank has a record of it"]),
+    ]
+
+
+@payment.command("explain")
+@click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
+@output_option
+@folder_option
+def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
+    """Explain why a payment ended as it did, or what it is waiting for.
+
+    Shows one timeline from the client's outbox, the gateway, the banks, the logs, and the supervisor's events.
+    Each time is by the clock of its own node.
+
+    \b
+    Examples:
+      cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057
+      cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057 -o json
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.explain import conclude, make_timeline
+    from orchestrator.ops.tracing import gather_evidence
+
+    for evidence in gather_evidence(load_config(folder.config), payment_id):
+        rows = [(_timestamp(each.at_us), each.who, each.what) for each in make_timeline(evidence)]
+        conclusion = conclude(evidence)
+        if output == "json":
+            timeline = [{"at": at, "node": node, "event": event} for at, node, event in rows]
+            click.echo(json.dumps({"payment_id": payment_id, "timeline": timeline, "conclusion": conclusion}))
+        else:
+            _echo([*render_table(rows), conclusion])
+
+
+# -- indoubt --------------------------------------------------------------------
+
+
+@click.group(cls=Group)
+def indoubt() -> None:
+    """List, retry and resolve payments that banks have prepared without knowing the decision."""
+
+
+@indoubt.command("ls")
+@output_option
+@folder_option
+def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
+    """List each bank's in-doubt transactions, their age, and their status at the gateway.
+
+    Every payment in flight is in doubt for a few milliseconds, which is normal.
+
+    Exit code: 0, or 1 if a bank cannot be queried.
+
+    \b
+    Examples:
+      cluster indoubt ls
+      cluster indoubt ls -o json | jq '.in_doubt[], .errors'
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.in_doubt import list_in_doubt
+
+    transactions, errors = list_in_doubt(load_config(folder.config))
+    if output == "json":
+        click.echo(json.dumps({"in_doubt": [each._asdict() for each in transactions], "errors": errors}))
+    elif transactions:
+        rows = [("BANK", "ID", "PAYER", "EPOCH", "AGE", "AMOUNT", "GATEWAY")]
+        for each in transactions:
+            age = f"{max(0.0, time.time() - each.at_us / 1_000_000):.1f} s"
+            amount = format_money(each.amount_minor, each.currency)
+            rows.append((each.bank, each.payment_id, each.payer, str(each.epoch), age, amount, each.gateway))
+        _echo(render_table(rows))
+    elif not errors:
+        click.echo("Nothing is in doubt.")
+    _echo((f"cannot query {bank}: {error}" for bank, error in errors.items()), err=True)
+    sys.exit(FAILED if errors else OK)
+
+
+@indoubt.command("retry")
+@click.argument("banks", shell_complete=complete_node, nargs=-1, metavar="[BANK...]")
+@output_option
+@folder_option
+def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder) -> None:
+    """Make banks, by default all, ask the gateway about their in-doubt transactions now.
+
+    They also do so by themselves every second or two.
+
+    \b
+    Examples:
+      cluster indoubt retry
+      cluster indoubt retry HDFC
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.in_doubt import retry_in_doubt
+
+    counts, errors = retry_in_doubt(load_config(folder.config), banks)
+    for bank, (asked, answered) in counts.items():
+        message = f"{bank}: asked about {asked}, answered: {answered}"
+        print_result(output, message, bank=bank, asked=asked, answered=answered)
+    if errors:
+        raise CommandError("; ".join(f"cannot reach {bank}: {error}" for bank, error in errors.items()))
+
+
+@indoubt.command("resolve")
+@click.argument("bank", shell_complete=complete_node)
+@click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
+@click.option("--commit/--abort", default=None, help="The outcome; one of the two is required.")
+@click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")
+@by_option
+@output_option
+@folder_option
+def indoubt_resolve(
+    *, bank: str, payment_id: str, commit: bool | None, reason: str, who: str, output: str, folder: ClusterFolder
+) -> None:
+    """Make a heuristic decision on a payment whose outcome was lost with the gateway's database.
+
+    The decision is final for the payer and all banks of the payment. The payer may have received another outcome
+    before, so ask them first. The gateway rejects a decision that contradicts any record, a payment that is in
+    flight or already decided, and any payment while one of its banks is unavailable. It records who decided, and
+    why.
+
+    \b
+    Examples:
+      cluster indoubt resolve HDFC 01890a5d-ac96-774b-bcce-b302099a8057 --abort --reason "restored"
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.in_doubt import resolve_in_doubt
+
+    if commit is None:
+        # With `required`, click would mention only --commit.
+        raise click.UsageError("give the outcome: --commit or --abort")
+    outcome = "committed" if commit else "aborted"
+    for payer in resolve_in_doubt(
+        load_config(folder.config), bank, payment_id, commit=commit, actor=who, reason=reason
+    ):
+        message = f"{bank}: the payment {payment_id} of {payer} is resolved as {outcome}"
+        print_result(output, message, bank=bank, payment_id=payment_id, payer=payer, outcome=outcome)
+
+
+def _echo(lines: Iterable[str], *, err: bool = False) -> None:
+    for line in lines:
+        click.echo(line, err=err)
+
+
+def _time_of_day() -> str:
+    return f"{datetime.now().astimezone():%H:%M:%S}"
+
+
+def _timestamp(at_us: int) -> str:
+    return datetime.fromtimestamp(at_us / 1_000_000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ") if at_us else "-"

@@ -1,0 +1,370 @@
+"""The audit detects every tampering with the databases of a stopped cluster, and names the payment."""
+
+import pytest
+
+from nodes.core.hash_chain import ChainHead
+from nodes.core.heuristic import Resolution, heuristic_decision
+from nodes.core.ledger import Hold
+from nodes.core.models import Outcome
+from nodes.core.records import RECORDS_PAGE, ClientReceipt
+from nodes.storage.sqlite.gateway import GatewayStore
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
+from tests.support.tampering import alter, flip_bit, rehash_chain
+
+PAID_IN = OPENING_MINOR * 2 * len(BANKS)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    yield cluster
+    cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def paid_once(tmp_path_factory):
+    """Return a stopped cluster in which alice has paid once, and the payment id. Tests copy its files."""
+    cluster = InProcessCluster(tmp_path_factory.mktemp("paid"))
+    payment_id = cluster.pay()
+    cluster.stop()
+    return cluster, payment_id
+
+
+def findings(cluster, *receipts):
+    return [str(found) for found in cluster.audit(receipts).findings]
+
+
+# -- healthy clusters -------------------------------------------------------------
+
+
+def test_an_untouched_cluster_has_no_findings(cluster):
+    cluster.pay()
+    cluster.pay(payer_bank="SBI", payee_bank="SBI")
+    cluster.pay(99_999)
+    cluster.stop()
+    report = cluster.audit()
+    assert report.findings == []
+    assert report.money == {"INR": (PAID_IN, PAID_IN, 0)}
+    assert (report.decisions, report.in_doubt) == (3, 0)
+    assert not (cluster.paths["HDFC"].parent / "HDFC.db-shm").exists()
+
+
+@pytest.mark.parametrize(("missed_by", "in_transit"), [("HDFC", 100), ("ICICI", -100)])
+def test_a_decision_that_has_not_reached_a_bank_yet_is_money_in_transit(cluster, missed_by, in_transit):
+    cluster.pay(missed_by=missed_by)
+    cluster.stop()
+    report = cluster.audit()
+    assert report.findings == []
+    assert report.money["INR"] == (PAID_IN, PAID_IN - in_transit, in_transit)
+    assert report.in_doubt == 1
+
+
+def test_a_payment_that_timed_out_at_an_unavailable_bank_is_no_finding(cluster):
+    cluster.pay(unavailable="HDFC")
+    cluster.stop()
+    assert findings(cluster) == []
+
+
+# -- tampering --------------------------------------------------------------------
+
+ID = "{}"
+TAMPERINGS = [
+    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted, held, incoming 1105, 0, 0; journal and holds give 1100, 0, 0"),
+    ("money created", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "money: INR: customers own 6005, 0 is in transit, and 6000 was paid in: 5 too much"),
+    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted, held, incoming 995"),
+    ("account deleted", "SBI", "DELETE FROM account WHERE name = 'bob'", "double entry: SBI: account bob is missing"),
+    ("entry deleted", "HDFC", "DELETE FROM journal WHERE sequence = 3", "chain: HDFC: records 3 to 3: 0 found, 1 expected (chain entry 2)"),
+    ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
+    ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as 900 INR from @ICICI/INR to bob; the decision was 100 INR from @ICICI/INR to bob"),
+    ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as 100 USD from @ICICI/INR to bob; the decision was 100 INR from @ICICI/INR to bob"),
+    ("payee altered", "HDFC", "UPDATE journal SET credit_account = 'alice' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as 100 INR from @ICICI/INR to alice"),
+    ("outcome altered", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
+    ("epoch altered", "HDFC", "UPDATE journal SET epoch = 2 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted here for epoch 2; the gateway's decision is: committed in epoch 1"),
+    ("posted twice", "HDFC", "INSERT INTO journal SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
+    ("posted twice, the same", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
+    ("posted three times", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT a.sequence + 10, b.payment_id, b.payer, b.epoch, b.outcome, b.reason, b.debit_account, b.credit_account, b.amount_minor, b.currency, b.at_us FROM journal a, journal b WHERE b.sequence = 3 AND a.sequence < 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
+    ("posted and aborted", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
+    ("entry inserted", "SBI", "INSERT INTO journal VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: posted here, but the gateway has no decision on it"),
+    ("opening inserted", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
+    ("opening for another", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
+    ("opened once more", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
+    ("unchained entry", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
+    ("chain deleted", "SBI", "DELETE FROM chain_link; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
+    ("hold inserted", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 1000, 0, 0; journal and holds give 1000, 5, 0"),
+    ("hold of a future epoch", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
+    ("hold of a posted payment", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
+    ("hold of another attempt in place of an entry", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
+    ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -5"),
+    ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -1"),
+    ("chain entry deleted", "HDFC", "DELETE FROM chain_link WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
+    ("checkpoint inserted", "HDFC", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "chain: HDFC: peer checkpoints after chain entry 2 are not covered by the hash chain"),
+    ("checkpoint altered", "HDFC", "UPDATE peer_checkpoint SET hash = zeroblob(32)", "chain: HDFC: records 3 to 3 were altered (chain entry 2)"),
+    ("decision altered", "gateway", "UPDATE decision SET amount_minor = 5", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
+    ("decision reversed", "gateway", "UPDATE decision SET outcome = 3", f"atomicity: ICICI: payment {ID} of alice: posted here for epoch 1; the gateway's decision is: declined in epoch 1"),
+    ("decision deleted", "gateway", "DELETE FROM decision", f"atomicity: HDFC: payment {ID} of alice: posted here, but the gateway has no decision on it"),
+    ("decided twice", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
+    ("decided twice, the same", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
+    ("counters swapped", "gateway", "UPDATE counters SET committed = 0, declined = 1", "file: gateway: its table counters has (0, 1), but the decisions are (1, 0)"),
+    ("epoch lowered", "gateway", "UPDATE epoch SET number = 0", "file: gateway: a decision is of epoch 1, but only 0 have started"),
+    ("epoch deleted", "gateway", "DELETE FROM epoch", "file: gateway: its table epoch has 0 rows, not one"),
+    ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, not one"),
+    ("history index incomplete", "gateway", "UPDATE user_payment_progress SET sequence = 1", "file: gateway: the payment history index lacks 2 rows and has 0 wrong ones"),
+    ("history of another user", "gateway", "INSERT INTO user_payment VALUES ('eve', 1)", "file: gateway: the payment history index lacks 0 rows and has 1 wrong ones"),
+    ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema lacks decision_by_payment"),
+    ("trigger deleted", "SBI", "DROP TRIGGER journal_is_append_only_1", "file: SBI: its schema lacks journal_is_append_only_1"),
+    ("trigger with a reserved name", "SBI", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "file: SBI: sqlite_t in its schema was not created by this program"),
+    ("another bank's name", "SBI", "UPDATE bank SET name = 'HDFC'", "file: SBI: it belongs to HDFC"),
+    ("hold of an aborted payment", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3; INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it was aborted"),
+]  # fmt: skip
+"""(name, node, SQL, the start of a finding). Alice has paid once, from ICICI to HDFC."""
+
+
+@pytest.fixture(params=[1, RECORDS_PAGE])
+def page_size(request, monkeypatch):
+    """Run the test with one record per page, and with all records in one page."""
+    monkeypatch.setattr("nodes.storage.sqlite.reader.RECORDS_PAGE", request.param)
+
+
+@pytest.mark.usefixtures("page_size")
+def test_untouched_files_have_no_findings(paid_once):
+    assert findings(paid_once[0]) == []
+
+
+@pytest.mark.usefixtures("page_size")
+@pytest.mark.parametrize("case", TAMPERINGS, ids=lambda case: case[0])
+def test_every_tampering_is_detected(paid_once, tmp_path, case):
+    _, node, statement, message = case
+    original, payment_id = paid_once
+    cluster = original.copy(tmp_path)
+    alter(cluster.paths[node], statement)
+    assert any(found.startswith(message.format(payment_id)) for found in findings(cluster)), findings(cluster)
+
+
+@pytest.mark.parametrize(
+    ("node", "index"), [("gateway", "decision_by_payment"), ("HDFC", "journal_by_transaction")]
+)
+def test_a_flipped_bit_in_an_index_is_found(paid_once, tmp_path, node, index):
+    original, payment_id = paid_once
+    cluster = original.copy(tmp_path)
+    flip_bit(cluster.paths[node], index, payment_id.bytes)
+    assert any(line.startswith(f"file: {node}: row ") and index in line for line in findings(cluster))
+
+
+def test_an_operator_action_inserted_before_the_first_decision_is_detected(cluster):
+    cluster.stop()
+    inserted = "INSERT INTO resolution VALUES (7, zeroblob(16), 'bob', 9, 0, 'eve', 'restored', 7)"
+    alter(cluster.paths["gateway"], inserted)
+    assert findings(cluster) == ["chain: gateway: 1 operator actions are not covered by the hash chain"]
+
+
+def test_a_hold_that_would_credit_another_account_than_decided_is_found(cluster):
+    payment_id = cluster.pay(missed_by="HDFC")
+    cluster.stop()
+    alter(cluster.paths["HDFC"], "UPDATE hold SET credit_account = 'alice'")
+    message = "held as 100 INR from @ICICI/INR to alice; the decision was 100 INR from @ICICI/INR to bob"
+    assert f"holds: HDFC: payment {payment_id} of alice: {message}" in findings(cluster)
+
+
+@pytest.fixture
+def in_doubt(paid_once, tmp_path):
+    """Let SBI hold a payment of an epoch that the gateway has not started, as if its database were an old copy."""
+    cluster = paid_once[0].copy(tmp_path)
+    alter(
+        cluster.paths["SBI"],
+        "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
+        "UPDATE account SET held = 5 WHERE name = 'bob'",
+        "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0, 5)",
+    )
+    alarm = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1', 7)"
+    alter(cluster.paths["gateway"], alarm)
+    return cluster
+
+
+def resolve(cluster):
+    store = GatewayStore.open(cluster.paths["gateway"])
+    store.commit([], [], 0, [Resolution(bytes(16), "bob", 9, False, "eve", "restored", 7)])
+    store.close()
+
+
+def test_a_hold_of_a_future_epoch_is_reported_until_it_is_resolved(in_doubt):
+    report = in_doubt.audit()
+    message = "payment 00000000-0000-0000-0000-000000000000 of bob: SBI holds it; on record: epoch 1"
+    assert [found.check for found in report.findings] == ["holds"]
+    assert list(map(str, report.alarms)) == [f"alarm: gateway: {message}"]
+    resolve(in_doubt)
+    report = in_doubt.audit()
+    assert report.findings_and_alarms == []
+    assert [(each.who, each.why) for each in report.resolutions] == [("eve", "restored")]
+
+
+def test_a_contradiction_that_a_bank_reports_is_only_an_alarm(in_doubt):
+    resolve(in_doubt)
+    other_attempt = "INSERT INTO contradiction VALUES (2, zeroblob(16), 'bob', 8, 'SBI holds it', 'epoch 1', 7)"
+    alter(in_doubt.paths["gateway"], other_attempt)
+    assert findings(in_doubt) == []
+    assert len(in_doubt.audit().alarms) == 1
+
+
+@pytest.mark.parametrize(
+    ("node", "statement", "message"),
+    [
+        ("SBI", "UPDATE hold SET epoch = 10", "held here for epoch 10, which has not started"),
+        (
+            "SBI",
+            "INSERT INTO journal VALUES (9, zeroblob(16), 'bob', 9, 2, 0, 'bob', '@HDFC/INR', 5, 'INR', 7)",
+            "posted here, but the gateway has no decision on it",
+        ),
+        (
+            "gateway",
+            "UPDATE resolution SET who = 'bob'",
+            "operator actions after record 1 were altered",
+        ),
+    ],
+    ids=["another attempt", "the other outcome", "who resolved it"],
+)
+def test_a_heuristic_decision_excuses_no_other_discrepancy(in_doubt, node, statement, message):
+    resolve(in_doubt)
+    alter(in_doubt.paths[node], statement)
+    assert any(message in line for line in findings(in_doubt)), findings(in_doubt)
+
+
+def test_a_heuristic_decision_in_a_future_epoch_is_no_finding(paid_once, tmp_path):
+    cluster = paid_once[0].copy(tmp_path)
+    resolution = Resolution(bytes(16), "bob", 9, False, "eve", "restored", 7)
+    hold = Hold(*resolution.transaction, "bob", "@HDFC/INR", 5, "INR", 7)
+    store = GatewayStore.open(cluster.paths["gateway"])
+    store.commit([heuristic_decision(resolution, {"SBI": hold})._replace(sequence=2)], [], 7, [resolution])
+    store.close()
+    assert findings(cluster) == []
+    GatewayStore.open(cluster.paths["gateway"]).close()
+
+
+def test_a_consistently_truncated_journal_is_detected_through_the_decisions(cluster):
+    first, second = cluster.pay(), cluster.pay()
+    cluster.stop()
+    alter(
+        cluster.paths["HDFC"],
+        "DELETE FROM journal WHERE sequence = 4; DELETE FROM chain_link WHERE number = 3; DELETE FROM peer_checkpoint WHERE link = 3",
+        "UPDATE account SET posted = posted + iif(name = 'bob', -100, 100) WHERE name IN ('bob', '@ICICI/INR')",
+    )
+    found = findings(cluster)
+    assert not any(line.startswith(("chain", "double entry")) for line in found)
+    message = f"payment {second} of alice: committed by the gateway in epoch 1; neither posted nor held here"
+    assert f"atomicity: HDFC: {message}" in found
+    assert not any(str(first) in line for line in found)
+
+
+def test_a_removed_abort_is_detected_through_peer_checkpoints(cluster):
+    cluster.pay(99_999)  # declined: it leaves an abort in the journal of the payer's bank only
+    cluster.pay()
+    cluster.stop()
+    alter(
+        cluster.paths["ICICI"],
+        "DELETE FROM journal WHERE sequence = 3",
+        "UPDATE journal SET sequence = 3 WHERE sequence = 4",
+        "DELETE FROM chain_link WHERE number > 2; UPDATE chain_link SET last_sequence = 3 WHERE number = 2",
+        "DELETE FROM peer_checkpoint",
+    )
+    rehash_chain(cluster.paths["ICICI"], "ICICI")
+    assert findings(cluster) == [
+        "checkpoint: ICICI: its chain was rewritten: entry 2 does not match the checkpoint at gateway"
+    ]
+
+
+def test_a_truncated_chain_is_detected_through_peer_checkpoints(cluster):
+    for _ in range(3):
+        cluster.pay(99_999)
+    cluster.stop()
+    truncate = "DELETE FROM journal WHERE sequence > 3; DELETE FROM chain_link WHERE number > 2; DELETE FROM peer_checkpoint WHERE link > 2"
+    alter(cluster.paths["ICICI"], truncate)
+    assert findings(cluster) == [
+        "checkpoint: ICICI: its chain was truncated: gateway has a checkpoint of entry 3, which is missing"
+    ]
+
+
+def test_a_rewritten_gateway_chain_is_detected_through_the_banks_checkpoints(cluster):
+    cluster.pay(99_999)
+    cluster.pay()
+    cluster.stop()
+    alter(cluster.paths["gateway"], "UPDATE decision SET reason = 5 WHERE sequence = 1")
+    rehash_chain(cluster.paths["gateway"], "gateway")
+    assert {line for line in findings(cluster) if "gateway: its chain was rewritten" in line}
+    assert all(line.startswith("checkpoint: gateway") for line in findings(cluster))
+
+
+def test_a_bank_cannot_have_another_bank_blamed_for_its_chain(cluster):
+    cluster.pay()
+    cluster.banks["HDFC"].chain.add_checkpoint("SBI", ChainHead(9, 9, bytes(32)))
+    cluster.stop()
+    assert findings(cluster) == []
+
+
+# -- client receipts --------------------------------------------------------------
+
+
+def receipt(payment_id, outcome, amount_minor=100):
+    return ClientReceipt((payment_id.bytes, "alice"), "alice@ICICI", "bob@HDFC", amount_minor, "INR", outcome)
+
+
+def test_every_client_receipt_must_match_the_decision(cluster):
+    paid, declined, other_amount, other_currency = cluster.pay(), cluster.pay(99_999), cluster.pay(), cluster.pay()
+    unknown = type(paid)(int=5)
+    cluster.stop()
+    true_receipts = [
+        receipt(paid, Outcome.COMMITTED),
+        receipt(declined, Outcome.DECLINED, 99_999),
+        receipt(unknown, None),
+    ]
+    assert findings(cluster, *true_receipts) == []
+    false_receipts = [
+        receipt(paid, Outcome.DECLINED),
+        receipt(declined, Outcome.COMMITTED, 99_999),
+        receipt(unknown, Outcome.COMMITTED),
+        receipt(other_amount, Outcome.COMMITTED, 5),
+        receipt(other_currency, Outcome.COMMITTED)._replace(currency="USD"),
+    ]
+    assert findings(cluster, *false_receipts) == [
+        f"receipt: client: payment {paid} of alice: the client received declined; on record: committed",
+        f"receipt: client: payment {declined} of alice: the client received committed; on record: declined",
+        f"receipt: client: payment {unknown} of alice: the client received committed; on record: no decision",
+        *(
+            f"receipt: client: payment {each} of alice: the client received committed; on record: committed, with different parties"
+            " or amount"
+            for each in (other_amount, other_currency)
+        ),
+    ]
+    assert findings(cluster, receipt(paid, None)) == [
+        f"receipt: client: payment {paid} of alice: the client has it as never started; on record: committed"
+    ]
+
+
+# -- large clusters ---------------------------------------------------------------
+
+
+def test_money_in_transit_is_summed_over_all_passes(cluster, monkeypatch):
+    monkeypatch.setattr("nodes.audit.checks._PAYMENTS_PER_PASS", 3)
+    for _ in range(7):
+        cluster.pay(5, missed_by="HDFC")
+    cluster.stop()
+    report = cluster.audit()
+    assert report.findings == []
+    assert report.money["INR"].in_transit == 35
+
+
+def test_discrepancies_are_found_across_passes_and_partitions(cluster, monkeypatch):
+    monkeypatch.setattr("nodes.audit.checks._PAYMENTS_PER_PASS", 3)
+    monkeypatch.setattr("nodes.audit.checks._KEYS_PER_PARTITION", 2)
+    paid = [cluster.pay(5) for _ in range(8)]
+    cluster.stop()
+    assert findings(cluster) == []
+    alter(cluster.paths["HDFC"], "DELETE FROM journal WHERE sequence > 3")
+    lost = [line for line in findings(cluster) if line.endswith("neither posted nor held here")]
+    assert sorted(str(payment_id) in "".join(lost) for payment_id in paid) == [False] + 7 * [True]
+    assert len(lost) == 7
+    again = "INSERT INTO decision SELECT sequence + 8, epoch, payment_id, payer, payer_bank, payee, payee_bank,"
+    alter(
+        cluster.paths["gateway"],
+        "DROP INDEX decision_by_payment",
+        f"{again} amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision",
+    )
+    assert sum("decided twice" in line for line in findings(cluster)) == 8

@@ -1,0 +1,89 @@
+"""Auditing a cluster: which findings count, what is locked meanwhile, and databases on a read-only disk."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from interbank import Outbox, PaymentRequest, Unavailable, new_payment_id
+from nodes.audit.checks import AuditReport, MoneyTotals
+from nodes.audit.reconcile import Finding
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops import audit
+from orchestrator.supervisor.lock import is_held
+from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.powers import WITHOUT_POWERS
+
+WAITING_ID = new_payment_id()
+
+
+@pytest.fixture
+def config(tmp_path):
+    banks = "".join(f"  {bank}: {{address: 'localhost:{port}'}}\n" for port, bank in enumerate(BANKS, 1001))
+    (tmp_path / "cluster.yaml").write_text(f"banks:\n{banks}")
+    (tmp_path / "users.json").write_text('{"users": []}')
+    (tmp_path / "state").mkdir()
+    return load_config(tmp_path / "cluster.yaml")
+
+
+def report_with(*nodes):
+    return AuditReport([Finding("money", node, "is wrong") for node in nodes], {}, 0, 0, 0, ())
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "reported"),
+    [([""], ""), (["A", ""], ""), (["A", "B"], ""), (["A B", "A C", "A B"], "A")],
+)
+def test_only_a_finding_that_recurs_in_every_snapshot_is_reported(config, monkeypatch, snapshots, reported):
+    reports = (report_with(*nodes.split()) for nodes in snapshots)
+    monkeypatch.setattr(audit, "_audit_snapshot", lambda *_: next(reports))
+    assert audit.audit_running(config) == report_with(*reported.split())
+
+
+def test_auditing_a_stopped_cluster_as_running_suggests_auditing_its_files(config, monkeypatch):
+    def unavailable(_):
+        raise Unavailable("the gateway is unavailable")
+
+    monkeypatch.setattr(audit, "connect_gateway", unavailable)
+    with pytest.raises(Unavailable) as raised:
+        audit.audit_running(config)
+    [note] = raised.value.__notes__
+    assert "`cluster audit --files`" in note
+
+
+def test_no_node_starts_while_its_database_is_audited(config, monkeypatch):
+    lock = config.folder.state / "up.lock"
+    monkeypatch.setattr(audit, "audit_files", lambda *_: is_held(lock))
+    assert audit.audit_stopped(config, {}, config.folder.outbox)
+    assert not is_held(lock)
+
+
+def test_a_forged_currency_cannot_control_the_terminal():
+    summary = audit.describe_money(report_with()._replace(money={"\x1b[2JOK": MoneyTotals(0, 1, 0)}))
+    assert summary.startswith("FAILED")
+    assert summary.isprintable()
+
+
+def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config, tmp_path):
+    """The only payment is in the WAL files, and another one waits in the outbox."""
+    live, state = tmp_path / "live", config.folder.state
+    cluster = InProcessCluster(live)
+    cluster.pay()
+    Outbox(live / "outbox.db").save("alice", PaymentRequest(WAITING_ID, "alice@SBI", "bob@SBI", 1, "INR"))
+    shutil.copytree(live, state, dirs_exist_ok=True)
+    cluster.stop()
+
+    def run(*words):
+        command = [sys.executable, "-P", "-m", "orchestrator", *words, "--file", config.folder.config]
+        return subprocess.run([*WITHOUT_POWERS, *command], capture_output=True, text=True, check=False)
+
+    state.chmod(0o500)
+    try:
+        audited, saved = run("audit", "--files"), run("backup", tmp_path / "saved")
+    finally:
+        state.chmod(0o700)
+    assert "| 1 decision, 8 entries | 0 in doubt | all records agree\n" in audited.stdout, audited.stderr
+    assert "saved has 1 payment, money OK" in saved.stderr
+    [item] = Outbox(tmp_path / "saved/state/outbox.db").all_items()
+    assert item.request.payment_id == WAITING_ID

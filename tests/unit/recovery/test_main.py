@@ -1,0 +1,54 @@
+"""The recovery program prints its result as JSON, or its error in one line."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from nodes.recovery.__main__ import main
+from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.tampering import alter
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay()
+    cluster.stop()
+    (tmp_path / "accounts.json").write_text('{"currency": "INR", "accounts": {"alice": 1000, "bob": 1000}}')
+    return cluster
+
+
+def recover(cluster, node, *options, banks=BANKS):
+    gateway = cluster.paths["gateway"]
+    arguments = [node, f"--gateway={gateway}", f"--accounts={gateway.with_name('accounts.json')}"]
+    arguments += [word for bank in banks for word in ("--bank", bank, str(cluster.paths[bank]))]
+    return CliRunner().invoke(main, [*arguments, "--by=eve", "--reason=disk lost", *options])
+
+
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+def test_the_result_is_printed_as_json(cluster, node):
+    cluster.paths[node].unlink()
+    assert json.loads(recover(cluster, node).stdout)["committed"] == 1
+
+
+def test_an_error_is_one_line(cluster):
+    result = recover(cluster, "gateway", banks=["HDFC"])
+    assert result.exit_code == 1
+    assert result.stderr == "Error: HDFC has payments with ICICI, whose database is needed as well\n"
+
+
+@pytest.mark.parametrize("option", ["--reason=", "--reason=two\nlines", "--by=not a name"])
+def test_an_invalid_operator_or_reason_is_a_usage_error(cluster, option):
+    result = recover(cluster, "gateway", option)
+    assert result.exit_code == 2
+    assert f"{option.partition('=')[0]} must be" in result.stderr
+
+
+@pytest.mark.parametrize("older", ["gateway", "HDFC"])
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+def test_an_older_database_is_refused_and_left_unchanged(cluster, tmp_path, node, older):
+    alter(cluster.paths[older], "PRAGMA user_version = 1")
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    assert f"{older}.db was written by an older version" in recover(cluster, node).stderr
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
