@@ -199,7 +199,9 @@ def event_printer(output: str) -> Callable[[Mapping[str, Any]], None]:
         name = escape_unprintable(str(entry.get("event", "")))
         prefix = _prefix(str(entry.get("time")), entry.get("node") or "supervisor")
         text = escape_unprintable(str(entry.get("text", "")))
-        click.echo(f"{prefix} {click.style(name.ljust(18), fg=_EVENT_COLORS.get(name))} {text}".rstrip())
+        click.echo(
+            f"{prefix} {click.style(name, fg=_EVENT_COLORS.get(name))}{' ' * (18 - len(name))} {text}".rstrip()
+        )
 
     return print_event
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _GAP = 2
 _INDENT = "    "
-_NUMBER = re.compile(r"[+-]?([^\w\s]|[A-Z]{3} )?[0-9,]+(\.[0-9]+)?( [a-zA-Z]{1,2})?")
+_NUMBER = re.compile(r"[+-]?([^\w\s]|[A-Z]{3} )?[0-9,]+(\.[0-9]+)?(%| [a-zA-Z]{1,2})?")
 """Also matches an amount, and a number with its unit."""
 _RICH_ROWS_MAX = 500
 """rich takes about a millisecond per row, so longer tables are plain."""

@@ -1,0 +1,157 @@
+"""The shell and the monitoring commands against a real cluster."""
+
+import json
+import os
+import signal
+import subprocess
+import termios
+from collections import Counter
+from contextlib import contextmanager
+from socket import create_connection
+from urllib.parse import urlsplit
+from urllib.request import urlopen
+
+import pytest
+
+from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import reserve_port
+from tests.support.running_cluster import DEADLINE_S
+from tests.support.watching import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+def test_the_numbered_menu_works_in_a_pipe(cluster):
+    lines = "1\nalice\n3\nHDFC\n2\nbob@HDFC\n5\nICICI\nmenu\n4\n5\n"
+    done = cluster.run("shell", stdin=lines, password="alice123")
+    assert "alice@HDFC" in done.stdout
+    assert "Paid ₹5.00 to bob@HDFC" in done.stdout
+    assert "Logged out alice." in done.stdout
+
+
+INVALID_LINES = {
+    "pya bob@HDFC 5 from ICICI": "there is no command 'pya'",
+    "pay bob@HDFC five from ICICI": "'five' is not an amount",
+    "pay bob@HDFC 1.005 from ICICI": "more than the 2 decimals of INR",
+    "pay bob 5 from ICICI": "'bob' is not an account like bob@HDFC",
+    "pay bob@HDFC 0 from ICICI": "error: amount: must be more than 0",
+    "pay bob@NOWHERE 5 from ICICI": "there is no bank 'NOWHERE'",
+    "pay nobody@HDFC 5 from ICICI": "payee account not found",
+    "pay bob@HDFC 5 from NOWHERE": "there is no bank 'NOWHERE'",
+    "balance NOWHERE": "there is no bank 'NOWHERE'",
+    "payment 01890a5d-ac96-774b-bcce-b302099a8057": "alice has no payment",
+    "payment x": "error: ID: must be a UUID",
+}
+
+
+def test_each_failed_line_has_one_message_and_the_first_sets_the_exit_code(cluster):
+    lines = "\n".join(INVALID_LINES)
+    done = cluster.run("shell", "-u", "alice", "--keep-going", stdin=lines, password="alice123", expect=2)
+    shown, messages = done.stdout + done.stderr, list(INVALID_LINES.values())
+    assert {message: shown.count(message) for message in messages} == Counter(messages)
+    assert "Traceback" not in done.stderr
+
+
+def test_a_wrong_password_and_a_missing_one_have_different_messages(cluster):
+    wrong = cluster.run("shell", "-u", "alice", "-e", "balance", password="wrong", expect=1)
+    assert "user or password is wrong" in wrong.stderr
+    missing = cluster.run("shell", "-u", "alice", "-e", "balance", expect=1)
+    assert "use --password-file, or set CLUSTER_PASSWORD" in missing.stderr
+
+
+def test_a_command_given_at_a_terminal_asks_for_the_password(cluster):
+    terminal, child_end = os.openpty()
+    pipes = {"stdin": child_end, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    words = "shell", "-u", "alice", "-e", "balance HDFC"
+    with cluster.begin(*words, **pipes, start_new_session=True) as shell:
+        # Whatever is typed before the echo is off is discarded.
+        wait_until(
+            lambda: shell.poll() is not None or not termios.tcgetattr(terminal)[3] & termios.ECHO,
+            "the password prompt",
+        )
+        os.write(terminal, b"alice123\n")
+        shown, errors = shell.communicate(timeout=DEADLINE_S)
+    os.close(terminal)
+    os.close(child_end)
+    assert "alice@HDFC" in shown, errors
+
+
+def test_an_auditor_sees_all_accounts_and_a_customer_only_their_own(cluster):
+    paid = cluster.shell_json("alice", "pay bob@HDFC 1 from ICICI memo 'for lunch'")["payment"]["payment_id"]
+    assert cluster.shell_json("eve", "balance HDFC of bob")["balances"][0]["account"] == "bob@HDFC"
+    [seen] = cluster.shell_json("eve", "history -n 1 of bob")["payments"]
+    assert (seen["payment_id"], seen["direction"], seen["memo"]) == (paid, "incoming", "for lunch")
+    assert cluster.shell_json("eve", f"payment {paid} of alice")["payments"][0]["outcome"] == "committed"
+    denied = cluster.run("shell", "-u", "alice", "-e", "balance of bob", password="alice123", expect=1)
+    assert "alice may not read other users' accounts" in denied.stderr
+
+
+def test_the_metrics_count_every_payment(cluster):
+    lines = (cluster.folder / "logs" / "transactions.json").read_text().splitlines()
+    committed = sum(json.loads(line)["outcome"] == "committed" for line in lines)
+    listen = f"localhost:{reserve_port()}"
+    with cluster.begin("metrics", "--listen", listen, stderr=subprocess.PIPE) as serving:
+        address = serving.stderr.readline().strip()
+        idle = create_connection(("localhost", urlsplit(address).port), DEADLINE_S)
+
+        def has_all_payments():
+            with urlopen(address, timeout=DEADLINE_S) as response:
+                samples = response.read().decode().splitlines()
+            counted = f'interbank_payments_total{{outcome="committed"}} {committed:.1f}'
+            return {counted, f"interbank_payment_seconds_count {len(lines):.1f}"} <= set(samples)
+
+        try:
+            wait_until(has_all_payments, "all payments in the metrics")
+            assert idle.recv(1) == b"", "an idle connection is closed"
+        finally:
+            serving.terminate()
+            idle.close()
+        assert serving.stderr.read() == ""
+
+
+def test_the_doctor_finds_no_failure(cluster):
+    checks = json.loads(cluster.run("doctor", "-o", "json").stdout)["checks"]
+    assert not [found for found in checks if found["status"] == "fail"]
+
+
+@contextmanager
+def shell_with_unanswered_payment(cluster, user, line):
+    """Pause the gateway, and yield a shell that has sent ``line`` to it, with its outbox. Kill it at the end."""
+    outbox = Outbox(ClusterFolder(cluster.folder).outbox)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with cluster.begin("shell", "-u", user, password=f"{user}123", process_group=0, **pipes) as shell:
+        try:
+            assert shell.stdout.readline().startswith("Logged in")
+            cluster.run("chaos", "pause", "gateway", "--hold")
+            print(line, file=shell.stdin, flush=True)
+            wait_until(lambda: [item.state for item in outbox.waiting(user)] == [OutboxState.UNKNOWN], "the send")
+            yield shell, outbox
+        finally:
+            shell.kill()
+
+
+def test_a_shell_suspended_during_a_payment_blocks_no_other_shell_of_the_user(cluster):
+    with shell_with_unanswered_payment(cluster, "bob", "pay charlie@SBI 1 from ICICI") as (shell, _):
+        shell.send_signal(signal.SIGTSTP)
+        cluster.run("chaos", "resume", "gateway")
+        assert cluster.shell_json("bob", "pay charlie@SBI 2 from ICICI")["payment"]["state"] == "committed"
+
+
+def test_pending_payments_survive_kill_9_of_shell_and_gateway_and_are_sent_once_in_order(cluster):
+    before = cluster.shell_json("bob", "balance HDFC")["balances"][0]["posted_minor"]
+    with shell_with_unanswered_payment(cluster, "charlie", "pay bob@HDFC 1 from ICICI") as (_, outbox):
+        for amount_minor in (200, 400, 800):
+            outbox.save(
+                "charlie", PaymentRequest(new_payment_id(), "charlie@ICICI", "bob@HDFC", amount_minor, "INR")
+            )
+    sent, first, cancelled, second = (item.request.payment_id for item in outbox.waiting("charlie"))
+    cluster.run("chaos", "kill", "gateway")
+    wait_until(lambda: all(node["is_ready"] for node in cluster.nodes().values()), "all nodes ready")
+    lines = f"outbox cancel {sent}\noutbox cancel {cancelled}\noutbox send\nhistory -n 3\n"
+    args = "shell", "-u", "charlie", "--keep-going", "-o", "json"
+    done = cluster.run(*args, stdin=lines, password="charlie123", expect=1)
+    _, rejection, _, _, history = map(json.loads, done.stdout.splitlines()[:5])
+    assert "was sent" in rejection["error"]
+    assert [view["payment_id"] for view in history["payments"]] == [second, first, sent]
+    assert cluster.shell_json("bob", "balance HDFC")["balances"][0]["posted_minor"] - before == 1100
