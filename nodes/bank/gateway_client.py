@@ -87,7 +87,7 @@ class GatewayClient:
         stub = await self._stub()
         try:
             response = await stub.GetDecisions(pb.GetDecisionsRequest(transactions=keys), timeout=_CALL_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
+        except (grpc.aio.AioRpcError, ConnectionError) as error:
             raise self._record_failure(error) from error
         failpoint("bank.inquiry.after-response")
         try:
@@ -104,7 +104,7 @@ class GatewayClient:
         stub, request = await self._stub(), pb.RegisterBankRequest(name=name, address=address)
         try:
             response = await stub.RegisterBank(request, timeout=_CALL_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
+        except (grpc.aio.AioRpcError, ConnectionError) as error:
             raise self._record_failure(error) from error
         failpoint("bank.register.after-response")
         self.error = ""
@@ -121,13 +121,16 @@ class GatewayClient:
                 await previous.close(_CALL_TIMEOUT_S)
         return registry_pb2_grpc.RegistryServiceStub(self._channel)
 
-    def _record_failure(self, error: grpc.aio.AioRpcError) -> ConnectionError:
+    def _record_failure(self, error: grpc.aio.AioRpcError | ConnectionError) -> ConnectionError:
         """Set `error`, log it unless it repeats, and return it as an exception."""
-        if error.code() is grpc.StatusCode.PERMISSION_DENIED:
-            message = f"the gateway rejects this bank: {error.details()}"
+        code, details = "", str(error)
+        if isinstance(error, grpc.aio.AioRpcError):
+            code, details = error.code().name, error.details() or ""
+        if code == "PERMISSION_DENIED":
+            message = f"the gateway rejects this bank: {details}"
         else:
-            message = f"the gateway is unavailable ({error.code().name})"
+            message = f"the gateway is unavailable ({code or details})"
         if message != self.error:
-            self._log.warning("gateway_unavailable", code=error.code().name, details=error.details())
+            self._log.warning("gateway_unavailable", code=code, details=details)
         self.error = message
         return ConnectionError(message)

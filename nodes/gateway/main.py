@@ -23,7 +23,7 @@ from nodes.core.coordinator import Coordinator
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
-from nodes.gateway.audit_log import PaymentAudit
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import AccountHolders, load_users, load_users_incrementally
 from nodes.gateway.balance_monitor import BalanceMonitor
@@ -116,7 +116,7 @@ class Gateway:
         epoch = store.begin_epoch()
         failpoint("gateway.start.after-new-epoch")
         self._transaction_log = TransactionLog(options.transactions, store)
-        self._audit = audit = PaymentAudit(options.audit)
+        self._audit = audit = PaymentAuditLog(options.audit)
         failpoint("gateway.start.after-log-catch-up")
 
         timeout_ms = int(options.payment_timeout * 1000)

@@ -1,10 +1,9 @@
-r"""logs/transactions.json: one JSON object per line for every payment, committed or declined.
+"""The transaction log, logs/transactions.json: one JSON line for every committed or declined payment.
 
-It is for people and their tools: a view of the database, not a second source of truth. Lines may be missing
-because the file was lost or could not be written, or because the machine stopped before the last ones were out.
-They are added from the decisions, at the start or as soon as the file can be written again. One that is removed
-or moved while the gateway runs is written again within a second. A torn last line is cut off. A file that does
-not belong to this database is set aside, never overwritten.
+The file is a view of the database for people and their tools, not a second source of truth, so it is never synced
+and no payment waits for it. Lines that are missing after a crash, a full disk or the removal of the file are
+restored from the database. A torn last line is truncated. A file that belongs to another database is renamed,
+never overwritten.
 """
 
 import json
@@ -27,54 +26,49 @@ _OUTCOMES = {outcome: json.dumps(outcome.name.lower()) for outcome in Outcome}
 _REASONS = {reason: json.dumps(reason.name.lower() if reason else None) for reason in Reason}
 _TAIL_BYTES = 64 * 1024
 _CHUNK_LINES = 10_000
-_LOOK_EVERY_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 
 
 class TransactionLog:
-    """The open file. Only for the gateway's loop.
-
-    The constructor raises `ConfigError`, the methods raise nothing.
-    """
+    """The open file. The constructor catches up with ``store`` and raises `ConfigError`; no method raises."""
 
     def __init__(self, path: Path, store: GatewayStore) -> None:
+        self.error = ""
+        """Why the file cannot be written at present; empty if it can."""
         self._path = path
         self._store = store
         self._file: FileIO | None = None
-        self.error = ""
-        """Why no lines can be written at present."""
-        self._look_at_s = 0.0
-        """When to go on with missing lines, or else to look whether the file is still in its place."""
-        self._lacks_lines = True
+        self._is_behind = True
+        self._next_check_s = 0.0
+        """When to continue catching up, or else to check that the file has not been moved."""
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            while self._lacks_lines:
-                self._write_missing()
+            while self._is_behind:
+                self._catch_up()
         except OSError as error:
             raise ConfigError(f"cannot write {path}: {error.strerror}") from error
 
     def append(self, decisions: Iterable[Decision]) -> None:
-        """Write a line for each; it is handed to the operating system before this returns, and never synced.
-
-        No payment waits for this file: if it cannot be written, it is completed once it can be.
-        """
+        """Write a line for each of these durable decisions, or continue to catch up if the file is behind."""
         now_s = time.monotonic()
-        is_due = now_s >= self._look_at_s
+        is_due = now_s >= self._next_check_s
         try:
-            if is_due and not self._lacks_lines:
-                self._look_at_s = now_s + _LOOK_EVERY_S
-                self._lacks_lines = self._was_moved()
-            if not self._lacks_lines:
+            if is_due and not self._is_behind:
+                self._next_check_s = now_s + _CHECK_INTERVAL_S
+                self._is_behind = self._was_moved()
+            if not self._is_behind:
                 self._write(decisions)
             elif is_due:
-                self._write_missing()
-                if self._lacks_lines:
-                    self._look_at_s = 2 * time.monotonic() - now_s  # as much time for payments as this took
+                self._catch_up()
+                if self._is_behind:
+                    # Leave as much time for payments as this chunk took.
+                    self._next_check_s = 2 * time.monotonic() - now_s
         except OSError as error:
             if not self.error:
                 self.error = f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
                 print_error(f"warning: {self.error}")
-            self._lacks_lines = True
-            self._look_at_s = time.monotonic() + _LOOK_EVERY_S
+            self._is_behind = True
+            self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
 
     def close(self) -> None:
         """Close the file."""
@@ -82,64 +76,62 @@ class TransactionLog:
             self._file.close()
 
     def _was_moved(self) -> bool:
-        """Tell whether the file was removed or replaced; if its whole folder was, it stays in use."""
+        """Return whether the file was removed or replaced. If its whole directory was moved, it stays in use."""
         assert self._file is not None
         return self._path.parent.exists() and not is_same_file(self._path, self._file.fileno())
 
     def _write(self, decisions: Iterable[Decision]) -> None:
         assert self._file is not None
-        lines = "".join(map(_line, decisions)).encode()
-        while lines:
-            written = self._file.write(lines)
-            lines = lines[written:]
+        data = "".join(map(_format_line, decisions)).encode()
+        while data:
+            data = data[self._file.write(data) :]
 
-    def _write_missing(self) -> None:
-        """Add decisions that the file lacks; if there are many, only some of them, since payments are waiting."""
+    def _catch_up(self) -> None:
+        """Reopen the file, and append one chunk of the decisions that it lacks."""
         self.close()
-        written = self._find_written()
-        self._file = FileIO(
-            os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600), "ab"
-        )
-        missing = list(islice(self._store.decisions_since(written), _CHUNK_LINES))
+        last_sequence = self._recover()
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._file = FileIO(descriptor, "ab")
+        missing = list(islice(self._store.decisions_since(last_sequence), _CHUNK_LINES))
         self._write(missing)
-        self._lacks_lines, self.error = len(missing) == _CHUNK_LINES, ""
+        self._is_behind, self.error = len(missing) == _CHUNK_LINES, ""
 
-    def _find_written(self) -> int:
-        """Return the sequence of the newest decision in the file; set aside a file of another database."""
+    def _recover(self) -> int:
+        """Return the sequence number of the file's last line. Rename a file that belongs to another database."""
         if not self._path.exists() or not self._path.stat().st_size:
             return 0
-        written, payment_id = _mend(self._path) or (0, b"")
-        # The sequence alone is not enough: restored books may have another payment under it.
-        if written in (decision.sequence for decision in self._store.decisions_of(payment_id)):
-            return written
+        sequence, payment_id = _truncate_torn_tail(self._path) or (0, b"")
+        # The sequence number alone is not enough: a restored database may have another payment under it.
+        if any(decision.sequence == sequence for decision in self._store.decisions_of(payment_id)):
+            return sequence
         self._path.rename(self._path.with_name(f"{self._path.name}.set-aside-{time.time_ns()}"))
         return 0
 
 
-def _mend(path: Path) -> tuple[int, bytes] | None:
-    """Cut off a torn last line; return sequence and payment id of the last whole one, None if there is none."""
+def _truncate_torn_tail(path: Path) -> tuple[int, bytes] | None:
+    """Truncate the file after its last valid line, and return that line parsed; None if there is none."""
     with path.open("r+b") as file:
         start = max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES)
         file.seek(start)
         lines = file.read().splitlines(keepends=True)
-        while lines and not _read(lines[-1]):
+        while lines and not _parse_line(lines[-1]):
             lines.pop()
         if not lines:
             return None
         file.truncate(start + sum(map(len, lines)))
-        return _read(lines[-1])
+        return _parse_line(lines[-1])
 
 
-def _read(line: bytes) -> tuple[int, bytes] | None:
-    """Return the sequence and payment id in a line, None if it is not a whole line of this file."""
+def _parse_line(line: bytes) -> tuple[int, bytes] | None:
+    """Return the sequence number and the payment id of a line, or None if it is incomplete or invalid."""
     with suppress(ValueError, TypeError, KeyError, ValidationError):
         fields = json.loads(line) if line.endswith(b"\n") else {}
         return int(fields["sequence"]), parse_payment_id(fields["payment_id"])
     return None
 
 
-def _line(decision: Decision) -> str:
-    """Write a line; names and currencies contain only letters, digits, _ and -, so nothing needs escaping."""
+def _format_line(decision: Decision) -> str:
+    # Faster than json.dumps. Validated names and currencies need no escaping.
     sequence, epoch, payment, outcome, reason, created_at_us, decided_at_us = decision
     payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = payment
     return (

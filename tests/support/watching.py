@@ -53,3 +53,9 @@ def count_open() -> int:
 def processes_of(folder: Path) -> list[int]:
     """Return the processes that were started with a path below ``folder``."""
     return [p.pid for p in psutil.process_iter() if any(str(folder) in word for word in words_of(p))]
+
+
+async def run_ready_tasks(rounds: int = 20) -> None:
+    """Let tasks that wait for no timer and no IO run until they block."""
+    for _ in range(rounds):
+        await asyncio.sleep(0)

@@ -29,7 +29,7 @@ from nodes.core.coordinator import (
 )
 from nodes.core.models import Decision, Payment, make
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
-from nodes.gateway.audit_log import PaymentAudit
+from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import Begin
@@ -66,7 +66,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     """Implements payment.proto, whose comments are the reference for clients."""
 
     def __init__(
-        self, sessions: SessionManager, engine: PaymentEngine, store: GatewayStore, audit: PaymentAudit
+        self, sessions: SessionManager, engine: PaymentEngine, store: GatewayStore, audit: PaymentAuditLog
     ) -> None:
         self._sessions = sessions
         self._engine = engine
@@ -82,7 +82,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """Execute one payment, and respond once its outcome is durable."""
         caller = current_caller()
         payment = _parse_own_payment(request, current_principal().user)
-        self._audit.pay(caller, [payment])
+        self._audit.record_payments(caller, [payment])
         failpoint("gateway.pay.admitted")
         answer = await self._engine.pay(payment, _payer_authorization(caller, payment, time.time_ns() // 1000))
         failpoint("gateway.pay.before-response")
@@ -284,7 +284,7 @@ class _PaymentStream:
         self,
         sessions: SessionManager,
         engine: PaymentEngine,
-        audit: PaymentAudit,
+        audit: PaymentAuditLog,
         user_window: _Window,
         stopping: asyncio.Event,
     ) -> None:
@@ -354,7 +354,7 @@ class _PaymentStream:
             else:
                 authorization = _payer_authorization(self._caller, payment, now_us)
                 accepted.append(make(Begin, (payment, partial(self._reply, payment_id), authorization)))
-        self._audit.pay(self._caller, [begin.payment for begin in accepted])
+        self._audit.record_payments(self._caller, [begin.payment for begin in accepted])
         self._engine.begin(accepted)
 
     def _reply(self, payment_id: str, answer: Answer | pb.PayError) -> None:

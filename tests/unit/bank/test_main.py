@@ -1,27 +1,30 @@
-"""The flags of a bank: what could never work is refused at once."""
+"""A bank's command line."""
+
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
-from nodes.bank import __main__ as bank
+from nodes.bank import main as main_module
 
-NAMES = "--name SBI --gateway pay.example:50052"
-FILES = "--accounts a --database d --ca c --certificate c --key k --log l --audit a"
-
-
-def run(monkeypatch, *more):
-    monkeypatch.setattr(bank, "run_node", lambda _: 0)
-    return CliRunner().invoke(bank.main, [*NAMES.split(), *FILES.split(), *more])
+OPTIONS = (
+    "--name SBI --gateway pay.example:1 --accounts a --database d --ca c --certificate c --key k --log l --audit a"
+)
 
 
-@pytest.mark.parametrize("listen", ["0.0.0.0:60053", "[::]:60053"])
-def test_a_bank_that_listens_on_all_addresses_must_say_where_it_is_reached(monkeypatch, listen):
-    result = run(monkeypatch, "--listen", listen)
-    assert result.exit_code == 2
-    assert f"--advertise is needed: at {listen} the gateway would reach itself" in result.stderr
-    assert run(monkeypatch, "--listen", listen, "--advertise", "sbi.example:60053").exit_code == 0
-
-
-@pytest.mark.parametrize("listen", ["localhost:60053", "10.0.0.5:60053", "[::1]:60053"])
-def test_any_other_bank_is_reached_where_it_listens(monkeypatch, listen):
-    assert run(monkeypatch, "--listen", listen).exit_code == 0
+@pytest.mark.parametrize(
+    ("addresses", "is_valid"),
+    [
+        ("--listen 0.0.0.0:60053", False),
+        ("--listen [::]:60053", False),
+        ("--listen 0.0.0.0:60053 --advertise sbi.example:60053", True),
+        ("--listen localhost:60053", True),
+        ("--listen [::1]:60053", True),
+    ],
+)
+def test_a_bank_that_listens_on_a_wildcard_address_must_advertise_another(monkeypatch, addresses, is_valid):
+    monkeypatch.setattr(main_module, "run_node", Mock(return_value=0))
+    result = CliRunner().invoke(main_module.main, f"{OPTIONS} {addresses}".split())
+    assert (result.exit_code, "--advertise is required" in result.output) == (
+        (0, False) if is_valid else (2, True)
+    )

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nodes.core.models import Payment
-from nodes.gateway.audit_log import PaymentAudit
+from nodes.gateway.audit_log import PaymentAuditLog
 from tests.support.audit_lines import DENIAL, read_lines
 from tests.unit.gateway.callers import ALICE
 
@@ -14,13 +14,13 @@ PAYMENT = Payment(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR",
 
 @pytest.fixture
 async def audit(tmp_path, clock):
-    audit = PaymentAudit(tmp_path / "audit.log", clock=clock)
+    audit = PaymentAuditLog(tmp_path / "audit.log", clock=clock)
     yield audit
     audit.close()
 
 
-async def test_a_payment_has_a_line_that_says_who_requested_what(audit, tmp_path):
-    audit.pay(ALICE, [PAYMENT, PAYMENT._replace(amount_minor=7)])
+async def test_a_payment_has_a_line_with_the_caller_and_the_request(audit, tmp_path):
+    audit.record_payments(ALICE, [PAYMENT, PAYMENT._replace(amount_minor=7)])
     audit.flush()
     first, second = read_lines(tmp_path)
     assert first == {
@@ -43,7 +43,7 @@ async def test_the_lines_of_one_event_loop_iteration_are_written_together(audit,
     written = []
     monkeypatch.setattr(audit._file, "write", written.append)
     for _ in range(3):
-        audit.pay(ALICE, [PAYMENT])
+        audit.record_payments(ALICE, [PAYMENT])
     assert not written
     await asyncio.sleep(0)
     assert len(written) == 1
@@ -53,6 +53,6 @@ async def test_the_lines_of_one_event_loop_iteration_are_written_together(audit,
 async def test_every_payment_is_logged_however_many_denials_there_are(audit, tmp_path):
     for _ in range(5000):
         audit.deny(DENIAL)
-        audit.pay(ALICE, [PAYMENT])
+        audit.record_payments(ALICE, [PAYMENT])
     audit.flush()
     assert sum(line["action"] == "pay" for line in read_lines(tmp_path)) == 5000

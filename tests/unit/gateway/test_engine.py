@@ -130,7 +130,7 @@ async def test_presumed_abort_waits_until_every_bank_has_ruled_out_missing_recor
     assert not any(batch.decisions for batch in gateway.banks[0].batches)
     gateway.handshake("AXIS")
     await gateway.engine.catch_up()
-    assert gateway.banks[0].batches[-1].decides == [DecisionMessage(*PAYMENT.key, 1, commit=False)]
+    assert gateway.banks[0].batches[-1].decisions == [DecisionMessage(*PAYMENT.key, 1, commit=False)]
 
 
 async def test_deadlines_are_met_without_any_other_event():
@@ -180,7 +180,7 @@ async def test_a_batch_sends_prepares_to_some_banks_and_decisions_to_others(gate
     gateway.vote_yes("HDFC", "ICICI")
     gateway.engine.begin([Begin(OTHER, lambda _: None, AUTHORIZATION)])
     await asyncio.wait_for(gateway.recorded.get(), WITHIN_S)
-    sent = {bank.name: [(len(b.prepares), len(b.decides)) for b in bank.batches] for bank in gateway.banks}
+    sent = {bank.name: [(len(b.prepares), len(b.decisions)) for b in bank.batches] for bank in gateway.banks}
     assert sent == {"HDFC": [(0, 1)], "ICICI": [(0, 1)], "SBI": [(1, 0)]}
 
 
@@ -199,7 +199,7 @@ async def test_a_snapshot_barrier_follows_the_decisions_of_its_batch(gateway):
 
 
 async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects(gateway, monkeypatch):
-    monkeypatch.setattr(snapshots, "_ANSWERS_WITHIN_S", 3600.0)
+    monkeypatch.setattr(snapshots, "_RESPONSE_TIMEOUT_S", 3600.0)
     taking = asyncio.create_task(gateway.engine.snapshots.take())
     for bank in gateway.banks:
         await asyncio.wait_for(bank.has_barrier.wait(), WITHIN_S)

@@ -7,7 +7,7 @@ import pytest
 
 from nodes.common.errors import ConfigError
 from nodes.core.models import Decision, Outcome, Payment, Reason
-from nodes.gateway import transaction_log as transactions_file
+from nodes.gateway import transaction_log
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.support.file_size import file_size_limit
@@ -40,7 +40,7 @@ def decisions(*sequences):
     ]
 
 
-def opened(path, store, *new):
+def sequences_after_start(path, store, *new):
     file = TransactionLog(path, store)
     if new:
         store.commit(decisions(*new), [], 0)
@@ -50,7 +50,7 @@ def opened(path, store, *new):
 
 
 def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path, store):
-    opened(path, store, 1)
+    sequences_after_start(path, store, 1)
     assert json.loads(path.read_text()) == {
         "sequence": 1,
         "payment_id": "01010101-0101-0101-0101-010101010101",
@@ -67,75 +67,75 @@ def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path,
 
 
 def test_a_lost_file_is_written_again(path, store):
-    opened(path, store, 1, 2, 3)
+    sequences_after_start(path, store, 1, 2, 3)
     path.unlink()
-    assert opened(path, store) == [1, 2, 3]
+    assert sequences_after_start(path, store) == [1, 2, 3]
 
 
 def test_missing_lines_are_added(path, store):
-    opened(path, store, 1)
+    sequences_after_start(path, store, 1)
     store.commit(decisions(2, 3), [], 0)
-    assert opened(path, store) == [1, 2, 3]
+    assert sequences_after_start(path, store) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("torn", [b'{"sequence": 3, "pay', b"\x00\x00\x00", b"{}\n", b"[]\n\n"])
-def test_a_torn_end_is_cut_off_and_completed(path, store, torn):
-    opened(path, store, 1, 2)
+def test_a_torn_end_is_truncated_and_completed(path, store, torn):
+    sequences_after_start(path, store, 1, 2)
     with path.open("ab") as file:
         file.write(torn)
     store.commit(decisions(3), [], 0)
-    assert opened(path, store) == [1, 2, 3]
+    assert sequences_after_start(path, store) == [1, 2, 3]
 
 
 def test_repairing_a_torn_end_keeps_the_rest_of_a_long_file(path, store, monkeypatch):
-    monkeypatch.setattr(transactions_file, "_TAIL_BYTES", 500)
-    opened(path, store, *range(1, 9))
+    monkeypatch.setattr(transaction_log, "_TAIL_BYTES", 500)
+    sequences_after_start(path, store, *range(1, 9))
     with path.open("ab") as file:
         file.write(b'{"sequence": 9, "pay')
-    assert opened(path, store, 9) == list(range(1, 10))
+    assert sequences_after_start(path, store, 9) == list(range(1, 10))
 
 
 def test_missing_lines_are_written_once_however_many_there_are(path, store, monkeypatch):
-    monkeypatch.setattr(transactions_file, "_CHUNK_LINES", 2)
+    monkeypatch.setattr(transaction_log, "_CHUNK_LINES", 2)
     store.commit(decisions(1, 2, 3, 4, 5), [], 0)
-    assert opened(path, store) == [1, 2, 3, 4, 5]
+    assert sequences_after_start(path, store) == [1, 2, 3, 4, 5]
 
 
 def test_a_file_of_another_database_is_set_aside(path, store, tmp_path):
-    opened(path, store, 1, 2, 3)
+    sequences_after_start(path, store, 1, 2, 3)
     other = GatewayStore.open(tmp_path / "other.db")
-    other.write(decisions(1), [], 0)
-    assert opened(path, other) == [1]
+    other.commit(decisions(1), [], 0)
+    assert sequences_after_start(path, other) == [1]
     other.close()
     [aside] = path.parent.glob("*.set-aside-*")
     assert len(aside.read_text().splitlines()) == 3
 
 
-def test_a_file_that_differs_from_restored_books_is_set_aside_even_if_it_is_shorter(path, store, tmp_path):
-    opened(path, store, 1, 2, 3)
+def test_a_file_that_differs_from_a_restored_database_is_set_aside_even_if_it_is_shorter(path, store, tmp_path):
+    sequences_after_start(path, store, 1, 2, 3)
     restored = GatewayStore.open(tmp_path / "restored.db")
     others = [each._replace(payment=each.payment._replace(payment_id=b"9" * 16)) for each in decisions(3)]
-    restored.write([*decisions(1, 2), *others, *decisions(4)], [], 0)
-    assert opened(path, restored) == [1, 2, 3, 4]
+    restored.commit([*decisions(1, 2), *others, *decisions(4)], [], 0)
+    assert sequences_after_start(path, restored) == [1, 2, 3, 4]
     restored.close()
     assert "39393939-3939" in path.read_text().splitlines()[2]
 
 
 def test_a_start_before_the_first_payment_sets_nothing_aside(path, store):
-    opened(path, store)
-    assert opened(path, store, 1) == [1]
+    sequences_after_start(path, store)
+    assert sequences_after_start(path, store, 1) == [1]
     assert list(path.parent.iterdir()) == [path]
 
 
-def test_a_file_without_any_line_of_ours_is_set_aside(path, store):
+def test_a_file_without_a_valid_line_is_set_aside(path, store):
     path.parent.mkdir()
     path.write_text("hello\n")
-    assert opened(path, store, 1) == [1]
+    assert sequences_after_start(path, store, 1) == [1]
     assert len(list(path.parent.iterdir())) == 2
 
 
 def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store, monkeypatch):
-    monkeypatch.setattr(transactions_file, "_LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(transaction_log, "_CHECK_INTERVAL_S", 0.0)
     file = TransactionLog(path, store)
     for sequence in (1, 2, 3, 4):
         store.commit(decisions(sequence), [], 0)
@@ -147,16 +147,15 @@ def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, sto
 
 
 def test_a_file_that_is_removed_or_moved_while_it_is_used_is_written_again(path, store, monkeypatch):
-    """Later payments were written to the removed file until the gateway's next start."""
-    monkeypatch.setattr(transactions_file, "_LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(transaction_log, "_CHECK_INTERVAL_S", 0.0)
     file = TransactionLog(path, store)
-    for sequence, take_away in ((1, path.unlink), (2, lambda: path.rename(path.with_suffix(".old"))), (3, str)):
+    for sequence, remove in ((1, path.unlink), (2, lambda: path.rename(path.with_suffix(".old"))), (3, str)):
         store.commit(decisions(sequence), [], 0)
         file.append(decisions(sequence))
         assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [
             *range(1, sequence + 1)
         ]
-        take_away()
+        remove()
     path.parent.rename(path.parent.with_name("moved"))
     store.commit(decisions(4), [], 0)
     file.append(decisions(4))

@@ -1,4 +1,4 @@
-"""The file that lists the banks that the gateway admits."""
+"""The bank list, which names the banks that may register."""
 
 import pytest
 
@@ -6,15 +6,25 @@ from nodes.common.errors import ConfigError
 from nodes.gateway.banks.registry import load_bank_list
 
 
-def test_the_banks_are_read(tmp_path):
+def test_the_bank_list_is_loaded(tmp_path):
     (tmp_path / "banks.json").write_text('{"HDFC": "localhost:1", "SBI": null}')
     assert load_bank_list(tmp_path / "banks.json") == {"HDFC": "localhost:1", "SBI": None}
 
 
 @pytest.mark.parametrize(
-    "text", [None, "", '["HDFC"]', '{"hdfc": "a:1"}', '{"HDFC": "a"}', '{"HDFC": 1}', "\xff", "[" * 100_000]
+    "text",
+    [
+        None,
+        "",
+        '["HDFC"]',
+        '{"hdfc": "a:1"}',
+        '{"HDFC": "a"}',
+        '{"HDFC": 1}',
+        "\xff",
+        pytest.param("[" * 100_000, id="deep"),
+    ],
 )
-def test_an_invalid_bank_list_is_refused_and_its_file_named(tmp_path, text):
+def test_an_invalid_bank_list_is_an_error_that_names_the_file(tmp_path, text):
     path = tmp_path / "banks.json"
     if text is not None:
         path.write_text(text, encoding="latin-1")

@@ -1,0 +1,117 @@
+"""A bank's Transact stream: every request is acknowledged, and a closed stream leaves nothing behind."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from interbank.v1 import bank_pb2 as pb
+from nodes.bank import engine as engine_module
+from nodes.bank import service as service_module
+from nodes.bank.authorization import TokenVerifier
+from nodes.bank.engine import BankEngine
+from nodes.bank.service import BankService, merge_responses
+from nodes.common.tasks import cancel_all
+from nodes.core.validation import EPOCH_MAX
+from nodes.rpc.errors import InvalidArgument, Unavailable
+from tests.support.memory_stores import make_bank_store
+
+
+@pytest.fixture
+async def service():
+    store = make_bank_store(alice=100)
+    engine = BankEngine("HDFC", store, TokenVerifier("payments.test"), report=pytest.fail)
+    running = asyncio.create_task(engine.run())
+    gateway = SimpleNamespace(inquire=AsyncMock(side_effect=ConnectionError("the gateway is unavailable")))
+    yield BankService("HDFC", engine, store, gateway)
+    await cancel_all(running)
+
+
+def abort(epoch=1):
+    return pb.Decisions(payment_ids=[bytes(16)], payers=["alice"], epochs=[epoch], commits=[False])
+
+
+async def transact(service, *messages):
+    async def requests():
+        for number, fields in enumerate(messages, 1):
+            yield pb.TransactRequest(number=number, **fields)
+
+    return [response async for response in service.Transact(requests(), None)]
+
+
+async def test_a_stream_that_the_gateway_closes_gets_every_acknowledgement(service):
+    assert (await transact(service, {}, {"decisions": abort()}, {}))[-1].acked_number == 3
+    assert (service.first_connected.is_set(), service.is_connected()) == (True, False)
+
+
+async def test_at_shutdown_the_bank_closes_a_stream_that_the_gateway_keeps_open(service):
+    requests_closed = asyncio.Event()
+
+    async def requests():
+        try:
+            yield pb.TransactRequest(number=1)
+            await asyncio.Event().wait()
+        finally:
+            requests_closed.set()
+
+    async for response in service.Transact(requests(), None):
+        assert service.is_connected()
+        if response.acked_number:
+            await service.close_streams()
+    assert not service.is_connected()
+    await asyncio.wait_for(requests_closed.wait(), 20)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"decisions": abort(EPOCH_MAX + 1)},
+        {"prepares": pb.Prepares(payment_ids=[bytes(16)])},
+        {"token_keys": ["x"]},
+    ],
+)
+async def test_an_invalid_request_ends_the_stream_with_invalid_argument(service, fields):
+    with pytest.raises(InvalidArgument):
+        await transact(service, fields)
+
+
+async def test_the_gateways_chain_head_is_returned_in_the_next_handshake(service):
+    assert not (await service.CompareHeads(pb.CompareHeadsRequest(), None)).HasField("peer_checkpoint")
+    await transact(service, {"head": pb.ChainHead(number=7, last_sequence=5, hash=bytes(32))})
+    response = await service.CompareHeads(pb.CompareHeadsRequest(), None)
+    assert response.peer_checkpoint == pb.ChainHead(number=7, hash=bytes(32))
+
+
+async def test_an_abort_of_an_unknown_transaction_is_recorded(service):
+    await transact(service, {"decisions": abort()})
+    [record] = (await service.GetTransactions(pb.GetTransactionsRequest(payment_id=bytes(16)), None)).transactions
+    assert record.state == pb.TRANSACTION_STATE_ABORTED
+
+
+async def test_an_inquiry_fails_with_unavailable_while_the_gateway_is(service):
+    with pytest.raises(Unavailable, match="the gateway is unavailable"):
+        await service.SendInquiry(pb.SendInquiryRequest(), None)
+
+
+@pytest.mark.parametrize(("fields", "expected"), [({"snapshot_number": 1}, 0), ({"decisions": abort()}, 3)])
+async def test_only_decisions_reach_the_decision_failpoints(service, monkeypatch, fields, expected):
+    reached = set()
+    for module in (service_module, engine_module):
+        monkeypatch.setattr(module, "failpoint", reached.add)
+    await transact(service, fields)
+    failpoints = {"bank.decision.received", "bank.entry.before-confirm", "bank.entry.after-confirm"}
+    assert len(reached & failpoints) == expected
+
+
+def test_merged_responses_have_all_votes_and_the_newest_acknowledgement():
+    votes = [pb.Votes(payment_ids=[bytes([number]) * 16]) for number in range(30)]
+    merged = merge_responses([pb.TransactResponse(votes=each, acked_number=n) for n, each in enumerate(votes, 1)])
+    assert ([payment_id[0] for payment_id in merged.votes.payment_ids], merged.acked_number) == ([*range(30)], 30)
+
+
+def test_merged_responses_have_the_newest_snapshot_unchanged():
+    totals = [pb.SnapshotTotals(currency="INR", paid_in_minor=5)]
+    older, newer = (pb.BankSnapshot(number=number, totals=totals, in_doubt=2 - number) for number in (1, 2))
+    responses = [pb.TransactResponse(snapshot=snapshot) for snapshot in (older, None, newer)]
+    assert merge_responses(responses).snapshot == newer

@@ -1,0 +1,108 @@
+"""A bank cannot report for another bank, or with values that are out of range."""
+
+import pytest
+
+from interbank.v1 import bank_pb2 as pb
+from interbank.v1 import payment_pb2
+from nodes.core.validation import ProtocolError
+from nodes.wire.validation import (
+    validate_balances,
+    validate_bank_snapshot,
+    validate_holds,
+    validate_totals,
+    validate_transactions,
+)
+
+HEAD = pb.ChainHead(number=1, last_sequence=1, hash=bytes(32))
+KEY = pb.TransactionKey(payment_id=bytes(16), payer="alice", epoch=1)
+
+
+def snapshot(currency="INR", other="SBI", **fields):
+    position = pb.SnapshotTotals(currency=currency, paid_in_minor=5, due_to_minor={other: 5})
+    return pb.BankSnapshot(**{"number": 1, "bank": "HDFC", "head": HEAD, "totals": [position]} | fields)
+
+
+def balance(account="alice@HDFC", currency="INR"):
+    return payment_pb2.Balance(account=account, posted_minor=5, currency=currency)
+
+
+def balances(*items):
+    return pb.GetBalancesResponse(balances=items)
+
+
+def totals(bank="HDFC", *currencies):
+    return pb.GetTotalsResponse(bank=bank, totals=[pb.CurrencyTotals(currency=each) for each in currencies])
+
+
+def transaction(debit="alice", credit="@SBI/INR", state=pb.TRANSACTION_STATE_PREPARED, **fields):
+    defaults = {"key": KEY, "debit_account": debit, "credit_account": credit, "amount_minor": 5, "currency": "INR"}
+    return pb.GetTransactionsResponse(transactions=[pb.BankTransaction(state=state, **defaults | fields)])
+
+
+def hold(**fields):
+    defaults = {
+        "key": KEY,
+        "debit_account": "alice",
+        "credit_account": "bob",
+        "amount_minor": 5,
+        "currency": "INR",
+    }
+    return pb.ListInDoubtResponse(holds=[pb.HoldRecord(**defaults | fields)])
+
+
+VALID = [
+    (validate_transactions, (transaction(),)),
+    (validate_transactions, (transaction("@HDFC/INR", "bob", pb.TRANSACTION_STATE_COMMITTED),)),
+    (validate_transactions, (transaction("alice", "bob"),)),
+    (validate_transactions, (transaction("", "", pb.TRANSACTION_STATE_ABORTED, amount_minor=0, currency=""),)),
+    (validate_holds, (hold(),)),
+    (validate_bank_snapshot, ("HDFC", snapshot())),
+    (validate_bank_snapshot, ("HDFC", pb.BankSnapshot(number=1, bank="HDFC", head=HEAD))),
+    (validate_balances, ("HDFC", "alice", balances())),
+    (validate_balances, ("HDFC", "alice", balances(balance()))),
+    (validate_totals, ("HDFC", totals("HDFC", "INR", "USD"))),
+]
+
+INVALID = [
+    (validate_transactions, (transaction("", ""),)),
+    (validate_transactions, (transaction("@HDFC/INR", "@SBI/INR"),)),
+    (validate_transactions, (transaction(credit="bob\nbob"),)),
+    (validate_transactions, (transaction(credit="@\x1b[2J/INR"),)),
+    (validate_transactions, (transaction(credit="@SBI/INR\n"),)),
+    (validate_transactions, (transaction(state=pb.TRANSACTION_STATE_UNSPECIFIED),)),
+    (validate_transactions, (transaction(amount_minor=0),)),
+    (validate_transactions, (transaction(at_us=-1),)),
+    (validate_transactions, (transaction(at_us=2**62),)),
+    (validate_transactions, (transaction(state=pb.TRANSACTION_STATE_ABORTED, at_us=2**62),)),
+    (validate_transactions, (transaction(state=pb.TRANSACTION_STATE_ABORTED, reason=999),)),
+    (validate_transactions, (transaction(currency="ZZZ"),)),
+    (validate_transactions, (transaction(key=pb.TransactionKey(payment_id=bytes(16), payer="\x1b[2J", epoch=1)),)),
+    (validate_holds, (hold(key=pb.TransactionKey(payment_id=b"short", payer="alice", epoch=1)),)),
+    (validate_holds, (hold(currency="ZZZ"),)),
+    (validate_holds, (hold(at_us=2**62),)),
+    (validate_bank_snapshot, ("HDFC", snapshot(bank="SBI"))),
+    (validate_bank_snapshot, ("HDFC", snapshot(bank=""))),
+    (validate_bank_snapshot, ("HDFC", snapshot(currency="ZZZ"))),
+    (validate_bank_snapshot, ("HDFC", snapshot(currency=""))),
+    (validate_bank_snapshot, ("HDFC", snapshot(other="\x1b[2J"))),
+    (validate_bank_snapshot, ("HDFC", snapshot(totals=[pb.SnapshotTotals(currency="INR")] * 2))),
+    (validate_bank_snapshot, ("HDFC", snapshot(head=pb.ChainHead(hash=b"short")))),
+    (validate_balances, ("HDFC", "alice", balances(balance("alice@SBI")))),
+    (validate_balances, ("HDFC", "alice", balances(balance("bob@HDFC")))),
+    (validate_balances, ("HDFC", "alice", balances(balance(), balance(currency="USD")))),
+    (validate_balances, ("HDFC", "alice", balances(balance(currency="ZZZ")))),
+    (validate_totals, ("HDFC", totals("SBI", "INR"))),
+    (validate_totals, ("HDFC", totals("HDFC", "ZZZ"))),
+    (validate_totals, ("HDFC", totals("HDFC", "INR", "INR"))),
+]
+
+
+@pytest.mark.parametrize(("validate", "arguments"), VALID)
+def test_a_banks_report_about_itself_is_accepted(validate, arguments):
+    validate(*arguments)
+
+
+@pytest.mark.parametrize(("validate", "arguments"), INVALID)
+def test_a_report_about_others_or_with_invalid_values_is_a_protocol_error(validate, arguments):
+    with pytest.raises(ProtocolError):
+        validate(*arguments)
