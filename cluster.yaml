@@ -17,6 +17,9 @@ gateway:
   address: localhost:50052
   # A payment is declined if its banks have not voted within this time.
   # payment_timeout: 2s
+  # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The
+  # rate limit is in requests per second, and each payment of a batch counts as one.
+  # limits: {max_concurrent_calls: 256, rate_limit: off}
 
 # Any number of banks, each with its own database in state/. A name has 2 to 16 characters from A-Z and 0-9, and
 # starts with a letter.

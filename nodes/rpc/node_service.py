@@ -15,6 +15,7 @@ from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.log_file import log_errors
 
+_REJECTIONS_MAX = 100
 _CA_EXPIRY_WARNING = timedelta(weeks=4)
 """The CA is not renewed automatically, because banks and clients on other hosts must be given the new one."""
 
@@ -59,6 +60,8 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
                 f"the authority expires at {tls.ca_not_after:%Y-%m-%d}, and all certificates with it:"
                 " `cluster certs rotate --ca`"
             )
+        for (identity, limit), count in self._server.rejections.most_common(_REJECTIONS_MAX):
+            status.rejections.add(identity=identity, limit=limit, count=count)
         self._describe(status)
         return status
 

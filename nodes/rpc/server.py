@@ -4,7 +4,8 @@ A new certificate, CA or revocation list on disk takes effect without a restart.
 calls are denied once the client's certificate is revoked or has expired.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 import grpc
@@ -111,7 +112,7 @@ class NodeServer:
         self._health.set_ready(is_ready)
 
     @property
-    def rejections(self) -> Mapping[tuple[str, str], int]:
+    def rejections(self) -> Counter[tuple[str, str]]:
         """How many calls the limits have rejected, by client identity and name of the limit."""
         return self._limits.rejections
 

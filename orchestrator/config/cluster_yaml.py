@@ -46,6 +46,16 @@ def _parse_start_limit(value: object) -> tuple[int, float]:
     return int(match["starts"]), _parse_duration(match["window"])
 
 
+def _parse_count(value: object) -> int:
+    if not (isinstance(value, str) and re.fullmatch("[1-9][0-9]{0,8}", value)):
+        raise ValueError(f"{value!r} is not a whole number above 0")
+    return int(value)
+
+
+def _parse_rate_limit(value: object) -> int | None:
+    return None if value == "off" else _parse_count(value)
+
+
 def _validate_path(value: object) -> object:
     if not (isinstance(value, str) and value and value.isprintable()):
         raise ValueError(f"{value!r} is not the path of a file")
@@ -77,11 +87,20 @@ class _Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
+class LimitsConfig(_Section):
+    """The limits that the gateway applies to each client identity."""
+
+    max_concurrent_calls: Annotated[int, BeforeValidator(_parse_count)] = 256
+    rate_limit: Annotated[int | None, BeforeValidator(_parse_rate_limit)] = None
+    """Requests per second, or None for no limit."""
+
+
 class GatewayConfig(_Section):
-    """Where the gateway listens, and how long banks may take to vote."""
+    """Where the gateway listens, how long banks may take to vote, and the limits on clients."""
 
     address: Address = "localhost:50052"
     payment_timeout: Seconds = 2.0
+    limits: LimitsConfig = LimitsConfig()
 
 
 class BankConfig(_Section):

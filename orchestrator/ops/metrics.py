@@ -82,6 +82,12 @@ def _gateway_metrics(counters: Mapping[str, Any]) -> Iterator[Metric]:
         payments.add_metric([outcome], counters[outcome])
     yield payments
     yield _gauge("payments_in_flight", "Payments that have started and are not decided.", counters["in_flight"])
+    rejected = CounterMetricFamily(
+        "interbank_rejected_requests", "Requests that exceeded a client's limit.", labels=["identity", "limit"]
+    )
+    for each in counters.get("rejections", []):
+        rejected.add_metric([each["identity"], each["limit"]], each["count"])
+    yield rejected
     bounds = [*(str(bound_ms / 1000) for bound_ms in BUCKETS_MS), "+Inf"]
     yield HistogramMetricFamily(
         "interbank_payment_seconds",

@@ -14,6 +14,7 @@ from interbank.money import format_amount
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
+from orchestrator.output.formats import pluralize
 from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, all_ready, fetch_nodes
 
 GATEWAY_DOWN = 1
@@ -31,6 +32,7 @@ _EXPORT_DAYS = 5
 _WIDE_COLUMNS = ("address", "version")
 _OPTIONAL_COLUMNS = ("role", "cert", "port", "rss", "cpu", "pid", "uptime", "restarts")
 """A narrow terminal omits these, in this order."""
+_REJECTIONS_SHOWN = 5
 _INFO_WIDTH = 42
 _STATE_COLORS = {
     **dict.fromkeys(("RUNNING", "SERVING"), "green"),
@@ -194,8 +196,15 @@ def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:
     return [
         *(_STATE.sub(lambda state: click.style(state[0], fg=_STATE_COLORS[state[0]]), line) for line in table),
         *(click.style(f"! {warning}", fg="yellow") for warning in list_warnings(nodes)),
+        *_describe_rejections(nodes),
         f"{summary}    ".ljust(width - len(advice)) + click.style(advice, dim=True),
     ]
+
+
+def _describe_rejections(nodes: Nodes) -> Iterator[str]:
+    """Yield a line for each of the clients that the limits have rejected most often."""
+    for each in _gateway_counters(nodes).get("rejections", [])[:_REJECTIONS_SHOWN]:
+        yield f"{each['identity']}: {pluralize(each['count'], 'request')} rejected by {each['limit']}"
 
 
 def summarize(nodes: Nodes) -> str:

@@ -142,7 +142,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
 
 
 def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> Message:
-    """Return the scalar fields, and lists of scalars, of the status that is specific to ``role``."""
+    """Return the scalar fields, and lists of scalars, of the status of ``role``, and a gateway's rejections."""
     kind = status.WhichOneof("detail")
     if kind is None:
         return {}
@@ -154,6 +154,11 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
     values = {
         field.name: getattr(detail, field.name) for field in detail.DESCRIPTOR.fields if field.message_type is None
     }
+    if role == "gateway":
+        values["rejections"] = [
+            {"identity": _sanitize(each.identity), "limit": _sanitize(each.limit), "count": each.count}
+            for each in status.rejections
+        ]
     return {
         name: list(value) if isinstance(value, Sequence) and not isinstance(value, str) else value
         for name, value in values.items()

@@ -94,6 +94,7 @@ def _gateway_command(config: ClusterConfig) -> list[str]:
         transactions=folder.logs / "transactions.json",
         audit=folder.logs / "audit.log",
         payment_timeout=f"{config.gateway.payment_timeout:g}s",
+        **config.gateway.limits.model_dump(exclude_none=True),
         **_common_flags(config, folder, GATEWAY),
     )
 

@@ -93,5 +93,5 @@ def test_a_node_js_client_built_only_from_the_proto_files_can_pay(cluster, with_
 
 def test_a_client_in_node_does_not_send_for_ever_what_is_too_large(cluster, with_packages):
     currency = 'currency: "INR",'
-    done = pay_from_node(cluster, with_packages, currency, f'{currency} memo: "x".repeat(70_000),')
-    assert "RESOURCE_EXHAUSTED: the request has more than" in done.stderr
+    done = pay_from_node(cluster, with_packages, currency, f'{currency} memo: "x".repeat(200_000),')
+    assert re.search("RESOURCE_EXHAUSTED: .*larger than max", done.stderr)

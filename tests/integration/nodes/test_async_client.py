@@ -125,6 +125,13 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
     assert len(set(logins)) == len(logins), "a login was renewed that had not ended"
 
 
+async def test_a_batch_with_long_memos_is_split_into_messages_that_the_gateway_accepts(nodes):
+    async with connect(nodes) as client:
+        await client.log_in("alice", "alice123")
+        results = await asyncio.gather(*(client.pay(request(memo="\u20b9" * 140)) for _ in range(600)))
+    assert {result.outcome for result in results} == {"committed"}
+
+
 async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_started(doomed_nodes):
     nodes = doomed_nodes
     nodes.kill("gateway")

@@ -1,5 +1,6 @@
 """The warnings in a node's status."""
 
+from collections import Counter
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from tests.support.authority import Authority
 
 
 async def get_warnings(tls, role="bank"):
-    server = SimpleNamespace(tls=tls, watch=FileWatch(print), rejections={})
+    server = SimpleNamespace(tls=tls, watch=FileWatch(print), rejections=Counter())
     node = NodeService(name="x", role=role, instance="", describe=lambda _: None, server=server)
     return [*(await node.GetStatus(None, None)).warnings]
 

@@ -376,6 +376,10 @@ Global___PayResponse: _TypeAlias = PayResponse  # noqa: Y015
 
 @_typing.final
 class PayManyRequest(_message.Message):
+    """At most 128 KiB, which holds 1,024 payments of 128 bytes each. A larger message ends the stream
+    at once with RESOURCE_EXHAUSTED, without RetryInfo.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PAYMENTS_FIELD_NUMBER: _builtins.int

@@ -116,7 +116,9 @@ class PaymentServiceServicer(object):
         """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
         payment does not affect the others. The stream ends once the client has closed its side
         and every payment has a result. If it ends earlier, with any code, the outcome of the
-        payments without a result is unknown: retry them.
+        payments without a result is unknown: retry them. Each payment counts towards the client's
+        rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
+        after the results of the earlier messages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

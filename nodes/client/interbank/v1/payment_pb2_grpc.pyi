@@ -83,7 +83,9 @@ class PaymentServiceStub:
     """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
     payment does not affect the others. The stream ends once the client has closed its side
     and every payment has a result. If it ends earlier, with any code, the outcome of the
-    payments without a result is unknown: retry them.
+    payments without a result is unknown: retry them. Each payment counts towards the client's
+    rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
+    after the results of the earlier messages.
     """
     GetPayment: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
@@ -117,7 +119,9 @@ class PaymentServiceAsyncStub(PaymentServiceStub):
     """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
     payment does not affect the others. The stream ends once the client has closed its side
     and every payment has a result. If it ends earlier, with any code, the outcome of the
-    payments without a result is unknown: retry them.
+    payments without a result is unknown: retry them. Each payment counts towards the client's
+    rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
+    after the results of the earlier messages.
     """
     GetPayment: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]  # type: ignore[assignment]
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
@@ -178,7 +182,9 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
         payment does not affect the others. The stream ends once the client has closed its side
         and every payment has a result. If it ends earlier, with any code, the outcome of the
-        payments without a result is unknown: retry them.
+        payments without a result is unknown: retry them. Each payment counts towards the client's
+        rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
+        after the results of the earlier messages.
         """
 
     @_abc_1.abstractmethod

@@ -1,11 +1,13 @@
 """Every error in cluster.yaml is reported at once, with its line and key."""
 
 import re
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
 from nodes.common.errors import ConfigError
+from nodes.rpc.interceptors.limits import Limits
 from orchestrator.config.cluster_yaml import load_config, require_test_profile
 from orchestrator.output.errors import CommandError
 
@@ -33,11 +35,22 @@ def test_the_commented_values_are_the_defaults(read):
     """Every key is in the file. Those that are commented out show their default."""
     text = (ROOT / "cluster.yaml").read_text()
     lines = [line.removeprefix("# ") if _is_a_commented_key(line) else line for line in text.splitlines()]
-    uncommented = re.sub("  # (payment_timeout)", r"  \1", "\n".join(lines))
+    uncommented = re.sub("  # (payment_timeout|limits)", r"  \1", "\n".join(lines))
     assert read(uncommented) == read(text)
-    keys = "currency payment_timeout profile clients users restart give_up_after liveness hung_after"
+    keys = "currency payment_timeout limits profile clients users restart give_up_after liveness hung_after"
     for key in keys.split():
         assert f"\n{key}:" in uncommented or f" {key}:" in uncommented
+
+
+def test_the_default_limits_are_those_of_a_gateway_started_by_hand(read):
+    """They are written twice, because importing the gateway's would slow down every command."""
+    assert read(MINIMAL).gateway.limits.model_dump() == asdict(Limits())
+
+
+@pytest.mark.parametrize("limits", ["rate_limit: 0", "rate_limit: 1.5", "max_concurrent_calls: off"])
+def test_a_limit_must_be_a_positive_whole_number(read, limits):
+    with pytest.raises(ConfigError, match="is not a whole number above 0"):
+        read(f"{MINIMAL}gateway: {{limits: {{{limits}}}}}")
 
 
 def _is_a_commented_key(line):
