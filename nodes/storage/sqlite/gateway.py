@@ -337,9 +337,8 @@ class GatewayStore:
 
     def counters(self) -> tuple[int, int]:
         """Return the number of (committed, declined) payments."""
-        return self._select_int("SELECT committed FROM counters"), self._select_int(
-            "SELECT declined FROM counters"
-        )
+        counters: tuple[int, int] = self._execute("SELECT committed, declined FROM counters").get
+        return counters
 
     def banks(self) -> dict[str, str]:
         """Return the address of each registered bank."""

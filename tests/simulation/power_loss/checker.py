@@ -6,7 +6,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.simulation.power_loss.filesystem import FileSystem
-from tests.simulation.power_loss.image import cut_power
+from tests.simulation.power_loss.image import lose_power
 from tests.simulation.power_loss.recording import Recording, fingerprint, record
 from tests.simulation.power_loss.subjects import BankSubject, GatewaySubject, OutboxSubject, Subject
 
@@ -40,7 +40,7 @@ def _check_subject(
         recording = record(kind, path, random, steps=_STEPS, start=start, synchronous=synchronous)
         for _ in range(min(_IMAGES_OF_A_RECORDING, images - number * _IMAGES_OF_A_RECORDING)):
             at = random.randrange(len(recording.operations) + 1)
-            files = cut_power(recording, at, random)
+            files = lose_power(recording, at, random)
             what = check_image(kind, path, files, recording, at)
             yield Loss(kind.__name__, number, at, what) if what else None
             if not what:

@@ -52,7 +52,7 @@ class _Disk:
         self.new.discard(name)
 
 
-def cut_power(recording: Recording, at: int, random: Random) -> dict[str, bytes]:
+def lose_power(recording: Recording, at: int, random: Random) -> dict[str, bytes]:
     """Return the files after a power loss that follows operation number ``at``."""
     disk = _Disk(recording.start)
     for operation in recording.operations[:at]:

@@ -8,7 +8,7 @@ import pytest
 from nodes.storage.sqlite import database
 from tests.simulation.power_loss.checker import SUBJECTS, check_images
 from tests.simulation.power_loss.filesystem import FileSystem, Operation
-from tests.simulation.power_loss.image import cut_power
+from tests.simulation.power_loss.image import lose_power
 from tests.simulation.power_loss.recording import Recording, record
 from tests.simulation.power_loss.subjects import BankSubject, GatewaySubject, OutboxSubject
 
@@ -60,7 +60,7 @@ def test_a_recording_covers_the_life_of_a_database(tmp_path, kind):
 def leftovers(*operations: Operation, start: dict[str, bytes] | None = None) -> set[tuple[tuple[str, bytes], ...]]:
     """Return each state in which a power loss at the end can leave the files."""
     recording = Recording(start or {}, list(operations), [])
-    images = (cut_power(recording, len(operations), Random(seed)) for seed in range(300))
+    images = (lose_power(recording, len(operations), Random(seed)) for seed in range(300))
     return {tuple(sorted(image.items())) for image in images}
 
 

@@ -68,9 +68,9 @@ class Bank:
 
     def receive(self, message: Message) -> None:
         """Receive a message on the gateway's stream, and authorize its prepares."""
-        epoch, (prepares, decisions, head, marker) = message.body
+        epoch, (prepares, decisions, head, barrier) = message.body
         authorized = list(map(_is_authorized, prepares))
-        snapshot = marker or (0, False, False)
+        snapshot = barrier or (0, False, False)
         self.inbox.append(bank_batch.Received(prepares, authorized, decisions, epoch, 1, *snapshot, head))
 
     def receive_decisions(self, message: Message) -> None:

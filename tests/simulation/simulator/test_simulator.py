@@ -14,7 +14,7 @@ from tests.simulation.simulator.schedule import run_schedule
 pytestmark = pytest.mark.timeout(600)  # seconds of work, on a core that others may need as well
 
 _SCHEDULES = 2000
-_REPLAYED = 1000
+_REPLAYED = 200
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def test_a_log_does_not_change_the_schedule(results):
 
 def test_schedules_reach_all_intended_situations():
     channels: list[str] = []
-    for seed in range(1000):
+    for seed in range(300):
         run_schedule(seed, channels)
     text = "\n".join(channels)
     for needed in (

@@ -15,7 +15,7 @@ from nodes.core import participant
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index
-from nodes.storage.sqlite import snapshot as accounts_at_cut
+from nodes.storage.sqlite import snapshot as accounts_snapshot
 from nodes.storage.sqlite.bank import BankStore
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.callers import Callers
@@ -91,8 +91,8 @@ class World:
         self._vary(history_index, "_SLICE_MIN", 1)
         self._vary(history_index, "_ROWS_PER_USER_MAX", 1)
         # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
-        self._replace(accounts_at_cut, "_IDLE_TIMEOUT_S", inf)
-        self._replace(accounts_at_cut, "_LINGER_S", inf)
+        self._replace(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
+        self._replace(accounts_snapshot, "_LINGER_S", inf)
 
         self.crash_rate = 0.0
         """The probability that a process crashes, in each batch and before each send."""

@@ -166,7 +166,7 @@ async def test_the_chain_head_of_a_bank_becomes_a_peer_checkpoint(gateway):
     assert gateway.store.chain.last_checkpoint("HDFC") == PeerCheckpoint("HDFC", head.number, head.hash)
 
 
-async def test_all_streams_close_when_the_gateways_database_turns_out_to_be_stale(gateway):
+async def test_all_streams_close_when_the_gateways_database_is_found_to_be_stale(gateway):
     response = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
     for bank in ("HDFC", "ICICI"):
         gateway.engine.divergence.check(bank, Challenge(None, None), response)
