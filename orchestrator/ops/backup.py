@@ -18,7 +18,7 @@ from nodes.storage.sqlite.reader import copy_stopped_database, writable_copy
 from nodes.storage.sqlite.swap import clear_bank_addresses
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import README, ClusterFolder
 from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway
 from orchestrator.ops.audit import audit_files, read_receipts
 from orchestrator.ops.doctor import DISK_FULL
@@ -153,11 +153,23 @@ def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:
     if users := relative_users_path(config):
         atomic_write(target.root / users, config.users.read_bytes())
     if source.has_certificates:
-        partial = target.certs.with_name(".certs.part")
-        shutil.rmtree(partial, ignore_errors=True)
-        shutil.copytree(source.certs, partial, copy_function=lambda file, copy: copy_file(Path(file), Path(copy)))
-        _fsync_tree(partial)
-        partial.replace(target.certs)
+        _copy_certificates(source.certs, target.certs.resolve())
+
+
+def _copy_certificates(source: Path, target: Path) -> None:
+    """Fill ``target`` atomically. It may exist with a README, as in a checkout, and keeps that."""
+    partial = target.with_name(".certs.part")
+    shutil.rmtree(partial, ignore_errors=True)
+    shutil.copytree(
+        source,
+        partial,
+        ignore=shutil.ignore_patterns(README),
+        copy_function=lambda file, copy: copy_file(Path(file), Path(copy)),
+    )
+    _fsync_tree(partial)
+    with suppress(FileNotFoundError):
+        (target / README).rename(partial / README)
+    partial.replace(target)
 
 
 def relative_users_path(config: ClusterConfig) -> Path | None:

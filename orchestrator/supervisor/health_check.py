@@ -3,7 +3,7 @@
 The daemon cannot do this itself, because a process that has loaded gRPC can deadlock when it forks (grpc#14258).
 The two exchange JSON lines, and the checker exits at the end of its input::
 
-    in   {"node": "HDFC", "target": {"role": "bank", "address": "...", "tls_name": "...", "instance": "..."}}
+    in   {"node": "HDFC", "target": {"role": "bank", "address": "...", "instance": "..."}}
     in   {"node": "HDFC", "target": null}
     out  {"node": "HDFC", "instance": "...", "responder": "...", "health": {"is_ready": true, ...}}
     out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
@@ -22,9 +22,9 @@ import click
 import grpc
 
 from interbank.money import EXPONENTS
-from interbank.names import PeerKind
+from interbank.names import Identity, PeerKind
 from interbank.sanitize import escape_unprintable
-from interbank.tls import DNS_OPTION, PING_OPTIONS, Tls, TlsFiles, load_tls
+from interbank.tls import Tls, TlsFiles, dial, load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import print_error
 from nodes.common.file_watch import FileWatch
@@ -41,17 +41,6 @@ _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
 _TEXT_MAX = 1000
 _WARNINGS_MAX = 50
-_CHANNEL_OPTIONS = [
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    # Despite its name, this is the handshake timeout. A busy machine needs far more than 100 ms.
-    ("grpc.min_reconnect_backoff_ms", 3000),
-    ("grpc.max_reconnect_backoff_ms", 1000),
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.max_receive_message_length", _RESPONSE_MAX_BYTES),
-    *PING_OPTIONS,
-    DNS_OPTION,
-]
 
 
 class _OperatorCredentials:
@@ -73,7 +62,8 @@ class _OperatorCredentials:
 class _HealthProbe:
     """Calls GetStatus on one instance of a node."""
 
-    def __init__(self, target: Message, credentials: _OperatorCredentials) -> None:
+    def __init__(self, node: str, target: Message, credentials: _OperatorCredentials) -> None:
+        self._node = node
         self._target = target
         self._credentials = credentials
         self._call: asyncio.Future[operator_pb2.GetStatusResponse] | None = None
@@ -108,9 +98,9 @@ class _HealthProbe:
         await self._channel.close()
 
     def _connect(self, tls: Tls) -> None:
-        options = [("grpc.ssl_target_name_override", self._target["tls_name"]), *_CHANNEL_OPTIONS]
+        kind, name = (PeerKind.BANK, self._node) if self._target["role"] == "bank" else (PeerKind.GATEWAY, "")
         self._tls = tls
-        self._channel = grpc.aio.secure_channel(self._target["address"], tls.channel_credentials(), options)
+        self._channel = dial(self._target["address"], tls, Identity(tls.identity.cluster, kind, name))
         self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
 
 
@@ -122,6 +112,8 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
     """
     if status is None:  # gRPC's result for bytes that it cannot parse
         raise ValueError("it is not a protobuf message")
+    if status.ByteSize() > _RESPONSE_MAX_BYTES:
+        raise ValueError("it is too large")
     certificate = status.certificate
     health = {
         "is_ready": status.is_ready,
@@ -170,7 +162,7 @@ def _sanitize(text: str) -> str:
 
 
 async def _poll(node: str, target: Message, credentials: _OperatorCredentials, interval_s: float) -> None:
-    probe = _HealthProbe(target, credentials)
+    probe = _HealthProbe(node, target, credentials)
     startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
     try:
         while True:

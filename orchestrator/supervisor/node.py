@@ -102,7 +102,7 @@ class HealthMonitor:
 
     def watch(self, spec: NodeSpec, instance: str) -> None:
         """Start checking this instance of a node."""
-        target = {"role": spec.role, "address": spec.address, "tls_name": spec.tls_name, "instance": instance}
+        target = {"role": spec.role, "address": spec.address, "instance": instance}
         self._watched[spec.name] = {"node": spec.name, "target": target}
         self.checker.send(self._watched[spec.name])
 
@@ -320,12 +320,12 @@ class ManagedNode:
             self._record_state()
         if action is ProcessAction.SPAWN:
             self._spawn()
-        elif action is ProcessAction.TERMINATE:
-            self._require_process().terminate()
+        elif self._process and action is ProcessAction.TERMINATE:
+            self._process.terminate()
             failpoint("supervisor.stop.term-sent")
-        elif action is ProcessAction.KILL:
+        elif self._process and action is ProcessAction.KILL:
             self._record(self.spec.name, "killed", self._node.kill_reason or "did not exit in time")
-            self._require_process().send_signal(signal.SIGKILL)
+            self._process.send_signal(signal.SIGKILL)
         self._reset_timer()
 
     def _record_state(self) -> None:

@@ -20,10 +20,9 @@ class NodeSpec:
 
     name: str
     role: str
+    """``gateway`` or ``bank``."""
     address: str
     """host:port."""
-    tls_name: str
-    """The name that its certificate must be valid for."""
     command: list[str]
     """Empty for a remote node."""
     certificate_ends_at: str = ""

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from interbank.names import Identity, PeerKind
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.proxy.addresses import GATEWAY, Link
@@ -113,14 +112,6 @@ def _common_flags(config: ClusterConfig, folder: ClusterFolder, name: str) -> di
 
 def _node_spec(config: ClusterConfig, name: str, certificate_ends_at: str) -> NodeSpec:
     if name == GATEWAY:
-        identity, command = Identity(config.name, PeerKind.GATEWAY), _gateway_command(config)
-    else:
-        identity, command = Identity(config.name, PeerKind.BANK, name), bank_command(config, config.folder, name)
-    return NodeSpec(
-        name=name,
-        role=identity.kind.name.lower(),
-        address=config.addresses[name],
-        tls_name=identity.tls_name,
-        command=[] if name in config.remote_banks else command,
-        certificate_ends_at=certificate_ends_at,
-    )
+        return NodeSpec(name, "gateway", config.gateway.address, _gateway_command(config), certificate_ends_at)
+    command = [] if name in config.remote_banks else bank_command(config, config.folder, name)
+    return NodeSpec(name, "bank", config.banks[name].address, command, certificate_ends_at)

@@ -6,5 +6,5 @@ from tests.support.running_cluster import RunningCluster
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.upped = cluster.run("up")
+        cluster.run("up")
         yield cluster

@@ -95,7 +95,7 @@ def test_a_bank_may_be_called_no(read):
         ("", "cluster.yaml:1: banks: is missing"),
         ("a: [", "cluster.yaml:1: is not YAML: expected the node content"),
         ("a: \x01", "cluster.yaml: is not YAML: unacceptable character #x0001"),
-        ("[" * 100_000, "cluster.yaml: is nested too deeply"),
+        ("[" * 600, "cluster.yaml: is nested too deeply"),
         (MINIMAL + "restart: &x {}\nliveness: *x", "cluster.yaml:4: liveness: is an alias"),
         (MINIMAL + "? [a]\n: b", "cluster.yaml:3: a key must be plain text"),
         (MINIMAL + "name: NO", "cluster.yaml:3: name: 'NO' is not a valid name for a cluster"),

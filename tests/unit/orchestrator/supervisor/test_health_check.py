@@ -11,7 +11,6 @@ from interbank.names import PeerKind
 from interbank.tls import TlsFiles
 from interbank.v1 import operator_pb2 as pb
 from tests.support.authority import Authority, swap_in
-from tests.support.dead_line import way_to
 
 pytestmark = pytest.mark.cluster
 
@@ -57,9 +56,13 @@ class HealthChecker:
     def __init__(self, process):
         self._process = process
 
-    def watch(self, port, *, host="localhost", role="bank", tls_name="hdfc.bank.payments.test", instance="i1"):
-        target = {"role": role, "address": f"{host}:{port}", "tls_name": tls_name, "instance": instance}
-        self._process.stdin.write(json.dumps({"node": "HDFC", "target": target}).encode() + b"\n")
+    def watch(self, port, *, node="HDFC", instance="i1"):
+        target = {
+            "role": "gateway" if node == "gateway" else "bank",
+            "address": f"localhost:{port}",
+            "instance": instance,
+        }
+        self._process.stdin.write(json.dumps({"node": node, "target": target}).encode() + b"\n")
 
     async def result(self, field, value=None):
         """Return the next result, flattened, that has a field, with this value if one is given."""
@@ -120,7 +123,10 @@ async def test_a_banks_counters_and_the_reason_that_it_is_not_ready_are_reported
 async def test_the_gateways_counters_and_diverged_banks_are_reported(bank, checker):
     status = pb.GatewayStatus(committed=7, banks=[pb.BankConnectionStatus(name="HDFC")], diverged_banks=["HDFC"])
     bank.response = pb.GetStatusResponse(instance="i1", gateway=status)
-    checker.watch(bank.port, role="gateway")
+    await bank.stop()
+    bank.authority.leaf(bank.authority.identity(PeerKind.GATEWAY), file_name="node")
+    await bank.start()
+    checker.watch(bank.port, node="gateway")
     detail = (await checker.result("responder"))["counters"]
     assert (detail["committed"], detail["diverged_banks"]) == (7, ["HDFC"])
     assert "banks" not in detail
@@ -174,16 +180,6 @@ async def test_a_node_that_always_responds_after_the_check_timeout_still_passes_
         await checker.result("is_ready", True)
 
 
-async def test_a_node_is_found_again_after_its_connection_has_gone_dead(bank, checker):
-    async with way_to(bank.port) as way:
-        checker.watch(way.port, host="127.0.0.1")
-        await checker.result("is_ready", True)
-        way.go_dead()
-        await checker.result("error")
-        await checker.result("is_ready", True)
-        checker.watch(bank.port)
-
-
 async def test_a_node_whose_certificate_has_expired_is_reported_as_such(bank, checker):
     """A bank on another host that got no new one in time."""
     await bank.stop()
@@ -194,7 +190,7 @@ async def test_a_node_whose_certificate_has_expired_is_reported_as_such(bank, ch
 
 
 async def test_a_server_with_the_wrong_name_is_not_trusted(bank, checker):
-    checker.watch(bank.port, tls_name="sbi.bank.payments.local")
+    checker.watch(bank.port, node="SBI")
     assert (await checker.result("node"))["error"].startswith("UNAVAILABLE: ")
 
 

@@ -16,7 +16,7 @@ from orchestrator.supervisor.process import ProcessUsage
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.watching import until
 
-SPEC = NodeSpec("HDFC", "bank", "localhost:1", "hdfc", ["node"])
+SPEC = NodeSpec("HDFC", "bank", "localhost:1", ["node"])
 POLICY = RestartPolicy(backoff_s=0.001, max_backoff_s=0.001, start_limit=3)
 
 

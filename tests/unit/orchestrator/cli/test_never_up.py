@@ -1,4 +1,4 @@
-"""What commands say in a folder whose cluster has never been up."""
+"""What commands print in a checkout whose cluster has never been up."""
 
 import json
 
@@ -11,12 +11,16 @@ ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 def folder(tmp_path):
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}\n")
     (tmp_path / "users.json").write_text('{"users": []}')
+    for name in ("certs", "logs"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "README.md").touch()
+    before = sorted(tmp_path.rglob("*"))
     yield
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["cluster.yaml", "users.json"], "nothing is made"
+    assert sorted(tmp_path.rglob("*")) == before, "nothing is created"
 
 
 @pytest.mark.parametrize(
-    "words",
+    "command",
     [
         "audit",
         "settlement",
@@ -33,37 +37,37 @@ def folder(tmp_path):
         "certs revoke HDFC",
     ],
 )
-def test_a_command_that_needs_a_started_cluster_says_so(run, words):
-    code, shown, said = run(*words.split())
-    # No events yet is a valid answer.
-    assert (code, shown) == (0 if words == "events" else 1, "")
-    [line] = said.splitlines()
+def test_a_command_that_needs_a_started_cluster_says_so(run, command):
+    code, stdout, stderr = run(*command.split())
+    # No events yet is a valid result.
+    assert (code, stdout) == (0 if command == "events" else 1, "")
+    [line] = stderr.splitlines()
     assert "`cluster up` " in line
 
 
 def test_status_shows_every_node_as_stopped(run):
-    code, shown, _ = run("status")
+    code, stdout, _ = run("status")
     assert code == 3
-    assert shown.splitlines()[1].split()[:4] == ["gateway", "gateway", "STOPPED", "DOWN"]
-    assert "hint: cluster up" in shown
+    assert stdout.splitlines()[1].split()[:4] == ["gateway", "gateway", "STOPPED", "DOWN"]
+    assert "hint: cluster up" in stdout
 
 
 def test_a_dry_run_lists_what_would_be_started_as_text_and_json(run):
-    assert "nodes.bank --name HDFC" in run("up", "--dry-run").shown
-    gateway, hdfc = json.loads(run("up", "--dry-run", "-o", "json").shown)["nodes"]
+    assert "nodes.bank --name HDFC" in run("up", "--dry-run").stdout
+    gateway, hdfc = json.loads(run("up", "--dry-run", "-o", "json").stdout)["nodes"]
     assert (gateway["name"], hdfc["name"], hdfc["address"]) == ("gateway", "HDFC", "localhost:1001")
     assert "nodes.bank" in hdfc["command"]
 
 
-def test_a_dry_run_reports_mistakes_in_the_users_file(run, tmp_path):
+def test_a_dry_run_reports_errors_in_the_users_file(run, tmp_path):
     (tmp_path / "users.json").write_text('{"users": [{"name": "alice", "role": "king"}]}')
-    code, _, said = run("up", "--dry-run")
+    code, _, stderr = run("up", "--dry-run")
     assert code == 1
-    assert "users[0].role: must be customer, operator or auditor" in said
+    assert "users[0].role: must be customer, operator or auditor" in stderr
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("command", "message"),
     [
         ("restart", "name one node, or give --rolling"),
         ("logs --since soon", "'soon' is not a time; write 90s, 5m"),
@@ -78,7 +82,7 @@ def test_a_dry_run_reports_mistakes_in_the_users_file(run, tmp_path):
         ("certs rotate --overlap 0s", "--overlap needs --tokens"),
     ],
 )
-def test_an_invalid_argument_is_one_clear_error(run, words, message):
-    code, _, said = run(*words.split())
+def test_an_invalid_argument_is_one_clear_error(run, command, message):
+    code, _, stderr = run(*command.split())
     assert code not in (0, 3)
-    assert message in said
+    assert message in stderr

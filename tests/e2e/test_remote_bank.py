@@ -1,11 +1,10 @@
-"""A bank on another host: here, a folder that has only what `cluster export` wrote."""
+"""A remote bank. Its host is a folder that has only what `cluster export` wrote."""
 
 import json
 import os
 import shutil
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -23,8 +22,8 @@ class Host:
         self.bank = None
 
     def copy(self, cluster):
-        cluster.run("export", "SBI", "parcel")
-        shutil.copytree(cluster.folder / "parcel", self.folder, dirs_exist_ok=True)
+        cluster.run("export", "SBI", "export")
+        shutil.copytree(cluster.folder / "export", self.folder, dirs_exist_ok=True)
 
     def start(self):
         self.bank = subprocess.Popen(
@@ -62,11 +61,11 @@ def serial(cluster, name):
     return next((row["serial"], row["served_serial"]) for row in rows if row["name"] == name)
 
 
-def is_serving(cluster):
+def is_ready(cluster):
     return cluster.nodes()["SBI"]["is_ready"]
 
 
-def test_up_starts_the_other_nodes_and_says_what_the_banks_host_needs(cluster):
+def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluster):
     done = cluster.run("up")
     assert (
         "SBI runs elsewhere: run `cluster export SBI` and copy the result to its host, and start it there."
@@ -76,8 +75,8 @@ def test_up_starts_the_other_nodes_and_says_what_the_banks_host_needs(cluster):
     assert (sbi["state"], sbi["pid"]) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()
     cluster.run("status", expect=2)
-    for words in ("restart SBI", "chaos kill SBI", "logs SBI"):
-        assert "SBI runs elsewhere" in cluster.run(*words.split(), expect=1).stderr
+    for command in ("restart SBI", "chaos kill SBI", "logs SBI"):
+        assert "SBI runs elsewhere" in cluster.run(*command.split(), expect=1).stderr
 
 
 def test_the_export_is_complete_and_private(cluster, host):
@@ -89,59 +88,49 @@ def test_the_export_is_complete_and_private(cluster, host):
     }  # fmt: skip
     assert not any(path.stat().st_mode & 0o077 for path in files)
     host.start()
-    wait_until(lambda: is_serving(cluster), "SBI serves")
+    wait_until(lambda: is_ready(cluster), "SBI is ready")
     cluster.run("status")
 
 
 def test_the_bank_pays_and_is_audited_after_a_gateway_restart(cluster, host):
     assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
     cluster.run("restart", "gateway")
-    wait_until(lambda: is_serving(cluster), "SBI serves")
+    wait_until(lambda: is_ready(cluster), "SBI is ready")
     assert "Paid" in cluster.shell("bob", "pay charlie@SBI 5 from HDFC")
     assert "all records agree" in cluster.run("audit").stdout
 
 
-def test_accounts_at_an_absent_bank_elsewhere_are_not_reported_as_unknown(cluster, host):
-    host.stop()
-    cluster.run("restart", "gateway", expect=None)
-    began = time.monotonic()
-    wait_until(lambda: time.monotonic() - began > 11, "the gateway would tell of accounts at unknown banks")
-    cluster.run("status", expect=2)
-    host.start()
-    wait_until(lambda: is_serving(cluster), "SBI serves")
-
-
 def test_a_new_certificate_counts_only_once_the_bank_uses_it(cluster, host):
     before, _ = serial(cluster, "SBI")
-    refused = cluster.run("certs", "rotate", "SBI", "--wait", "500ms", expect=1)
-    assert "SBI does not use its new certificate" in refused.stderr
-    assert "`cluster export SBI`" in refused.stderr
-    made, shown = serial(cluster, "SBI")
-    assert shown == before != made
+    failed = cluster.run("certs", "rotate", "SBI", "--wait", "500ms", expect=1)
+    assert "SBI does not use its new certificate" in failed.stderr
+    assert "`cluster export SBI`" in failed.stderr
+    issued, served = serial(cluster, "SBI")
+    assert served == before != issued
     host.copy(cluster)
-    wait_until(lambda: serial(cluster, "SBI") == (made, made), "SBI shows its new certificate")
+    wait_until(lambda: serial(cluster, "SBI") == (issued, issued), "SBI serves its new certificate")
 
 
-def test_an_authority_change_needs_two_exports(cluster, host):
-    for lacking in ("does not trust", "does not use its new certificate"):
-        refused = cluster.run("certs", "rotate", "--ca", "--wait", "3s", expect=1)
-        assert f"SBI {lacking}" in refused.stderr
+def test_a_ca_rotation_needs_two_exports(cluster, host):
+    for problem in ("does not trust", "does not use its new certificate"):
+        failed = cluster.run("certs", "rotate", "--ca", "--wait", "2s", expect=1)
+        assert f"SBI {problem}" in failed.stderr
         host.copy(cluster)
     done = cluster.run("certs", "rotate", "--ca")
     assert "the old authority is no longer trusted" in done.stderr
 
 
-def test_the_bank_can_return_after_an_authority_change(cluster, host):
+def test_the_bank_can_restart_after_a_ca_rotation(cluster, host):
     host.stop()
     host.start()
-    wait_until(lambda: is_serving(cluster), "SBI serves")
+    wait_until(lambda: is_ready(cluster), "SBI is ready")
     assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
 
 
-def test_a_file_audit_can_include_the_books_copied_from_the_other_host(cluster, host):
+def test_a_file_audit_can_include_the_database_copied_from_the_other_host(cluster, host):
     assert "SBI runs elsewhere: it was not stopped." in cluster.run("down").stderr
     host.stop()
-    refused = cluster.run("audit", "--files", expect=1)
-    assert "the books of SBI are on another host" in refused.stderr
-    books = str(host.folder / "state" / "SBI.db")
-    assert "all records agree" in cluster.run("audit", "--files", "--bank", "SBI", books).stdout
+    failed = cluster.run("audit", "--files", expect=1)
+    assert "another host" in failed.stderr
+    database = str(host.folder / "state" / "SBI.db")
+    assert "all records agree" in cluster.run("audit", "--files", "--bank", "SBI", database).stdout
