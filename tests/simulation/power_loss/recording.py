@@ -15,7 +15,7 @@ from nodes.storage.sqlite.database import DatabaseError
 from tests.simulation.power_loss.filesystem import FileSystem, Operation
 from tests.simulation.power_loss.subjects import Subject
 
-_LOG_PAGES = 20
+_CHECKPOINT_PAGES = 20
 
 
 class Mark(NamedTuple):
@@ -43,7 +43,7 @@ def record(
     """Run a subject on the files of ``start``. Now and then it is closed, or a sync fails, and it is reopened."""
     filesystem = FileSystem(start)
     marks: list[Mark] = []
-    with filesystem.mounted(), patch.object(database, "_LOG_PAGES", _LOG_PAGES):
+    with filesystem.mounted(), patch.object(database, "_CHECKPOINT_PAGES", _CHECKPOINT_PAGES):
         subject = kind(path)
         try:
             # Nothing is acknowledged yet. But an image must contain what the initial files contain.

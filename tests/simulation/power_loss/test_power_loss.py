@@ -37,7 +37,7 @@ def test_with_fewer_syncs_acknowledged_data_is_lost(tmp_path, synchronous, loser
 
 
 def test_without_rewriting_the_log_after_a_failed_sync_data_is_lost(tmp_path, monkeypatch):
-    monkeypatch.setattr(database, "_write_log_anew", lambda _: None)
+    monkeypatch.setattr(database, "_rewrite_wal", lambda _: None)
     assert any(check_images(tmp_path, _IMAGES))
 
 

@@ -267,7 +267,7 @@ MUTANTS = [
     Mutant(3, "repeats a history row on the next page", HistoryIndex, "sequences", "sequence < ? ORDER", "sequence <= ? ORDER"),
     Mutant(0, "returns the oldest history rows on each page", HistoryIndex, "sequences", "sequences[max(0, end - limit) : end]", "sequences[:end][:limit]"),
     Mutant(5, "drops the rest of a long history in a merge", HistoryIndex, "_take_slice", "if sequences:", "if False:"),
-    Mutant(13, "loses every fifth row of a batch", database, "_split", "start += size", "start += size + (size == 4)"),
+    Mutant(13, "loses every fifth row of a batch", database, "_chunks", "start += size", "start += size + (size == 4)"),
     # -- a bank's store
     Mutant(0, "treats the newest id in the journal as new", BankStore, "load_entries", "key[0] <= self._newest_id", "key[0] < self._newest_id"),
     Mutant(16, "loads the oldest entry", BankStore, "load_entries", "found[key].epoch < row[3]", "found[key].epoch > row[3]"),

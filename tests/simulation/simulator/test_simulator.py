@@ -90,7 +90,7 @@ def test_a_log_does_not_change_the_schedule(results):
 
 def test_schedules_reach_all_intended_situations():
     channels: list[str] = []
-    for seed in range(300):
+    for seed in range(1000):
         run_schedule(seed, channels)
     text = "\n".join(channels)
     for needed in (
