@@ -16,6 +16,7 @@ Source: sysexits.h.
 import asyncio
 import errno
 import gc
+import itertools
 import os
 import re
 import resource
@@ -44,6 +45,9 @@ _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 _GC_THRESHOLDS = 100_000, 20, 50
 """Payments create no reference cycles, but so many objects that the defaults cost a sixth of the CPU time."""
+_CALLS_PER_COLLECTION = 100
+_CALLS_PER_FULL_COLLECTION = 100_000
+_calls = itertools.count(1)
 
 Command = TypeVar("Command", bound=Callable[..., object])
 
@@ -142,6 +146,18 @@ async def _serve_until_signal(serve: Callable[[asyncio.Event], Awaitable[None]])
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     await serve(stop)
+
+
+def collect_call_garbage() -> None:
+    """Count a call, and run the garbage collector after every hundred.
+
+    gRPC leaves a reference cycle behind for each call. With the high thresholds that `run_node` sets, those of
+    20,000 calls would be collected at once, in a pause of up to 0.1 s.
+    """
+    calls = next(_calls)
+    if calls % _CALLS_PER_COLLECTION == 0:
+        # These collections reset the counter that would trigger a full one.
+        asyncio.get_running_loop().call_soon(gc.collect, 1 if calls % _CALLS_PER_FULL_COLLECTION else 2)
 
 
 async def run_or_die(task: Awaitable[None]) -> None:

@@ -46,7 +46,7 @@ class AuthenticationInterceptor(Interceptor):
         if rule.roles and identity.kind in rule.peers:
             token = _bearer_token(call.metadata)
             self._verify_token(call, identity, token)
-            call.on_request.append(lambda _: self._verify_token(call, identity, token))
+            call.for_each_request(lambda _: self._verify_token(call, identity, token))
         else:
             call.caller = Caller(identity, call.peer.thumbprint, None)
         return await (self._proceed_until_revoked(call, proceed) if call.is_streaming else proceed(call))

@@ -41,7 +41,7 @@ class AuthorizationInterceptor(Interceptor):
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Check the method's rule now, and again for each request of a stream, since a user's role can change."""
         self._authorize(call)
-        call.on_request.append(lambda _: self._authorize(call))
+        call.for_each_request(lambda _: self._authorize(call))
         return await proceed(call)
 
     def _authorize(self, call: Call) -> None:

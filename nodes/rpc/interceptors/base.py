@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, cast
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from nodes.common.process import collect_call_garbage
 from nodes.rpc.context import Caller, Context, Metadata, set_caller
 from nodes.rpc.errors import RpcError
 from nodes.security.tls import Peer, read_peer
@@ -41,9 +42,8 @@ class Call:
     """Set by the authentication interceptor."""
     error: RpcError | None = None
     """Set by the errors interceptor if the call fails."""
-    on_request: list[MessageHook] = field(default_factory=list)
-    """Called in order with each request of a stream. A hook rejects the request by raising `RpcError`."""
-    on_response: list[MessageHook] = field(default_factory=list)
+    request_hooks: list[MessageHook] = field(default_factory=list)
+    response_hooks: list[MessageHook] = field(default_factory=list)
     """Called with each response that a streaming method yields."""
 
     @property
@@ -51,6 +51,11 @@ class Call:
         """The caller, for code that runs after the authentication interceptor."""
         assert self.caller is not None, "the call has not been authenticated"
         return self.caller
+
+    def for_each_request(self, hook: MessageHook) -> None:
+        """Call ``hook`` with each request of a stream, before the method gets it. It may raise `RpcError`."""
+        if self.requests is not None:
+            self.request_hooks.append(hook)
 
 
 Proceed = Callable[[Call], Awaitable[Message | None]]
@@ -103,6 +108,7 @@ class _InterceptedHandler(grpc.RpcMethodHandler):  # type: ignore[type-arg]  # g
         self.unary_unary = self.unary_stream = self.stream_unary = self.stream_stream = cast(Any, self._serve)
 
     async def _serve(self, received: bytes | AsyncIterator[bytes], context: Context) -> Message | None:
+        collect_call_garbage()
         request, requests = (
             (_try_decode(self._decode, received), None) if isinstance(received, bytes) else (None, received)
         )
@@ -126,7 +132,7 @@ async def _call_method(handler: MethodHandler, call: Call) -> Message | None:
     # Written here and not yielded to gRPC, so that an interceptor can also end a call that is blocked in a write.
     async with aclosing(cast(AsyncGenerator[Message, None], result)) as responses:
         async for response in responses:
-            for hook in call.on_response:
+            for hook in call.response_hooks:
                 hook(response)
             try:
                 await call.context.write(response)
@@ -142,7 +148,7 @@ async def _read_requests(
     async with aclosing(cast(AsyncGenerator[bytes, None], aiter(requests))) as stream:
         async for encoded in stream:
             request = _require_decoded(_try_decode(decode, encoded))
-            for hook in call.on_request:
+            for hook in call.request_hooks:
                 hook(request)
             yield request
 

@@ -60,7 +60,7 @@ class LimitsInterceptor(Interceptor):
             if self._rate:
                 self._charge(client, 1, needs=1)
                 # A message may overdraw the bucket, or one with more items than the burst could never pass.
-                call.on_request.append(lambda message: self._charge(client, _cost(message), needs=0))
+                call.for_each_request(lambda message: self._charge(client, _cost(message), needs=0))
             return await proceed(call)
         finally:
             self._concurrency.release(client)

@@ -67,8 +67,8 @@ class LoggingInterceptor(Interceptor):
                 log.info(event, **counts)
 
         log.info("stream_opened")
-        call.on_request.append(partial(log_message, "stream_request"))
-        call.on_response.append(partial(log_message, "stream_response"))
+        call.for_each_request(partial(log_message, "stream_request"))
+        call.response_hooks.append(partial(log_message, "stream_response"))
 
 
 def caller_name(peer: Peer) -> str:

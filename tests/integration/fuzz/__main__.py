@@ -4,11 +4,12 @@ Each target gets an equal share of the time. The output has the number of reques
 finding ends its target, prints the bytes that reproduce it, and makes the exit code 1.
 """
 
-import argparse
 import asyncio
 import random
 import sys
 import time
+
+import click
 
 from nodes.common.process import parse_duration
 from tests.integration.fuzz.targets import Finding, Target, all_targets
@@ -16,41 +17,38 @@ from tests.integration.fuzz.targets import Finding, Target, all_targets
 
 async def fuzz(target: Target, rng: random.Random, *, for_s: float = float("inf"), requests: int = 2**63) -> int:
     """Send requests until the time or their number is used up; return how many were sent. Raises `Finding`."""
-    ends, made = time.monotonic() + for_s, 0
+    deadline_s, sent = time.monotonic() + for_s, 0
     try:
-        while made < requests and (made % 64 or time.monotonic() < ends):
+        while sent < requests and (sent % 64 or time.monotonic() < deadline_s):
             await target.run(target.mutate(rng))
-            made += 1
+            sent += 1
     finally:
         await target.close()
-    return made
+    return sent
 
 
-def main() -> int:
-    """Fuzz all targets, or the named ones."""
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.integration.fuzz", description="Send what nobody would."
-    )
-    parser.add_argument("--for", dest="for_s", type=parse_duration, default=60.0, help="in all (60s)")
-    parser.add_argument("--seed", type=int, default=0, help="makes the same requests again (0)")
-    parser.add_argument("targets", nargs="*", help="parts of targets' names; all if none is given")
-    parser.add_argument("--requests", type=int, default=2**63, help="at most so many to each target (no limit)")
-    flags = parser.parse_args()
-    chosen = [t for t in all_targets() if not flags.targets or any(part in t.name for part in flags.targets)]
+@click.command()
+@click.option("--for", "for_s", type=parse_duration, metavar="DURATION", default="60s", help="Total time.")
+@click.option("--seed", default=0, help="The same seed generates the same requests.")
+@click.option("--requests", default=2**63, help="The most requests to send to each target.")
+@click.argument("targets", nargs=-1)
+def main(for_s: float, seed: int, requests: int, targets: tuple[str, ...]) -> None:
+    """Fuzz the targets whose names contain one of TARGETS, or all."""
+    chosen = [target for target in all_targets() if not targets or any(part in target.name for part in targets)]
     found = 0
     for target in chosen:
-        rng = random.Random(f"{flags.seed} {target.name}")
-        begins = time.monotonic()
+        rng = random.Random(f"{seed} {target.name}")
+        started_s = time.monotonic()
         try:
-            asyncio.run(fuzz(target, rng, for_s=flags.for_s / len(chosen), requests=flags.requests))
+            asyncio.run(fuzz(target, rng, for_s=for_s / len(chosen), requests=requests))
         except Finding as finding:
             found += 1
             print(f"FINDING {finding}")
         codes = ", ".join(f"{code} {count:,}" for code, count in target.codes.most_common())
-        made = target.codes.total()
-        print(f"{target.name:32} {made:>10,} in {time.monotonic() - begins:5.1f} s   {codes}", flush=True)
-    return 1 if found else 0
+        sent = target.codes.total()
+        print(f"{target.name:32} {sent:>10,} in {time.monotonic() - started_s:5.1f} s   {codes}", flush=True)
+    sys.exit(1 if found else 0)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -12,7 +12,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from tests.integration.fuzz import past
+from tests.integration.fuzz import history
 
 _TEXTS = [
     "",
@@ -60,33 +60,33 @@ _BOUNDS = {
 
 
 class Mutator:
-    """Creates requests of one message type with ``rng``. ``good`` returns a valid one to start from."""
+    """Creates requests of one message type with ``rng``. ``valid`` returns a valid one to start from."""
 
-    def __init__(self, rng: random.Random, descriptor: Descriptor, good: Callable[[], Message]) -> None:
+    def __init__(self, rng: random.Random, descriptor: Descriptor, valid: Callable[[], Message]) -> None:
         self.rng = self._rng = rng
         self._type = GetMessageClass(descriptor)
-        self._good = good
+        self._valid = valid
 
     def request(self) -> bytes:
         """Return one request: valid, random within the grammar, or with changed bytes."""
         kind = self._rng.random()
         if kind < 0.1:
-            return self._good().SerializeToString()
+            return self._valid().SerializeToString()
         if kind < 0.55:
-            return self._spoil().SerializeToString()
+            return self._corrupt().SerializeToString()
         if kind < 0.8:
             return self.fill(self._type(), depth=0).SerializeToString()
-        return change_bytes(self._rng, self._spoil().SerializeToString())
+        return change_bytes(self._rng, self._corrupt().SerializeToString())
 
-    def _spoil(self) -> Message:
+    def _corrupt(self) -> Message:
         """Return a valid request with one or two values replaced, at any depth."""
-        # A copy, or a request that is returned each time would stay spoilt.
-        message = deepcopy(self._good())
+        # A copy, or a request that is returned each time would stay corrupted.
+        message = deepcopy(self._valid())
         for _ in range(self._rng.randint(1, 2)):
-            self._spoil_value(message)
+            self._corrupt_value(message)
         return message
 
-    def _spoil_value(self, message: Message) -> None:
+    def _corrupt_value(self, message: Message) -> None:
         """Mostly replace a single value: with a whole new column, a message fails the very first check."""
         rng, fields = self._rng, message.DESCRIPTOR.fields
         if not fields:
@@ -99,7 +99,7 @@ class Mutator:
         elif field.message_type is None:
             old[rng.randrange(len(old))] = self._value(field)
         else:
-            self._spoil_value(rng.choice(old) if field.is_repeated else old)
+            self._corrupt_value(rng.choice(old) if field.is_repeated else old)
 
     def fill(self, message: Message, depth: int) -> Message:
         """Fill each field with a random value, or omit it."""
@@ -134,7 +134,9 @@ class Mutator:
             return rng.random() < 0.5
         if field.type == FieldDescriptor.TYPE_BYTES:
             is_known = rng.random() < 0.3
-            return rng.choice(past.IDS) if is_known else rng.randbytes(rng.choice([0, 1, 15, 16, 16, 17, 32, 300]))
+            return (
+                rng.choice(history.IDS) if is_known else rng.randbytes(rng.choice([0, 1, 15, 16, 16, 17, 32, 300]))
+            )
         if field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
             return rng.choice(_TEXTS)
         low, high = _BOUNDS[field.cpp_type]

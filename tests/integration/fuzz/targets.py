@@ -1,9 +1,8 @@
 """The fuzz targets, and what must hold for each request.
 
-For every RPC: the status is one that the method may return, never UNKNOWN, and INTERNAL only for bytes that cannot
-be decoded. A refused request has changed no row at the gateway or a bank. No customer is shown another's payment.
-The loops keep running, and every node would start again from its books. For every text: it is accepted, or refused
-with the one error of its parser.
+An RPC never ends with UNKNOWN, and with INTERNAL only for bytes that cannot be decoded. A rejected request changes
+no row. No customer sees another's payment. The engines keep running, and every node would start again from its
+database. A text is accepted, or rejected with the one error of its parser.
 """
 
 import asyncio
@@ -30,18 +29,27 @@ from nodes.rpc.errors import RpcError
 from nodes.security.users import parse_users
 from nodes.wire.codec import key_to_proto, rows_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
-from orchestrator.shell import parser as language
+from orchestrator.shell import parser as shell_parser
 from orchestrator.supervisor import control_server
-from tests.integration.fuzz import past
+from tests.integration.fuzz import history
+from tests.integration.fuzz.cluster import (
+    AUDITOR,
+    GATEWAY,
+    HDFC,
+    OPERATOR,
+    SERVICES,
+    SHELL,
+    CallResult,
+    FuzzCluster,
+)
 from tests.integration.fuzz.mutation import Mutator, change_text
-from tests.integration.fuzz.world import AUDITOR, GATEWAY, HDFC, OPERATOR, SERVICES, SHELL, Ended, World
 
 CODE = grpc.StatusCode
 NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, CODE.CANCELLED, CODE.DATA_LOSS})
-_WORLD_LASTS = 2_000
-_ANSWERED_WITHIN_S = 60
+_REQUESTS_PER_CLUSTER = 2_000
+_RESULT_TIMEOUT_S = 60
 _FOR_AUDITORS = frozenset(f"PaymentService/{method}" for method in ("GetPayment", "ListPayments", "GetBalance"))
-_SECRET = past.SECRET.memo.encode()
+_SECRET = history.SECRET.memo.encode()
 ROOT = Path(__file__).parents[3]
 
 
@@ -53,11 +61,11 @@ class RpcTarget:
     """One RPC of one node, called with one kind of certificate. Streams stay open until the node ends them."""
 
     def __init__(
-        self, rpc: str, peer: Identity, good: Callable[[random.Random], Message], *, node: str = "gateway"
+        self, rpc: str, peer: Identity, valid: Callable[[random.Random], Message], *, node: str = "gateway"
     ) -> None:
         self.name = rpc if node == "gateway" or rpc.startswith("BankService") else f"{rpc} at a bank"
         self.codes: Counter[str] = Counter()
-        self.good = good
+        self.valid = valid
         self._rpc = rpc
         self._node = node
         self._peer = peer
@@ -66,42 +74,42 @@ class RpcTarget:
         described = descriptor_pool.Default().FindServiceByName(f"{package}.{service}")
         self._input = described.methods_by_name[method].input_type
         self._mutator: Mutator | None = None
-        self._world: World | None = None
+        self._cluster: FuzzCluster | None = None
         self._used = 0
-        self._world_lasts = _WORLD_LASTS
+        self._requests_per_cluster = _REQUESTS_PER_CLUSTER
 
     def mutate(self, rng: random.Random) -> bytes:
         """Return a new request."""
         if self._mutator is None or self._mutator.rng is not rng:
-            self._mutator = Mutator(rng, self._input, lambda: self.good(rng))
+            self._mutator = Mutator(rng, self._input, lambda: self.valid(rng))
         return self._mutator.request()
 
     async def run(self, content: bytes) -> None:
         """Send one request; raises `Finding`."""
-        world = await self._enter_world()
+        cluster = await self._current_cluster()
         # Chosen by the bytes, since these alone must reproduce a finding.
         user = AUDITOR if self._rpc in _FOR_AUDITORS and crc32(content) % 3 == 0 else "alice"
-        before = world.changes()
+        before = cluster.changes()
         try:
-            ended = await self._ask(world, content, user)
+            call = await self._send(cluster, content, user)
         except Exception as error:
             raise Finding(f"{self.name}: {error!r} for {content.hex()}") from error
-        self.codes[ended.code.name] += 1
-        if fault := self._find_fault(content, user, ended, world.changes() - before):
-            raise Finding(f"{self.name}: {ended.code.name} {ended.details!r}, {fault}, for {content.hex()}")
+        self.codes[call.code.name] += 1
+        if problem := self._check(content, user, call, cluster.changes() - before):
+            raise Finding(f"{self.name}: {call.code.name} {call.details!r}, {problem}, for {content.hex()}")
 
-    async def _ask(self, world: World, content: bytes, user: str) -> Ended:
-        if world.is_stream(self._node, self._rpc):
-            return await world.send(world.open(self._node, self._rpc, self._peer), content)
-        return await world.call(self._node, self._rpc, content, self._peer, user)
+    async def _send(self, cluster: FuzzCluster, content: bytes, user: str) -> CallResult:
+        if cluster.is_stream(self._node, self._rpc):
+            return await cluster.send(cluster.open(self._node, self._rpc, self._peer), content)
+        return await cluster.call(self._node, self._rpc, content, self._peer, user)
 
-    def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
-        if ended.code in NEVER or (ended.code is CODE.INTERNAL and self._is_decodable(content)):
+    def _check(self, content: bytes, user: str, call: CallResult, changed: int) -> str:
+        if call.code in NEVER or (call.code is CODE.INTERNAL and self._is_decodable(content)):
             return "which is unexpected"
-        if ended.code is not CODE.OK and changed:
+        if call.code is not CODE.OK and changed:
             return f"but {changed} rows changed"
         is_customer = self._peer == SHELL and user != AUDITOR
-        if is_customer and any(_SECRET in response.SerializeToString() for response in ended.responses):
+        if is_customer and any(_SECRET in response.SerializeToString() for response in call.responses):
             return "with another user's payment"
         return ""
 
@@ -112,62 +120,61 @@ class RpcTarget:
             return False
         return True
 
-    async def _enter_world(self) -> World:
-        """Return the world, and replace it from time to time, since its records make each turn slower."""
-        if self._world is None or self._used >= self._world_lasts:
+    async def _current_cluster(self) -> FuzzCluster:
+        """Return the cluster, and replace it from time to time, since its records make each batch slower."""
+        if self._cluster is None or self._used >= self._requests_per_cluster:
             await self.close()
-            self._world = World()
-            await self._world.make_past()
+            self._cluster = FuzzCluster()
+            await self._cluster.populate()
         self._used += 1
-        return self._world
+        return self._cluster
 
     async def close(self) -> None:
-        """Close the world; raises `Finding` if requests have left books that their node would refuse."""
-        world, self._world, self._used = self._world, None, 0
-        if world is not None:
-            # A loop that has failed is a finding already, and has left its transaction half done.
-            has_failed = any(task.done() for task in world.turning)
-            await world.close()
-            if not has_failed and (altered := world.check_tampering()):
+        """Close the cluster; raises `Finding` if requests have left databases that their node would refuse."""
+        cluster, self._cluster, self._used = self._cluster, None, 0
+        if cluster is not None:
+            # An engine that has failed is a finding already, and has left its transaction half done.
+            has_failed = any(task.done() for task in cluster.engine_tasks)
+            await cluster.close()
+            if not has_failed and (altered := cluster.check_tampering()):
                 raise Finding(f"{self.name}: {altered[0]}, after {self.codes.total():,} requests")
 
 
 class Batches(RpcTarget):
-    """Messages of PayMany. Each payment gets one result, and those that are refused change nothing."""
+    """Messages of PayMany. Each payment gets one result, and those that are rejected change nothing."""
 
     def __init__(self) -> None:
         super().__init__("PaymentService/PayMany", SHELL, _pay_many)
 
-    async def _ask(self, world: World, content: bytes, user: str) -> Ended:
-        ended = await super()._ask(world, content, user)
-        if ended.code is CODE.OK:
+    async def _send(self, cluster: FuzzCluster, content: bytes, user: str) -> CallResult:
+        call = await super()._send(cluster, content, user)
+        if call.code is CODE.OK:
             payments = payment_pb2.PayManyRequest.FromString(content).payments
-            asked = sorted(each.payment_id[:64] for each in payments)  # as payment.proto says
-            # The gateway may pause before it reads or answers (`Pace`).
-            async with asyncio.timeout(_ANSWERED_WITHIN_S):
-                while len(results := _list_results(ended)) < len(asked):
-                    await world.settle()
-            assert sorted(result.payment_id for result in results) == asked
-        return ended
+            requested = sorted(each.payment_id[:64] for each in payments)  # as payment.proto says
+            async with asyncio.timeout(_RESULT_TIMEOUT_S):
+                while len(results := _list_results(call)) < len(requested):
+                    await cluster.wait_until_idle()
+            assert sorted(result.payment_id for result in results) == requested
+        return call
 
-    def _find_fault(self, content: bytes, user: str, ended: Ended, changed: int) -> str:
-        if changed and all(result.HasField("error") or result.replayed for result in _list_results(ended)):
+    def _check(self, content: bytes, user: str, call: CallResult, changed: int) -> str:
+        if changed and all(result.HasField("error") or result.replayed for result in _list_results(call)):
             return f"and no payment is new, but {changed} rows changed"
-        return super()._find_fault(content, user, ended, changed)
+        return super()._check(content, user, call, changed)
 
 
-def _list_results(ended: Ended) -> list[payment_pb2.PayResult]:
-    return [result for response in ended.responses for result in response.results]
+def _list_results(call: CallResult) -> list[payment_pb2.PayResult]:
+    return [result for response in call.responses for result in response.results]
 
 
 class Transactions(RpcTarget):
-    """Messages from a rogue gateway to a bank. Some payments were ordered, and some of these are held."""
+    """Messages from a compromised gateway to a bank. Some payments are authorized, and some of these are held."""
 
     def __init__(self) -> None:
         super().__init__("BankService/Transact", GATEWAY, self._transact, node="bank")
         self._held: deque[Prepare] = deque(maxlen=3)
         # Opening a stream returns all holds, so there must not be too many.
-        self._world_lasts = 300
+        self._requests_per_cluster = 300
 
     async def run(self, content: bytes) -> None:
         await super().run(content)
@@ -177,66 +184,70 @@ class Transactions(RpcTarget):
     def _transact(self, rng: random.Random) -> bank_pb2.TransactRequest:
         epoch = rng.randint(1, 3)
         prepare = Prepare(rng.randbytes(16), "alice", epoch, "ICICI", "bob", "HDFC", rng.randint(1, 100), "INR")
-        if self._world is not None and rng.random() < 0.9:
-            prepare = self._world.authorise(prepare)
-        keys = self._world.token_keys if self._world is not None else []
-        ends = self._held.popleft() if len(self._held) == self._held.maxlen else prepare
+        if self._cluster is not None and rng.random() < 0.9:
+            prepare = self._cluster.authorize(prepare)
+        keys = self._cluster.token_keys if self._cluster is not None else []
+        oldest = self._held.popleft() if len(self._held) == self._held.maxlen else prepare
         self._held.append(prepare)
-        decide = DecisionMessage(ends.payment_id, "alice", ends.epoch, rng.random() < 0.5)
+        decision = DecisionMessage(oldest.payment_id, "alice", oldest.epoch, rng.random() < 0.5)
         return bank_pb2.TransactRequest(
             epoch=epoch,
             prepares=prepares_to_proto([prepare]),
-            decisions=rows_to_proto(bank_pb2.Decisions, [decide]),
+            decisions=rows_to_proto(bank_pb2.Decisions, [decision]),
             number=1,
             head=_HEAD,
             token_keys=keys,
         )
 
 
-class BankAnswers(RpcTarget):
-    """Responses from a rogue bank, while a payment awaits its vote: accepted, or refused."""
+class BankResponses(RpcTarget):
+    """Responses from a compromised bank, while a payment awaits its vote: accepted, or rejected."""
 
     def __init__(self) -> None:
         super().__init__("BankService/Transact", GATEWAY, self._vote)
-        self.name = "a bank's answers"
+        self.name = "a bank's responses"
         self._input = bank_pb2.TransactResponse.DESCRIPTOR
 
     async def run(self, content: bytes) -> None:
-        world = await self._enter_world()
+        cluster = await self._current_cluster()
         try:
-            answer = bank_pb2.TransactResponse.FromString(content)
+            response = bank_pb2.TransactResponse.FromString(content)
         except DecodeError:
             self.codes["undecodable"] += 1
             return
-        world.begin(past.DECIDED[0]._replace(payment_id=self._used.to_bytes(16)))
+        cluster.begin(history.DECIDED[0]._replace(payment_id=self._used.to_bytes(16)))
         try:
-            world.banks["HDFC"].answer(answer)
-            self.codes["taken"] += 1
+            cluster.banks["HDFC"].respond(response)
+            self.codes["accepted"] += 1
         except (ValueError, ConnectionError):
-            self.codes["refused"] += 1
+            self.codes["rejected"] += 1
         try:
-            await world.settle()
+            await cluster.wait_until_idle()
         except Exception as error:
             raise Finding(f"{self.name}: {error!r} for {content.hex()}") from error
 
     def _vote(self, rng: random.Random) -> bank_pb2.TransactResponse:
         vote = Vote((self._used + 1).to_bytes(16), "alice", 1, rng.choice(list(VoteKind)), Reason.NONE)
-        alarms = [bank_pb2.Contradiction(transaction=_draw_key(rng), received="commit", recorded="nothing")]
+        contradictions = [
+            bank_pb2.Contradiction(transaction=_known_key(rng), received="commit", recorded="nothing")
+        ]
         votes = rows_to_proto(bank_pb2.Votes, [vote])
-        return bank_pb2.TransactResponse(votes=votes, contradictions=alarms[: rng.randint(0, 1)], head=_HEAD)
+        return bank_pb2.TransactResponse(
+            votes=votes, contradictions=contradictions[: rng.randint(0, 1)], head=_HEAD
+        )
 
 
 class TextTarget:
-    """A text that people write. ``read`` accepts it, or raises one of ``refusals``."""
+    """A text that people write. ``read`` accepts it, or raises one of ``errors``."""
 
     def __init__(
-        self, name: str, seeds: list[str], read: Callable[[str], object], *refusals: type[Exception]
+        self, name: str, seeds: list[str], read: Callable[[str], object], *errors: type[Exception]
     ) -> None:
         self.name = name
         self.codes: Counter[str] = Counter()
         self._seeds = seeds
         self._read = read
-        self._refusals = refusals
+        self._errors = errors
 
     def mutate(self, rng: random.Random) -> bytes:
         """Return a new text."""
@@ -246,9 +257,9 @@ class TextTarget:
         """Parse one text; raises `Finding`."""
         try:
             self._read(content.decode(errors="replace"))
-            self.codes["read"] += 1
-        except self._refusals:
-            self.codes["refused"] += 1
+            self.codes["accepted"] += 1
+        except self._errors:
+            self.codes["rejected"] += 1
         except Exception as error:
             raise Finding(f"{self.name}: {error!r} for {content!r}") from error
 
@@ -257,12 +268,12 @@ class TextTarget:
 
 
 class TokenTarget(TextTarget):
-    """A token presented by a client. It must be a login that was issued, unchanged, or be refused."""
+    """A token presented by a client. It must be the one that was issued, or be rejected."""
 
     def __init__(self) -> None:
         super().__init__("a token", ["a.b.c"], lambda _: None)
-        self._world: World | None = None
-        self._token, self._login = "", None
+        self._cluster: FuzzCluster | None = None
+        self._token, self._principal = "", None
 
     def mutate(self, rng: random.Random) -> bytes:
         self._open()
@@ -270,28 +281,28 @@ class TokenTarget(TextTarget):
 
     async def run(self, content: bytes) -> None:
         try:
-            login = self._open().logins.authenticate(content.decode(errors="replace"), "t")
-        except RpcError as refusal:
-            self.codes[refusal.code.name] += 1
+            principal = self._open().sessions.authenticate(content.decode(errors="replace"), "t")
+        except RpcError as error:
+            self.codes[error.code.name] += 1
         except Exception as error:
             raise Finding(f"{self.name}: {error!r} for {content!r}") from error
         else:
             # The same token can be written in several ways, since base64 has unused bits.
-            if login != self._login:
-                raise Finding(f"{self.name}: {content!r} is the login {login}")
-            self.codes["the same login"] += 1
+            if principal != self._principal:
+                raise Finding(f"{self.name}: {content!r} authenticates {principal}")
+            self.codes["accepted"] += 1
 
-    def _open(self) -> World:
-        if self._world is None:
-            self._world = World()
-            self._token = self._world.give_token("alice", "t")
-            self._login = self._world.logins.authenticate(self._token, "t")
-        return self._world
+    def _open(self) -> FuzzCluster:
+        if self._cluster is None:
+            self._cluster = FuzzCluster()
+            self._token = self._cluster.issue_token("alice", "t")
+            self._principal = self._cluster.sessions.authenticate(self._token, "t")
+        return self._cluster
 
     async def close(self) -> None:
-        if self._world is not None:
-            await self._world.close()
-        self._world = None
+        if self._cluster is not None:
+            await self._cluster.close()
+        self._cluster = None
 
 
 Target = RpcTarget | TextTarget
@@ -310,14 +321,14 @@ def all_targets() -> list[Target]:
         RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
-        RpcTarget("OperatorService/TracePayment", OPERATOR, _show_payment),
+        RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
         RpcTarget(
             "OperatorService/CreateSnapshot",
             OPERATOR,
             lambda _: operator_pb2.CreateSnapshotRequest(retain_state=True),
         ),
-        RpcTarget("OperatorService/GetInDoubtStatus", OPERATOR, _judge),
+        RpcTarget("OperatorService/GetInDoubtStatus", OPERATOR, _get_in_doubt_status),
         RpcTarget("OperatorService/ResolveInDoubt", OPERATOR, _resolve),
         Transactions(),
         RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
@@ -328,12 +339,12 @@ def all_targets() -> list[Target]:
         RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
         RpcTarget("BankService/SendInquiry", OPERATOR, lambda _: bank_pb2.SendInquiryRequest(), node="bank"),
         RpcTarget("BankService/GetTotals", GATEWAY, lambda _: bank_pb2.GetTotalsRequest(), node="bank"),
-        *(RpcTarget(rpc, OPERATOR, good, node=node) for node in SERVICES for rpc, good in _AT_EVERY_NODE),
-        BankAnswers(),
+        *(RpcTarget(rpc, OPERATOR, valid, node=node) for node in SERVICES for rpc, valid in _AT_EVERY_NODE),
+        BankResponses(),
         TokenTarget(),
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, ConfigError),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
-        TextTarget("a shell line", _SHELL_LINES, language.parse, language.ParseError),
+        TextTarget("a shell line", _SHELL_LINES, shell_parser.parse, shell_parser.ParseError),
         TextTarget("a control request", _CONTROL_LINES, _read_control, ValueError),
     ]
 
@@ -372,7 +383,7 @@ _CONTROL_LINES = [
 def _pay(rng: random.Random) -> payment_pb2.PayRequest:
     is_repeated = rng.random() < 0.3
     return payment_pb2.PayRequest(
-        payment_id=_draw_id(rng) if is_repeated else format_payment_id(rng.randbytes(16)),
+        payment_id=_known_id(rng) if is_repeated else format_payment_id(rng.randbytes(16)),
         payer_account="alice@ICICI",
         payee_account="bob@HDFC",
         amount_minor=100 if is_repeated else rng.randint(1, 100),
@@ -386,46 +397,46 @@ def _pay_many(rng: random.Random) -> payment_pb2.PayManyRequest:
 
 
 def _get_payment(rng: random.Random) -> payment_pb2.GetPaymentRequest:
-    return payment_pb2.GetPaymentRequest(payment_id=_draw_id(rng), user="alice")
+    return payment_pb2.GetPaymentRequest(payment_id=_known_id(rng), user="alice")
 
 
 def _list_payments(rng: random.Random) -> payment_pb2.ListPaymentsRequest:
-    page_token = rng.choice(["", f"alice/{_draw_id(rng)}", f"bob/{_draw_id(rng)}"])
+    page_token = rng.choice(["", f"alice/{_known_id(rng)}", f"bob/{_known_id(rng)}"])
     return payment_pb2.ListPaymentsRequest(page_size=2, page_token=page_token, user="alice")
 
 
-def _show_payment(rng: random.Random) -> operator_pb2.TracePaymentRequest:
-    return operator_pb2.TracePaymentRequest(payment_id=_draw_id(rng))
+def _trace_payment(rng: random.Random) -> operator_pb2.TracePaymentRequest:
+    return operator_pb2.TracePaymentRequest(payment_id=_known_id(rng))
 
 
 def _compare_heads(rng: random.Random) -> bank_pb2.CompareHeadsRequest:
-    return bank_pb2.CompareHeadsRequest(number=1, committed=_draw_key(rng))
+    return bank_pb2.CompareHeadsRequest(number=1, committed=_known_key(rng))
 
 
 def _get_transactions(rng: random.Random) -> bank_pb2.GetTransactionsRequest:
-    return bank_pb2.GetTransactionsRequest(payment_id=rng.choice(past.IDS))
+    return bank_pb2.GetTransactionsRequest(payment_id=rng.choice(history.IDS))
 
 
 def _inquire(rng: random.Random) -> registry_pb2.GetDecisionsRequest:
-    return registry_pb2.GetDecisionsRequest(transactions=[_draw_key(rng)])
+    return registry_pb2.GetDecisionsRequest(transactions=[_known_key(rng)])
 
 
-def _judge(rng: random.Random) -> operator_pb2.GetInDoubtStatusRequest:
-    return operator_pb2.GetInDoubtStatusRequest(transactions=[_draw_key(rng)])
+def _get_in_doubt_status(rng: random.Random) -> operator_pb2.GetInDoubtStatusRequest:
+    return operator_pb2.GetInDoubtStatusRequest(transactions=[_known_key(rng)])
 
 
 def _resolve(rng: random.Random) -> operator_pb2.ResolveInDoubtRequest:
     return operator_pb2.ResolveInDoubtRequest(
-        bank="ICICI", transaction=_draw_key(rng), commit=rng.random() < 0.5, actor="eve", reason="lost"
+        bank="ICICI", transaction=_known_key(rng), commit=rng.random() < 0.5, actor="eve", reason="lost"
     )
 
 
-def _draw_id(rng: random.Random) -> str:
-    return format_payment_id(rng.choice(past.IDS))
+def _known_id(rng: random.Random) -> str:
+    return format_payment_id(rng.choice(history.IDS))
 
 
-def _draw_key(rng: random.Random) -> bank_pb2.TransactionKey:
-    return key_to_proto(past.draw_transaction(rng))
+def _known_key(rng: random.Random) -> bank_pb2.TransactionKey:
+    return key_to_proto(history.random_transaction(rng))
 
 
 def _read(name: str) -> str:

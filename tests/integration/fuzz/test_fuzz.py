@@ -5,15 +5,15 @@ from unittest.mock import patch
 
 import pytest
 
-from nodes.bank import engine as bank_loop
+from nodes.bank import engine as bank_engine
 from nodes.gateway.api import payments as payment_service
 from nodes.rpc.interceptors.authorization import load_access_rules
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.integration.fuzz import past
+from tests.integration.fuzz import history
 from tests.integration.fuzz.__main__ import fuzz
-from tests.integration.fuzz.targets import BankAnswers, Finding, RpcTarget, all_targets
-from tests.integration.fuzz.world import SERVICES, World
+from tests.integration.fuzz.cluster import SERVICES, FuzzCluster
+from tests.integration.fuzz.targets import BankResponses, Finding, RpcTarget, all_targets
 
 REQUESTS = 300
 
@@ -24,14 +24,14 @@ async def test_no_request_breaks_a_node(number):
     assert await fuzz(target, random.Random(20261125), requests=REQUESTS) == REQUESTS
     assert target.codes.total() == REQUESTS
     if isinstance(target, RpcTarget):
-        assert target.codes["OK"] + target.codes["taken"] >= 5, "it must also reach what lies behind the checks"
+        assert target.codes["OK"] + target.codes["accepted"] >= 5, "it must also reach what lies behind the checks"
 
 
 def test_every_rpc_of_every_node_is_fuzzed():
     fuzzed = {
         (target._node, target._rpc)
         for target in all_targets()
-        if type(target) is not BankAnswers and isinstance(target, RpcTarget)
+        if type(target) is not BankResponses and isinstance(target, RpcTarget)
     }
     offered = {
         (node, name.removeprefix("/interbank.v1.").removeprefix("/grpc.health.v1."))
@@ -42,20 +42,20 @@ def test_every_rpc_of_every_node_is_fuzzed():
     assert offered == fuzzed
 
 
-async def test_a_fuzzed_world_has_payments_that_are_committed_declined_and_in_doubt():
-    world = World()
-    await world.make_past()
-    assert world.store.counters() == (4, 2)
-    assert [len(bank.store.holds()) for bank in world.banks.values()] == [len(past.IN_DOUBT)] * 2
-    await world.close()
+async def test_a_fuzzed_cluster_has_payments_that_are_committed_declined_and_in_doubt():
+    cluster = FuzzCluster()
+    await cluster.populate()
+    assert cluster.store.counters() == (4, 2)
+    assert [len(bank.store.holds()) for bank in cluster.banks.values()] == [len(history.IN_DOUBT)] * 2
+    await cluster.close()
 
 
 def test_a_valid_request_is_still_valid_after_others_were_made_from_it():
     target, rng = _find_target("RegistryService/RegisterBank"), random.Random(1)
-    before = target.good(rng).SerializeToString()
+    before = target.valid(rng).SerializeToString()
     for _ in range(REQUESTS):
         target.mutate(rng)
-    assert target.good(rng).SerializeToString() == before
+    assert target.valid(rng).SerializeToString() == before
 
 
 def _write_and_forget(store, _):
@@ -69,7 +69,7 @@ def _write_and_forget(store, _):
         ("PaymentService/GetPayment", GatewayStore, "decisions_of", _write_and_forget, "rows changed"),
         ("PaymentService/GetPayment", payment_service, "_is_visible", lambda *_: True, "another user's payment"),
         ("PaymentService/Pay", BankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
-        ("BankService/Transact", bank_loop, "validate_prepares", lambda *_: None, "OverflowError"),
+        ("BankService/Transact", bank_engine, "validate_prepares", lambda *_: None, "OverflowError"),
     ],
 )
 async def test_a_deliberate_bug_is_found(rpc, owner, function, bug, finding):

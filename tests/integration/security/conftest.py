@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.integration.security.site import run_site
+from tests.integration.security.target import run_target
 
 
 @pytest.fixture(scope="session")
-def site(tmp_path_factory):
-    with run_site(tmp_path_factory.mktemp("nodes")) as site:
-        yield site
+def target(tmp_path_factory):
+    with run_target(tmp_path_factory.mktemp("nodes")) as target:
+        yield target

@@ -1,4 +1,4 @@
-"""I16: nothing that a session leaves behind or shows contains a password, token, key or hash.
+"""Nothing that a cluster writes or shows contains a password, token, key or hash.
 
 The command starts a cluster, which is used in every way, correctly and incorrectly, and then stopped. Everything
 printed, every file, and the arguments and environment of every process are searched for each secret.
@@ -25,7 +25,7 @@ MISPLACED = "hunter3hunter3"
 MEMO = "between us alone"
 
 
-class Session:
+class Scenario:
     """What was printed, the secrets that were used, and what the processes showed meanwhile."""
 
     def __init__(self, cluster: RunningCluster) -> None:
@@ -44,7 +44,7 @@ class Session:
         self.printed.append(done.stdout + done.stderr)
         return done.stdout
 
-    def look_at_processes(self) -> None:
+    def inspect_processes(self) -> None:
         for process in psutil.process_iter():
             try:
                 if str(self.cluster.folder) in " ".join(process.cmdline()):
@@ -57,34 +57,34 @@ class Session:
 
 
 @pytest.fixture(scope="module")
-def session(tmp_path_factory):
-    cluster = RunningCluster(tmp_path_factory.mktemp("session"))
-    session = Session(cluster)
+def scenario(tmp_path_factory):
+    cluster = RunningCluster(tmp_path_factory.mktemp("scenario"))
+    scenario = Scenario(cluster)
     try:
-        session.run("up", password="alice123")  # in the environment of the process that starts it
-        use(session)
-        session.look_at_processes()
-        collect_keys(session)
+        scenario.run("up", password="alice123")  # in the environment of the process that starts it
+        use(scenario)
+        scenario.inspect_processes()
+        collect_keys(scenario)
     finally:
-        session.run("down")
-    return session
+        scenario.run("down")
+    return scenario
 
 
-def use(session: Session) -> None:
+def use(scenario: Scenario) -> None:
     pay = f'pay bob@HDFC 5 from ICICI memo "{MEMO}"'
-    session.run("shell", "-u", "alice", "-e", pay, "-e", "history", "-o", "json", password="alice123")
-    session.run("shell", "-u", "alice", "-e", "pay bob@HDFC 5 from ICICI", password=WRONG_PASSWORD)
-    session.run("status", "-o", "json")
-    session.run("doctor")
-    session.run("certs", "ls")
-    session.run("logs", "-n", "500")
-    session.run("events")
-    folder = session.cluster.folder / "certs"
+    scenario.run("shell", "-u", "alice", "-e", pay, "-e", "history", "-o", "json", password="alice123")
+    scenario.run("shell", "-u", "alice", "-e", "pay bob@HDFC 5 from ICICI", password=WRONG_PASSWORD)
+    scenario.run("status", "-o", "json")
+    scenario.run("doctor")
+    scenario.run("certs", "ls")
+    scenario.run("logs", "-n", "500")
+    scenario.run("events")
+    folder = scenario.cluster.folder / "certs"
     client = folder / "client"
     files = TlsFiles(folder / "ca" / "ca.crt", client / "shell.crt", client / "shell.key")
     name = load_tls(files, kind=PeerKind.CLIENT).identity.cluster
     gateway = Identity(name, PeerKind.GATEWAY)
-    address = f"localhost:{session.cluster.gateway_port}"
+    address = f"localhost:{scenario.cluster.gateway_port}"
     with dial_blocking(address, load_tls(files, kind=PeerKind.CLIENT), gateway) as channel:
         stub = payment_pb2_grpc.PaymentServiceStub(channel)
         for password in ("alice123", "eve123"):
@@ -92,77 +92,77 @@ def use(session: Session) -> None:
             token = stub.Login(payment_pb2.LoginRequest(user=user, password=password), timeout=10).token
             metadata = [("authorization", f"Bearer {token}")]
             stub.GetBalance(payment_pb2.GetBalanceRequest(user=user if user == "eve" else ""), metadata=metadata)
-            session.secrets[f"the token of {user}"] = token.encode()
-            session.secrets[f"the token's signature of {user}"] = token.rpartition(".")[2].encode()
+            scenario.secrets[f"the token of {user}"] = token.encode()
+            scenario.secrets[f"the token's signature of {user}"] = token.rpartition(".")[2].encode()
         with pytest.raises(grpc.RpcError, match="UNAUTHENTICATED"):
             stub.Login(payment_pb2.LoginRequest(user=MISPLACED, password="alice"), timeout=10)
 
 
-def collect_keys(session: Session) -> None:
-    folder = session.cluster.folder
+def collect_keys(scenario: Scenario) -> None:
+    folder = scenario.cluster.folder
     for path in folder.rglob("*.key"):
         lines = path.read_text().splitlines()[1:-1]
-        session.secrets[f"the key {path.name}"] = lines[0].encode()
-        session.secrets[f"the key {path.name}, raw"] = base64.b64decode("".join(lines))[36:68]
+        scenario.secrets[f"the key {path.name}"] = lines[0].encode()
+        scenario.secrets[f"the key {path.name}, raw"] = base64.b64decode("".join(lines))[36:68]
     for user in json.loads((folder / "users.json").read_text())["users"]:
-        session.secrets[f"the hash of {user['name']}"] = user["password_hash"].rpartition("$")[2].encode()
-        session.secrets[f"the password of {user['name']}"] = f"{user['name']}123".encode()
+        scenario.secrets[f"the hash of {user['name']}"] = user["password_hash"].rpartition("$")[2].encode()
+        scenario.secrets[f"the password of {user['name']}"] = f"{user['name']}123".encode()
 
 
-def holders(session: Session) -> set[str]:
+def secret_files(scenario: Scenario) -> set[str]:
     """Return the names of the files in which secrets belong."""
-    return {path.name for path in session.cluster.folder.rglob("*.key")} | {"users.json"}
+    return {path.name for path in scenario.cluster.folder.rglob("*.key")} | {"users.json"}
 
 
-def test_no_file_contains_a_secret_except_the_one_where_it_belongs(session):
+def test_no_file_contains_a_secret_except_the_one_where_it_belongs(scenario):
     found = []
-    for path in session.cluster.folder.rglob("*"):
-        if not path.is_file() or path.name in holders(session):
+    for path in scenario.cluster.folder.rglob("*"):
+        if not path.is_file() or path.name in secret_files(scenario):
             continue
         content = path.read_bytes()
-        for name, secret in session.secrets.items():
-            # A memo is part of the books: those of the gateway, and the outbox that sent it.
+        for name, secret in scenario.secrets.items():
+            # A memo belongs in the gateway's database, and in the outbox that sent it.
             is_kept = name == "a memo" and path.name.partition(".db")[0] in ("gateway", "outbox")
             if secret in content and not is_kept:
-                found.append(f"{name} in {path.relative_to(session.cluster.folder)}")
+                found.append(f"{name} in {path.relative_to(scenario.cluster.folder)}")
     assert not found
 
 
-def test_nothing_printed_contains_a_secret_except_a_memo_that_its_owner_asked_for(session):
-    printed = "\n".join(session.printed).encode()
+def test_nothing_printed_contains_a_secret_except_a_memo_that_its_owner_asked_for(scenario):
+    printed = "\n".join(scenario.printed).encode()
     # `up` and `doctor` name the well-known passwords once, because they should be changed.
-    said = {"a memo", *(f"the password of {user}" for user in ("alice", "bob", "charlie", "dave", "eve"))}
-    assert not [name for name, secret in session.secrets.items() if secret in printed and name not in said]
+    expected = {"a memo", *(f"the password of {user}" for user in ("alice", "bob", "charlie", "dave", "eve"))}
+    assert not [name for name, secret in scenario.secrets.items() if secret in printed and name not in expected]
 
 
-def test_no_process_shows_a_secret_in_its_arguments_or_environment(session):
-    assert len(session.shown) >= 10, "the nodes, the supervisor and the prober were looked at"
-    shown = "\n".join(session.shown).encode()
-    assert not [name for name, secret in session.secrets.items() if secret in shown]
+def test_no_process_shows_a_secret_in_its_arguments_or_environment(scenario):
+    assert len(scenario.shown) >= 10, "the nodes, the supervisor and the health checker were looked at"
+    shown = "\n".join(scenario.shown).encode()
+    assert not [name for name, secret in scenario.secrets.items() if secret in shown]
 
 
-def test_no_node_writes_its_memory_to_disk_when_it_crashes(session):
-    assert session.core_limits == [(0, 0)] * 4
+def test_no_node_writes_its_memory_to_disk_when_it_crashes(scenario):
+    assert scenario.core_limits == [(0, 0)] * 4
 
 
-def test_the_search_finds_keys_and_hashes_where_they_belong(session):
+def test_the_search_finds_keys_and_hashes_where_they_belong(scenario):
     """This shows that the search can fail."""
-    folder = session.cluster.folder
+    folder = scenario.cluster.folder
     everywhere = b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
-    for name, secret in session.secrets.items():
+    for name, secret in scenario.secrets.items():
         if re.match(r"the (hash|key .*key$)", name):
             assert secret in everywhere, name
 
 
-def test_keys_and_books_are_private_to_their_owner(session):
-    for path in Path(session.cluster.folder).rglob("*"):
+def test_keys_and_databases_are_private_to_their_owner(scenario):
+    for path in Path(scenario.cluster.folder).rglob("*"):
         mode = stat.S_IMODE(path.stat().st_mode)
         if path.suffix in (".key", ".db", ".log", ".sock") or path.name == "transactions.json":
-            assert not mode & 0o077, f"{path.relative_to(session.cluster.folder)} has mode {mode:o}"
+            assert not mode & 0o077, f"{path.relative_to(scenario.cluster.folder)} has mode {mode:o}"
 
 
-def test_files_that_others_could_open_are_made_private_and_named_before_anything_starts(session):
-    cluster = session.cluster
+def test_files_that_others_could_open_are_made_private_and_named_before_anything_starts(scenario):
+    cluster = scenario.cluster
     keys = sorted((cluster.folder / "certs").rglob("*.key"))
     assert len(keys) >= 8
     folders = [cluster.folder / "logs", cluster.folder / "state"]
@@ -172,10 +172,10 @@ def test_files_that_others_could_open_are_made_private_and_named_before_anything
         done = cluster.run("up")
     finally:
         cluster.run("down", expect=None)
-    said = done.stdout + done.stderr
+    output = done.stdout + done.stderr
     for key in keys:
         assert stat.S_IMODE(key.stat().st_mode) == 0o600, key.name
-        assert key.name in said
+        assert key.name in output
     for folder in folders:
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700, folder.name
-        assert f"{folder.name}: could be changed by others; access removed" in said
+        assert f"{folder.name}: was accessible to others; access removed" in output

@@ -61,7 +61,7 @@ async def test_payments_on_a_stream_count_towards_the_rate_limit(tmp_path):
 async def admit(interceptor, name="shell"):
     caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, name), "", None)
     await interceptor.intercept(
-        SimpleNamespace(authenticated_caller=caller, on_request=[]), lambda _: asyncio.sleep(0)
+        SimpleNamespace(authenticated_caller=caller, for_each_request=lambda _: None), lambda _: asyncio.sleep(0)
     )
 
 

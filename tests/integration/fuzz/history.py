@@ -1,4 +1,4 @@
-"""What has happened in each world before it is fuzzed. In empty books, most requests would end at "not found"."""
+"""What happens in each cluster before it is fuzzed. With empty databases, most requests would be NOT_FOUND."""
 
 import random
 
@@ -18,12 +18,12 @@ DECIDED = [
 ]
 SECRET = Payment(_number(5), "bob", "HDFC", "alice", "ICICI", 7, "USD", "declined, so alice must never see it")
 IN_DOUBT = [Prepare(_number(number), "alice", 2, "ICICI", "bob", "HDFC", 100, "INR") for number in range(6, 12)]
-"""Held by both banks for an epoch that has not begun at the gateway, so that only an operator can settle them."""
+"""Held by both banks for an epoch that has not begun at the gateway, so that only an operator can resolve them."""
 
 _TRANSACTIONS = [*((*payment.key, 1) for payment in [*DECIDED, SECRET]), *(prepare[:3] for prepare in IN_DOUBT)]
 IDS = [payment_id for payment_id, _, _ in _TRANSACTIONS]
 
 
-def draw_transaction(rng: random.Random) -> TransactionKey:
+def random_transaction(rng: random.Random) -> TransactionKey:
     """Return a transaction that some node has on record."""
     return rng.choice(_TRANSACTIONS)

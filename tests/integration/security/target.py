@@ -1,7 +1,7 @@
-"""A running cluster as an attacker sees it: any certificate, any bytes, any metadata, and what comes back.
+"""A running cluster as an attacker sees it: any certificate, any bytes, any metadata.
 
-An attack returns how its call ended. No refusal may reveal anything internal (`end_of`). Whoever runs the attack
-compares the books before and after it (`Site.books`).
+An attack returns the result of its call, and no error may reveal internals (`result_of`). The test compares
+`AttackTarget.state` before and after the attack.
 """
 
 import re
@@ -29,13 +29,13 @@ from tests.support.running_nodes import RunningNodes
 
 CODE = grpc.StatusCode
 _CALL_TIMEOUT_S = 10.0
-_INSIDE = re.compile(
+_INTERNALS = re.compile(
     r"Traceback|Exception|Error\b|Errno|\.py\b|sqlite|apsw|SELECT|INSERT|<class|0x[0-9a-f]{6}", re.I
 )
-"""Words that reveal the inside of a program; no refusal may contain one."""
+"""Words that reveal the inside of a program; no error may contain one."""
 
 
-class End(NamedTuple):
+class CallResult(NamedTuple):
     """How a call ended; ``responses`` are encoded messages."""
 
     code: grpc.StatusCode
@@ -43,7 +43,7 @@ class End(NamedTuple):
     responses: list[bytes]
 
 
-class Site:
+class AttackTarget:
     """A running cluster, and every certificate that its authority could have issued."""
 
     def __init__(self, nodes: RunningNodes) -> None:
@@ -51,7 +51,7 @@ class Site:
         self.authority = nodes.authority
         self.shell = nodes.client_files
         self.operator = nodes.operator_files
-        self._leafs: dict[tuple[PeerKind, str], TlsFiles] = {}
+        self._leaves: dict[tuple[PeerKind, str], TlsFiles] = {}
         self._channels: dict[tuple[str, Path], grpc.Channel] = {}
         self._tokens: dict[str, str] = {}
         self._count = 0
@@ -66,12 +66,12 @@ class Site:
     def leaf(self, kind: PeerKind, name: str = "") -> TlsFiles:
         """Return the certificate of somebody else in this cluster; the same one each time."""
         key = kind, name
-        if key not in self._leafs:
+        if key not in self._leaves:
             # With a name that nobody can have, every call would be denied, whatever it asks.
-            self._leafs[key] = self.odd_leaf(parse_identity(self.authority.identity(kind, name).uri))
-        return self._leafs[key]
+            self._leaves[key] = self.custom_leaf(parse_identity(self.authority.identity(kind, name).uri))
+        return self._leaves[key]
 
-    def odd_leaf(self, identity: Identity | None = None, **wrong: Any) -> TlsFiles:
+    def custom_leaf(self, identity: Identity | None = None, **wrong: Any) -> TlsFiles:
         """Make a leaf certificate that is wrong in the given ways (`tests.support.authority.Authority.leaf`)."""
         self._count += 1
         identity = identity or self.authority.identity(PeerKind.CLIENT, "shell")
@@ -88,8 +88,8 @@ class Site:
         """The key that signs tokens: an attacker must never have it, a test may."""
         return load_pem_private_key((self.authority.folder / "token.key").read_bytes(), password=None)
 
-    def authorise(self, prepare: Prepare, user: str = "alice", **wrong: Any) -> Prepare:
-        """Return a prepare with the authority of a call by ``user``, except for what is ``wrong`` about it."""
+    def authorize(self, prepare: Prepare, user: str = "alice", **wrong: Any) -> Prepare:
+        """Return a prepare that is authorized by ``user``, except for what is ``wrong`` about it."""
         token = dict(self.as_user(user))["authorization"].removeprefix("Bearer ")
         right = PayerAuthorization(token, fingerprint((*prepare[:2], *prepare[3:8])), time.time_ns() // 1000)
         return prepare._replace(authorization=right._replace(**wrong))
@@ -105,11 +105,11 @@ class Site:
         files: TlsFiles | None = None,
         metadata: Iterable[tuple[str, str]] = (),
         timeout_s: float = _CALL_TIMEOUT_S,
-    ) -> End:
+    ) -> CallResult:
         """Call ``Service/Method`` with any message or bytes, by default with the certificate of users' shells."""
         channel = self.channel(node, files or self.shell)
         method = channel.unary_unary(f"/interbank.v1.{rpc}" if "." not in rpc else f"/{rpc}")
-        return _end(lambda: iter([method(_bytes(request), timeout=timeout_s, metadata=tuple(metadata))]))
+        return _result(lambda: iter([method(_bytes(request), timeout=timeout_s, metadata=tuple(metadata))]))
 
     def stream(
         self,
@@ -119,12 +119,12 @@ class Site:
         node: str = "gateway",
         files: TlsFiles | None = None,
         metadata: Iterable[tuple[str, str]] = (),
-    ) -> End:
+    ) -> CallResult:
         """Do the same with a bidirectional stream; our side ends after the last request."""
         channel = self.channel(node, files or self.shell)
         method = channel.stream_stream(f"/interbank.v1.{rpc}")
         sent = iter([_bytes(request) for request in requests])
-        return _end(lambda: method(sent, timeout=_CALL_TIMEOUT_S, metadata=tuple(metadata)))
+        return _result(lambda: method(sent, timeout=_CALL_TIMEOUT_S, metadata=tuple(metadata)))
 
     def channel(self, node: str, files: TlsFiles) -> grpc.Channel:
         """Return a channel to a node with this certificate; it stays open for later calls."""
@@ -154,12 +154,12 @@ class Site:
         return context
 
     @contextmanager
-    def tls_line(self, node: str, context: ssl.SSLContext | None = None) -> Iterator[ssl.SSLSocket]:
+    def tls_socket(self, node: str, context: ssl.SSLContext | None = None) -> Iterator[ssl.SSLSocket]:
         """Open a TLS connection without gRPC."""
         with socket.create_connection(self.host_and_port(node), timeout=10) as plain:
             context = context or self.tls_context()
-            with context.wrap_socket(plain, server_hostname=self.peer(node).tls_name) as line:
-                yield line
+            with context.wrap_socket(plain, server_hostname=self.peer(node).tls_name) as connection:
+                yield connection
 
     def host_and_port(self, node: str) -> tuple[str, int]:
         """Return where a node listens."""
@@ -173,9 +173,9 @@ class Site:
         if files is None and user in self._tokens:
             return self._tokens[user]
         request = payment_pb2.LoginRequest(user=user, password=f"{user}123")
-        end = self.call("PaymentService/Login", request, files=files)
-        assert end.code is CODE.OK, end
-        token = payment_pb2.LoginResponse.FromString(end.responses[0]).token
+        result = self.call("PaymentService/Login", request, files=files)
+        assert result.code is CODE.OK, result
+        token = payment_pb2.LoginResponse.FromString(result.responses[0]).token
         if files is None:
             self._tokens[user] = token
         return token
@@ -186,8 +186,8 @@ class Site:
 
     # -- what must not change ---------------------------------------------------
 
-    def books(self) -> list[Any]:
-        """Return what no refused request may change: each bank's totals, the tally, and where banks listen."""
+    def state(self) -> list[Any]:
+        """Return what no rejected request may change: each bank's totals, the counters, and where banks listen."""
         totals = self.call("OperatorService/CollectTotals", files=self.operator)
         status = self.call("NodeService/GetStatus", files=self.operator)
         gateway = operator_pb2.GetStatusResponse.FromString(status.responses[0]).gateway
@@ -195,42 +195,42 @@ class Site:
             gateway.ClearField(field)
         assert not gateway.balance_check_failed
         banks = operator_pb2.CollectTotalsResponse.FromString(totals.responses[0])
-        assert not [fault for bank in banks.banks for fault in bank.discrepancies]
+        assert not [discrepancy for bank in banks.banks for discrepancy in bank.discrepancies]
         assert not banks.unavailable_banks
         return [banks, gateway]
 
 
 @contextmanager
-def run_site(folder: Path, *names: str) -> Iterator[Site]:
+def run_target(folder: Path, *names: str) -> Iterator[AttackTarget]:
     """Run a cluster, with all nodes or only those named."""
     with RunningNodes(folder) as nodes:
         nodes.start(*names)
-        site = Site(nodes)
-        yield site
-        site.close()
+        target = AttackTarget(nodes)
+        yield target
+        target.close()
 
 
-def write_transact(
+def transact_request(
     prepares: Sequence[Prepare] = (),
-    decides: Sequence[DecisionMessage] = (),
+    decisions: Sequence[DecisionMessage] = (),
     *,
     number: int = 1,
     keys: Sequence[Any] = (),
 ) -> bank_pb2.TransactRequest:
-    """Write a message from the gateway to a bank; its epoch is that of the first prepare."""
+    """Build a message from the gateway to a bank; its epoch is that of the first prepare."""
     return bank_pb2.TransactRequest(
         epoch=prepares[0].epoch if prepares else 0,
         prepares=prepares_to_proto(prepares),
-        decisions=rows_to_proto(bank_pb2.Decisions, decides),
+        decisions=rows_to_proto(bank_pb2.Decisions, decisions),
         number=number,
         token_keys=[public_key_to_pem(key.public_key()) for key in keys],
     )
 
 
-def votes_from_proto(end: End) -> list[tuple[int, int]]:
+def votes_from_proto(result: CallResult) -> list[tuple[int, int]]:
     """Return (epoch, kind) of each vote that a stream to a bank has brought."""
-    votes = [bank_pb2.TransactResponse.FromString(response).votes for response in end.responses]
-    return [vote for said in votes for vote in zip(said.epochs, said.kinds, strict=True)]
+    votes = [bank_pb2.TransactResponse.FromString(response).votes for response in result.responses]
+    return [vote for each in votes for vote in zip(each.epochs, each.kinds, strict=True)]
 
 
 def credentials(files: TlsFiles) -> grpc.ChannelCredentials:
@@ -245,20 +245,20 @@ def bearer(token: str) -> list[tuple[str, str]]:
     return [("authorization", f"Bearer {token}")]
 
 
-def end_of(error: grpc.RpcError) -> End:
+def result_of(error: grpc.RpcError) -> CallResult:
     """Return how a failed call ended; fail if its message reveals the inside of the program."""
-    end = End(error.code(), error.details() or "", [])
-    assert end.code is not CODE.UNKNOWN, end
-    if end.code is not CODE.UNAVAILABLE:  # written on our own side
-        assert not _INSIDE.search(end.details), end
-    return end
+    result = CallResult(error.code(), error.details() or "", [])
+    assert result.code is not CODE.UNKNOWN, result
+    if result.code is not CODE.UNAVAILABLE:  # written on our own side
+        assert not _INTERNALS.search(result.details), result
+    return result
 
 
-def _end(call: Any) -> End:
+def _result(call: Any) -> CallResult:
     try:
-        return End(CODE.OK, "", list(call()))
+        return CallResult(CODE.OK, "", list(call()))
     except grpc.RpcError as error:
-        return end_of(error)
+        return result_of(error)
 
 
 def _bytes(request: Message | bytes) -> bytes:

@@ -1,13 +1,13 @@
-"""A gateway and its banks in one process, without network or disk, to handle requests by the million.
+"""A gateway and two banks in one process, without network or disk, to serve requests by the million.
 
-The services are real, and so are access control, decoding, the loops with their turns, the rules and the SQL (in
-memory). There is no TLS and no gRPC core. The connections between gateway and banks are function calls. Log lines
-are formatted but not written.
+The interceptors, services, engines, rules and SQL (in memory) are real. TLS and gRPC's core are absent, and the
+gateway reaches the banks through function calls. Log lines are formatted and discarded.
 """
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
@@ -42,12 +42,12 @@ from nodes.core.models import Payment, Prepare
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
-from nodes.gateway.auth import sessions as logins
+from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import AccountHolders
 from nodes.gateway.balance_monitor import BalanceMonitor
-from nodes.gateway.banks import handshake as heads
+from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import Begin, Tick
 from nodes.gateway.codec import prepares_to_proto
@@ -72,7 +72,7 @@ from nodes.storage.sqlite.gateway import SCHEMA as GATEWAY_SCHEMA
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import rows_to_proto
-from tests.integration.fuzz import past
+from tests.integration.fuzz import history
 
 
 class _Discard:
@@ -83,41 +83,32 @@ class _Discard:
 
 _LOG = event_log(_Discard())
 CLUSTER = "payments.test"
-OPENED = {"alice": 10**15, "bob": 10**15}
+OPENING_BALANCES = {"alice": 10**15, "bob": 10**15}
 BANKS = ("HDFC", "ICICI")
 AUDITOR = "eve"
-_ROLES = {**dict.fromkeys(OPENED, Role.CUSTOMER), AUDITOR: Role.AUDITOR}
+_ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR}
 _PASSWORD_HASH = hash_password("alice123")
-_NO_HOLDERS = AccountHolders(Path("users.json"))
-_EVERY_NODES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
+_ACCOUNT_HOLDERS = AccountHolders(Path("users.json"))
+_COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
 SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
         "interbank.v1.RegistryService",
         "interbank.v1.OperatorService",
-        *_EVERY_NODES,
+        *_COMMON_SERVICES,
     ],
-    "bank": ["interbank.v1.BankService", *_EVERY_NODES],
+    "bank": ["interbank.v1.BankService", *_COMMON_SERVICES],
 }
 
 
 class FakeContext:
-    """A call as gRPC would present it. It remembers how the call ended."""
+    """The context of a call. It records the status that ends the call."""
 
     def __init__(self, peer: Identity, token: str) -> None:
         self._token = token
         self._auth = {"peer_spiffe_id": [peer.uri.encode()]}
-        self.ended: tuple[grpc.StatusCode, str] | None = None
+        self.status: tuple[grpc.StatusCode, str] | None = None
         self.responses: list[Any] = []
-        self._told: list[Callable[[Any], None]] = []
-
-    def add_done_callback(self, told: Callable[[Any], None]) -> None:
-        self._told.append(told)
-
-    def end(self) -> None:
-        """Signal that the call is over, whether or not its response was sent."""
-        for told in self._told:
-            told(self)
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return self._auth
@@ -129,21 +120,21 @@ class FakeContext:
         return (("authorization", f"Bearer {self._token}"),)
 
     def code(self) -> Any:
-        return self.ended and self.ended[0]
+        return self.status and self.status[0]
 
     def details(self) -> Any:
-        return self.ended and self.ended[1]
+        return self.status and self.status[1]
 
     async def send_initial_metadata(self, _: Any) -> None:
         """Do nothing: nobody reads it here."""
 
     async def write(self, _: Message) -> None:
-        """Act as a caller that hangs up after one response: a method that writes its own never returns."""
-        self.ended = grpc.StatusCode.OK, ""
+        """Act as a caller that leaves after one response: a method that writes its own never returns."""
+        self.status = grpc.StatusCode.OK, ""
         raise grpc.aio.AbortError
 
     async def abort(self, code: grpc.StatusCode, details: str = "", _: Any = ()) -> None:
-        self.ended = code, details
+        self.status = code, details
         raise grpc.aio.AbortError
 
 
@@ -155,7 +146,7 @@ class StreamContext(FakeContext):
         self.responses.append(response)
 
 
-class _Silent:
+class _NullAuditLog:
     """An audit log that keeps nothing."""
 
     def record_payments(self, *_: Any) -> None: ...
@@ -165,7 +156,7 @@ class _Silent:
     def deny_payment(self, *_: Any) -> None: ...
 
 
-class BankBeside:
+class LocalBank:
     """A bank, and the gateway's connection to it, which is a function call."""
 
     def __init__(self, name: str, gateway: PaymentEngine, issuer: TokenIssuer) -> None:
@@ -177,22 +168,22 @@ class BankBeside:
         self.connection.execute(BANK_SCHEMA)
         self.connection.execute("INSERT INTO bank VALUES (?)", (name,))
         self.store = BankStore(self.connection)
-        self.store.open_accounts(OPENED, "INR", 0)
-        self.loop = BankEngine(name, self.store, TokenVerifier(CLUSTER), report=lambda _: None)
-        self.service = BankService(name, self.loop, self.store, SimpleNamespace(inquire=self._ask_gateway))
+        self.store.open_accounts(OPENING_BALANCES, "INR", 0)
+        self.engine = BankEngine(name, self.store, TokenVerifier(CLUSTER), report=lambda _: None)
+        self.service = BankService(name, self.engine, self.store, SimpleNamespace(inquire=self._inquire))
         self._gateway = gateway
         self._issuer = issuer
 
     def send(self, batch: Batch) -> None:
         epoch = batch.prepares[0].epoch if batch.prepares else 0
-        prepares, decides = prepares_to_proto(batch.prepares), rows_to_proto(bank_pb2.Decisions, batch.decisions)
+        prepares, decisions = prepares_to_proto(batch.prepares), rows_to_proto(bank_pb2.Decisions, batch.decisions)
         keys = self._issuer.public_keys()
-        request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decisions=decides, token_keys=keys)
+        request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decisions=decisions, token_keys=keys)
         if batch.barrier is not None:
             request.snapshot_number, request.retain_state, request.pause_checkpoints = batch.barrier
-        self.loop.receive(request, self.answer)
+        self.engine.receive(request, self.respond)
 
-    def answer(self, response: bank_pb2.TransactResponse) -> None:
+    def respond(self, response: bank_pb2.TransactResponse) -> None:
         """Hand a response to the gateway, as its connection would."""
         self._gateway.bank_responded(self.name, response)
 
@@ -208,12 +199,12 @@ class BankBeside:
     async def get_totals(self) -> bank_pb2.GetTotalsResponse:
         return await self.service.GetTotals(bank_pb2.GetTotalsRequest(), None)
 
-    async def _ask_gateway(self) -> tuple[int, int]:
-        held = list(self.loop.ledger.holds.values())
+    async def _inquire(self) -> tuple[int, int]:
+        held = list(self.engine.ledger.holds.values())
         keys = [(hold.payment_id, hold.payer, hold.epoch) for hold in held[:1000]]
-        decides = await self._gateway.inquire(self.name, keys)
-        self.loop.receive_decisions(rows_to_proto(bank_pb2.Decisions, decides))
-        return len(keys), len(decides)
+        decisions = await self._gateway.inquire(self.name, keys)
+        self.engine.receive_decisions(rows_to_proto(bank_pb2.Decisions, decisions))
+        return len(keys), len(decisions)
 
 
 class OpenStream:
@@ -231,12 +222,12 @@ class OpenStream:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the other side has ended it. Raises the error that ended it, unless that was a refusal."""
+        """Whether the other side has ended it. Raises the error that ended it, unless that was a error."""
         if self._running.done() and not self._running.cancelled():
             self._running.result()
         return self._running.done()
 
-    async def hang_up(self) -> None:
+    async def cancel(self) -> None:
         """End it from the caller's side."""
         self._running.cancel()
         await asyncio.gather(self._running, return_exceptions=True)
@@ -245,14 +236,14 @@ class OpenStream:
         try:
             await self._method.stream_stream(self._read(), self.context)
         except grpc.aio.AbortError:
-            assert self.context.ended is not None
+            assert self.context.status is not None
 
     async def _read(self) -> AsyncIterator[Any]:
         while True:
             yield await self._messages.get()
 
 
-async def _carry_out(handler: Any, content: bytes, context: FakeContext) -> None:
+async def _call_unary(handler: Any, content: bytes, context: FakeContext) -> None:
     try:
         if not handler.response_streaming:
             context.responses.append(await handler.unary_unary(content, context))
@@ -260,12 +251,10 @@ async def _carry_out(handler: Any, content: bytes, context: FakeContext) -> None
         else:
             await handler.unary_stream(content, context)
     except grpc.aio.AbortError:
-        assert context.ended is not None
-    finally:
-        context.end()
+        assert context.status is not None
 
 
-class _HastyCoordinator(Coordinator):
+class _ManualClockCoordinator(Coordinator):
     """A coordinator whose deadlines pass only on request, however slow the machine is."""
 
     now_ms = 0
@@ -277,7 +266,7 @@ class _HastyCoordinator(Coordinator):
         return None
 
 
-class Ended(NamedTuple):
+class CallResult(NamedTuple):
     """What a caller got for one request; the code is OK for a stream that is still open."""
 
     code: grpc.StatusCode
@@ -285,8 +274,8 @@ class Ended(NamedTuple):
     responses: list[Any]
 
 
-class World:
-    """One gateway and two banks. Create it in a running event loop, then `make_past`; `close` it at the end."""
+class FuzzCluster:
+    """One gateway and two banks. Create it in a running event loop, then `populate`; `close` it at the end."""
 
     def __init__(self) -> None:
         self.connection = apsw.Connection(":memory:")
@@ -301,47 +290,47 @@ class World:
             for name, role in _ROLES.items()
         }
         users = {name: User(name, role, _PASSWORD_HASH, {}) for name, role in _ROLES.items()}
-        # Skip deliberate delays, which would take up all the time.
-        self._haste = ExitStack()
-        checking = patch.multiple(logins, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
-        self._haste.enter_context(checking)
-        self._haste.enter_context(patch.object(heads, "_STARTUP_GRACE_S", 0))
-        self.logins = SessionManager(users, issuer, self.store.sessions)
-        self.logins._limiter = LoginLimiter(count().__next__)
-        self._coordinator = _HastyCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
+        # Password hashing and deliberate delays would take up all the time.
+        self._patches = ExitStack()
+        checking = patch.multiple(sessions, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
+        self._patches.enter_context(checking)
+        self._patches.enter_context(patch.object(handshake, "_STARTUP_GRACE_S", 0))
+        self.sessions = SessionManager(users, issuer, self.store.sessions)
+        self.sessions._limiter = LoginLimiter(count().__next__)
+        self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         self.gateway = PaymentEngine(self._coordinator, self.store, record=lambda _: None, report=lambda _: None)
-        self.banks = {name: BankBeside(name, self.gateway, issuer) for name in BANKS}
+        self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.add_bank(bank)  # type: ignore[arg-type]
             self.gateway.bank_connected(bank.name, bank_pb2.TransactResponse())
         self._methods: dict[tuple[str, str], Any] = {}
         self._streams: dict[str, OpenStream] = {}
         self._connections = [self.connection, *(bank.connection for bank in self.banks.values())]
-        loops = [self.gateway, *(bank.loop for bank in self.banks.values())]
-        self._inboxes = [loop._inbox for loop in loops]
-        self.turning = [asyncio.ensure_future(loop.run()) for loop in loops]
+        engines = [self.gateway, *(bank.engine for bank in self.banks.values())]
+        self._queues = [engine._queue for engine in engines]
+        self.engine_tasks = [asyncio.ensure_future(engine.run()) for engine in engines]
 
-    async def make_past(self) -> None:
-        """Let everything in `tests.integration.fuzz.past` happen, and take cut 1 for auditors."""
+    async def populate(self) -> None:
+        """Wire the services, replay `tests.integration.fuzz.history`, and take snapshot 1 for auditors."""
         self._methods |= await self._intercept("gateway", self._gateway_services())
         self._methods |= await self._intercept("bank", self._bank_services())
-        for payment in [*past.DECIDED, past.SECRET]:
+        for payment in [*history.DECIDED, history.SECRET]:
             self.begin(payment)
-        await self.settle()
+        await self.wait_until_idle()
         for bank in self.banks.values():
-            bank.send(Batch([*map(self.authorise, past.IN_DOUBT)], [], self.store.chain.head))
-        self.give_token("alice", "another certificate")
+            bank.send(Batch([*map(self.authorize, history.IN_DOUBT)], [], self.store.chain.head))
+        self.issue_token("alice", "another certificate")
         await self.gateway.snapshots.take(retain_state=True)
-        await self.settle()
+        await self.wait_until_idle()
 
     async def close(self) -> None:
         for stream in self._streams.values():
-            await stream.hang_up()
-        for task in self.turning:
+            await stream.cancel()
+        for task in self.engine_tasks:
             task.cancel()
-        await asyncio.gather(*self.turning, return_exceptions=True)
-        self.logins.close()
-        self._haste.close()
+        await asyncio.gather(*self.engine_tasks, return_exceptions=True)
+        self.sessions.close()
+        self._patches.close()
 
     # -- calls ------------------------------------------------------------------
 
@@ -349,17 +338,17 @@ class World:
         """Return whether a method accepts a stream of requests: use `send` for these."""
         return bool(self._methods[node, rpc].request_streaming)
 
-    async def call(self, node: str, rpc: str, content: bytes, peer: Identity, user: str) -> Ended:
-        """Call ``Service/Method`` with the bytes; return how it ended, after everything has come to rest."""
+    async def call(self, node: str, rpc: str, content: bytes, peer: Identity, user: str) -> CallResult:
+        """Call ``Service/Method`` with the bytes; return how it ended, once all engines are idle."""
         context = FakeContext(peer, self._tokens[user])
-        # In a separate task, as in gRPC: much is released when that ends.
-        call = asyncio.create_task(_carry_out(self._methods[node, rpc], content, context))
-        await self.settle()
+        # Each call has a task of its own, as in gRPC.
+        call = asyncio.create_task(_call_unary(self._methods[node, rpc], content, context))
+        await self.wait_until_idle()
         if not call.done():
-            await asyncio.wait([call, *self.turning], return_when=asyncio.FIRST_COMPLETED)
-            await self.settle()
+            await asyncio.wait([call, *self.engine_tasks], return_when=asyncio.FIRST_COMPLETED)
+            await self.wait_until_idle()
         call.result()
-        return Ended(*(context.ended or _OK), context.responses)
+        return CallResult(*(context.status or _OK), context.responses)
 
     def open(self, node: str, rpc: str, peer: Identity) -> OpenStream:
         """Return the open stream of this method, or open one."""
@@ -369,28 +358,28 @@ class World:
             stream = self._streams[rpc] = OpenStream(self._methods[node, rpc], context)
         return stream
 
-    async def send(self, stream: OpenStream, content: bytes) -> Ended:
-        """Send one message; return what has come back when everything is at rest."""
+    async def send(self, stream: OpenStream, content: bytes) -> CallResult:
+        """Send one message; return the responses once all engines are idle."""
         stream.context.responses = []
         stream.put(content)
-        await self.settle(_STEPS)
-        ended = stream.context.ended if stream.has_ended else None
-        return Ended(*(ended or _OK), stream.context.responses)
+        await self.wait_until_idle(_STEPS)
+        ended = stream.context.status if stream.has_ended else None
+        return CallResult(*(ended or _OK), stream.context.responses)
 
-    async def settle(self, steps: int = 1) -> None:
-        """Return when all loops have been idle for some steps; raises if one has failed, as its process would."""
+    async def wait_until_idle(self, steps: int = 1) -> None:
+        """Return when all engines have been idle for some steps. Raises the exception of one that failed."""
         idle = 0
         while idle < steps:
             await asyncio.sleep(0)
-            for task in self.turning:
+            for task in self.engine_tasks:
                 if task.done():
                     task.result()
-            if any(map(len, self._inboxes)):
+            if any(map(len, self._queues)):
                 idle, steps = 0, _STEPS
             elif self._coordinator.in_flight:
                 # A bank does not vote on a payment that it holds for a newer epoch.
                 self._coordinator.now_ms += 1
-                self.gateway._inbox.put(Tick())
+                self.gateway._queue.put(Tick())
             else:
                 idle += 1
 
@@ -399,70 +388,72 @@ class World:
         return sum([connection.total_changes() for connection in self._connections])
 
     def check_tampering(self) -> list[str]:
-        """Return why a node would refuse to start from its books as they are now."""
+        """Return why a node would refuse to start from its databases as they are now."""
         stores = [self.store, *(bank.store for bank in self.banks.values())]
-        return [said for store in stores for said in store.check_tampering()]
+        return [problem for store in stores for problem in store.check_tampering()]
 
     def begin(self, payment: Payment) -> None:
-        """Have a payment begin with the gateway's next turn."""
-        self.gateway.begin([Begin(payment, lambda _: None, self._order(payment[:-1]))])
+        """Queue a payment for the gateway's next batch."""
+        self.gateway.begin([Begin(payment, lambda _: None, self._authorization(payment[:-1]))])
 
-    def authorise(self, prepare: Prepare) -> Prepare:
-        """Add the payer's login to a prepare."""
-        return prepare._replace(authorization=self._order((prepare.payment_id, prepare.payer, *prepare[3:8])))
+    def authorize(self, prepare: Prepare) -> Prepare:
+        """Add the payer's authorization to a prepare."""
+        return prepare._replace(
+            authorization=self._authorization((prepare.payment_id, prepare.payer, *prepare[3:8]))
+        )
 
-    def _order(self, fields: PaymentFields) -> PayerAuthorization:
+    def _authorization(self, fields: PaymentFields) -> PayerAuthorization:
         return PayerAuthorization(self._tokens[fields[1]], fingerprint(fields), time.time_ns() // 1000)
 
-    def give_token(self, user: str, thumbprint: str) -> str:
-        """Return a token as for a login of ``user`` with that certificate."""
-        return self.logins._create_session(
-            self.logins._users[user], Caller(SHELL, thumbprint, None), ended=[]
+    def issue_token(self, user: str, thumbprint: str) -> str:
+        """Create a session of ``user`` for that certificate, and return its token."""
+        return self.sessions._create_session(
+            self.sessions._users[user], Caller(SHELL, thumbprint, None), ended=[]
         ).token
 
     @property
     def token_keys(self) -> list[str]:
-        """The keys by which banks verify logins."""
+        """The keys with which banks verify tokens."""
         return self._issuer.public_keys()
 
     # -- wiring -----------------------------------------------------------------
 
     def _gateway_services(self) -> ServiceRegistry:
-        registered: Any = ServiceRegistry()
-        silent: Any = _Silent()
-        # The token of all calls is on no record, since a fuzzed logout would end it.
-        sessions: Any = SimpleNamespace(
+        services: Any = ServiceRegistry()
+        audit_log: Any = _NullAuditLog()
+        # The token of the calls has no session, since a fuzzed logout would end it.
+        manager: Any = SimpleNamespace(
             authenticate=lambda *_: None,
-            log_in=self.logins.log_in,
-            log_out=self.logins.log_out,
-            list_sessions=self.logins.list_sessions,
+            log_in=self.sessions.log_in,
+            log_out=self.sessions.log_out,
+            list_sessions=self.sessions.list_sessions,
         )
-        payments = PaymentService(sessions, self.gateway, self.store, silent)
-        payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, registered)
-        registry = RegistryService(self.gateway, self.store, silent, SimpleNamespace(dial=lambda *_: None))
-        registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, registered)
-        operator = OperatorService(self.gateway, self.store, silent)
-        operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, registered)
-        auditing = AuditService(
+        payments = PaymentService(manager, self.gateway, self.store, audit_log)
+        payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
+        registry = RegistryService(self.gateway, self.store, audit_log, SimpleNamespace(dial=lambda *_: None))
+        registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
+        operator = OperatorService(self.gateway, self.store, audit_log)
+        operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
+        audit = AuditService(
             self.store.chain, operator.snapshot_state, operator.read_records, self.store.resume_checkpoints
         )
-        audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
+        audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(
-            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _NO_HOLDERS
+            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _ACCOUNT_HOLDERS
         )
-        _add_watched(registered, status.describe)
-        return registered
+        _add_monitoring(services, status.describe)
+        return services
 
     def _bank_services(self) -> ServiceRegistry:
-        registered: Any = ServiceRegistry()
+        services: Any = ServiceRegistry()
         bank = self.banks["ICICI"]
-        bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, registered)
-        auditing = AuditService(
-            bank.store.chain, bank.loop.snapshots.get, bank.service.read_records, bank.store.resume_checkpoints
+        bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, services)
+        audit = AuditService(
+            bank.store.chain, bank.engine.snapshots.get, bank.service.read_records, bank.store.resume_checkpoints
         )
-        audit_pb2_grpc.add_AuditServiceServicer_to_server(auditing, registered)
-        _add_watched(registered, lambda _: None)
-        return registered
+        audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
+        _add_monitoring(services, lambda _: None)
+        return services
 
     async def _intercept(self, node: str, registry: ServiceRegistry) -> dict[tuple[str, str], Any]:
         """Return the handlers of a node's methods behind the interceptors that a server has."""
@@ -481,7 +472,7 @@ class World:
 
         for interceptor in reversed(interceptors):
             find_handler = partial(interceptor.intercept_service, find_handler)
-        return {(node, _shorten(name)): await find_handler(SimpleNamespace(method=name)) for name in rules}
+        return {(node, _short_name(name)): await find_handler(SimpleNamespace(method=name)) for name in rules}
 
 
 def _is_password(password: str, _: str) -> bool:
@@ -493,19 +484,19 @@ _STEPS = 4
 """How many steps in a row all must be idle after activity, since a response passes through several tasks."""
 
 
-def _add_watched(registered: Any, describe: Any) -> None:
+def _add_monitoring(services: Any, describe: Any) -> None:
     """Add the services that monitoring calls constantly."""
     dates = dict.fromkeys(("not_before", "not_after", "ca_not_after"), datetime.now(UTC))
     tls = SimpleNamespace(serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
-    server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections={})
+    server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections=Counter())
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]
-    operator_pb2_grpc.add_NodeServiceServicer_to_server(node, registered)
-    watched = HealthService()
-    watched.set_ready(True)
-    health_pb2_grpc.add_HealthServicer_to_server(watched, registered)
+    operator_pb2_grpc.add_NodeServiceServicer_to_server(node, services)
+    health = HealthService()
+    health.set_ready(True)
+    health_pb2_grpc.add_HealthServicer_to_server(health, services)
 
 
-def _shorten(name: str) -> str:
+def _short_name(name: str) -> str:
     return name.removeprefix("/").removeprefix("interbank.v1.").removeprefix("grpc.health.v1.")
 
 

@@ -1,0 +1,67 @@
+"""A compromised gateway, with its own certificate and key, sends banks payments that no payer authorized."""
+
+import time
+from uuid import uuid4
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from interbank.names import PeerKind
+from interbank.v1 import bank_pb2, payment_pb2
+from nodes.core.models import DecisionMessage, Prepare
+from tests.integration.security.target import transact_request
+
+pytestmark = pytest.mark.cluster
+HOUR_US = 3_600_000_000
+
+
+def vote_on(target, bank, prepare, *, keys=None):
+    """Send a prepare as the gateway, and then its abort; return the bank's vote, as (kind, reason)."""
+    abort = DecisionMessage(prepare.payment_id, prepare.payer, prepare.epoch, commit=False)
+    requests = [
+        transact_request([prepare], keys=[target.token_key] if keys is None else keys),
+        transact_request(decisions=[abort], number=2),
+    ]
+    result = target.stream("BankService/Transact", requests, node=bank, files=target.leaf(PeerKind.GATEWAY))
+    responses = [bank_pb2.TransactResponse.FromString(response).votes for response in result.responses]
+    [vote] = [vote for votes in responses for vote in zip(votes.kinds, votes.reasons, strict=True)]
+    return vote
+
+
+def payment(**fields):
+    return Prepare(uuid4().bytes, "alice", 1, "ICICI", "bob", "HDFC", 100, "INR")._replace(**fields)
+
+
+YES = bank_pb2.VOTE_KIND_YES, payment_pb2.DECLINE_REASON_UNSPECIFIED
+NO = bank_pb2.VOTE_KIND_NO, payment_pb2.DECLINE_REASON_NOT_AUTHORIZED
+NOW_US = time.time_ns() // 1000
+
+UNAUTHORIZED = [
+    ("no token", lambda target: payment()),
+    ("another amount", lambda target: target.authorize(payment())._replace(amount_minor=101)),
+    (
+        "accepted after the token expired",
+        lambda target: target.authorize(payment(), accepted_at_us=NOW_US + 2 * HOUR_US),
+    ),
+]
+
+
+@pytest.mark.parametrize("bank", ["ICICI", "HDFC"])
+@pytest.mark.parametrize("make", [pytest.param(make, id=name) for name, make in UNAUTHORIZED])
+def test_each_bank_votes_no_on_a_payment_that_nobody_authorized(target, make, bank):
+    before = target.state()
+    assert vote_on(target, bank, make(target)) == NO
+    assert target.state() == before
+
+
+@pytest.mark.parametrize("bank", ["ICICI", "HDFC"])
+def test_each_bank_votes_yes_on_a_payment_that_was_authorized(target, bank):
+    assert vote_on(target, bank, target.authorize(payment())) == YES
+
+
+def test_a_token_is_checked_only_with_the_keys_that_the_gateway_sent_last(target):
+    prepare = target.authorize(payment())
+    stranger = ec.generate_private_key(ec.SECP256R1())
+    assert vote_on(target, "ICICI", prepare, keys=[stranger]) == NO
+    # Only the current keys count, so that a retired key is gone for good.
+    assert vote_on(target, "ICICI", target.authorize(payment())) == YES
