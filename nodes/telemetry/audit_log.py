@@ -55,7 +55,7 @@ class AuditLog:
         self._denials = LeakyBuckets(clock, leak_rate=_DENIALS_PER_S, max_keys=_CERTIFICATES_TRACKED)
         self._suppressed = 0
 
-    def record(self, actor: Actor, action: str, **fields: object) -> None:
+    def record(self, actor: Actor, action: str, /, **fields: object) -> None:
         """Write a line for an action at once. ``fields`` may contain untrusted text."""
         truncated = {name: truncate(value) if isinstance(value, str) else value for name, value in fields.items()}
         self._pending.append(_encode({"at": self.now(), **actor.audit_fields, "action": action, **truncated}))

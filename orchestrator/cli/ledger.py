@@ -243,11 +243,10 @@ def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> N
       cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057 -o json
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.explain import conclude, make_timeline
-    from orchestrator.ops.tracing import gather_evidence
+    from orchestrator.ops.explain import conclude, gather_evidence, make_timeline
 
     for evidence in gather_evidence(load_config(folder.config), payment_id):
-        rows = [(_timestamp(each.at_us), each.who, each.what) for each in make_timeline(evidence)]
+        rows = [(_timestamp(each.at_us), each.node, each.text) for each in make_timeline(evidence)]
         conclusion = conclude(evidence)
         if output == "json":
             timeline = [{"at": at, "node": node, "event": event} for at, node, event in rows]

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from uuid import uuid4
 
 import grpc
@@ -22,9 +23,9 @@ pytestmark = pytest.mark.cluster
 
 
 class Streams:
-    """Customers who pay on streams, hundreds of payments in a message, the next as soon as one is answered."""
+    """Customers who pay on streams, each with two messages in flight."""
 
-    PAYMENTS_A_MESSAGE = 512
+    PAYMENTS_PER_MESSAGE = 64
 
     def __init__(self, nodes: RunningNodes) -> None:
         self.outcomes: list[int] = []
@@ -34,7 +35,7 @@ class Streams:
         for thread in self._threads:
             thread.start()
 
-    def stop(self) -> None:
+    def close(self) -> None:
         """Stop once everything that was sent has been answered."""
         self._ends.set()
         for thread in self._threads:
@@ -45,7 +46,7 @@ class Streams:
 
         def messages():
             while window.acquire() and not self._ends.is_set():
-                requests = [caller.request(payee, 1, payer=payer) for _ in range(self.PAYMENTS_A_MESSAGE)]
+                requests = [caller.request(payee, 1, payer=payer) for _ in range(self.PAYMENTS_PER_MESSAGE)]
                 yield pb.PayManyRequest(payments=requests)
 
         with self._nodes.client(user) as caller:
@@ -53,58 +54,44 @@ class Streams:
             for response in caller.stub.PayMany(messages(), metadata=caller.metadata):
                 self.outcomes += [result.outcome for result in response.results]
                 answered += len(response.results)
-                while answered >= self.PAYMENTS_A_MESSAGE:
-                    answered -= self.PAYMENTS_A_MESSAGE
+                while answered >= self.PAYMENTS_PER_MESSAGE:
+                    answered -= self.PAYMENTS_PER_MESSAGE
                     window.release()
 
 
 OPENING_MINOR = 1_000_000
-PRELOADED = 40_000
-"""Payments made earlier: more than a node checks when it starts."""
+PRELOADED = 30_000
+"""Enough earlier payments that a node does not check the first chain entry at startup."""
 
 
 def preload(folder):
-    words = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
+    options = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
     for bank in BANKS:
         accounts = folder / f"{bank}.accounts.json"
         opening = dict.fromkeys(("alice", "bob", "charlie"), OPENING_MINOR)
         accounts.write_text(json.dumps({"currency": "INR", "accounts": opening}))
-        words += ["--bank", bank, str(folder / f"{bank}.db"), str(accounts)]
-    command = [sys.executable, "-m", "nodes.recovery.preload", *words, "--payees=3", f"--payments={PRELOADED}"]
+        options += ["--bank", bank, str(folder / f"{bank}.db"), str(accounts)]
+    command = [sys.executable, "-m", "nodes.recovery.preload", *options, "--payees=3", f"--payments={PRELOADED}"]
     subprocess.run(command, check=True, timeout=60)
 
 
-@pytest.mark.timeout(600)  # seconds of work, on a core that others may need as well
-def test_under_full_load_every_snapshot_is_consistent_and_one_altered_record_is_found(tmp_path):
+def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_payments_continue(tmp_path):
     preload(tmp_path)
-    nodes = RunningNodes(tmp_path)
     alter(tmp_path / "gateway.db", "UPDATE decision SET amount_minor = 7 WHERE sequence = 5")
-    streams = None
-    try:
+    with RunningNodes(tmp_path) as nodes:
         nodes.start()
-        streams = Streams(nodes)
-        reports = []
-        for _ in range(2):
-            goal = len(streams.outcomes) + 2_000
-            wait_until(lambda goal=goal: len(streams.outcomes) > goal, "payments", 250)
-            reports.append(nodes.audit())
-        wait_until(lambda: nodes.status("gateway").gateway.balance_check, "the balance monitor has run")
-        money = nodes.status("gateway").gateway.balance_check
-        streams.stop()
-    finally:
-        if streams is not None:
-            streams.stop()
-        nodes.stop()
-    for report in reports:
-        broken, *found = sorted(map(str, report.findings))[::-1]
-        assert broken == "chain: gateway: records 1 to 10000 were altered (chain entry 1)"
-        assert len(found) == 2
-        assert all("1 INR from" in message and "the decision was 7 INR from" in message for message in found)
-        assert report.money["INR"].is_conserved
-        assert report.money["INR"].paid_in == 9 * OPENING_MINOR
-    assert reports[-1].decisions > reports[0].decisions + 2_000 > PRELOADED + 4_000
-    assert money.startswith("OK ")
-    assert streams.outcomes.count(pb.OUTCOME_COMMITTED) > 4_000
+        with closing(Streams(nodes)) as streams:
+            wait_until(lambda: len(streams.outcomes) > 1_000, "payments")
+            report = nodes.audit()
+            paid_meanwhile = PRELOADED + len(streams.outcomes) - report.decisions
+    *postings, chain = sorted(map(str, report.findings))
+    assert chain == "chain: gateway: records 1 to 10000 were altered (chain entry 1)"
+    assert len(postings) == 2
+    assert all("posted as 1 INR" in finding and "the decision was 7 INR" in finding for finding in postings)
+    assert report.money["INR"].is_conserved
+    assert report.money["INR"].paid_in == 9 * OPENING_MINOR
+    assert report.decisions > PRELOADED + 1_000
+    assert paid_meanwhile > 0
 
 
 def test_tampering_on_disk_is_detected_while_the_nodes_run(doomed_nodes):

@@ -159,7 +159,7 @@ def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(clu
         again.stop()
     before = read_accounts(cluster)
     shutil.move(tmp_path / "young.db", cluster.paths["HDFC"])
-    assert "its store lack payment" in handshake(cluster)
+    assert "it lacks payment" in handshake(cluster)
     assert recover(cluster).committed == 1
     assert read_accounts(cluster) == before
     assert findings(cluster) == []

@@ -1,0 +1,105 @@
+"""`audit`, `settlement` and `payment` on one cluster. The tests run in order, and the last one stops it."""
+
+import json
+import re
+from contextlib import suppress
+
+import pytest
+
+from interbank import PaymentRequest, Unavailable, new_payment_id
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.shell.session import connect
+from tests.support.tampering import alter
+
+pytestmark = pytest.mark.cluster
+
+UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+SETTLEMENT = """\
+BANK   WITH HDFC  WITH ICICI  WITH SBI        NET  CURRENCY
+HDFC           -   +1,000.00      0.00  +1,000.00  INR
+ICICI  -1,000.00           -      0.00  -1,000.00  INR
+SBI         0.00        0.00         -       0.00  INR
+sum                                          0.00  INR
+"""
+
+
+@pytest.fixture(scope="module")
+def payment_id(cluster):
+    return cluster.shell_json("alice", "pay bob@HDFC 1000 from ICICI")["payment"]["payment_id"]
+
+
+def explain(cluster, payment_id):
+    result = json.loads(cluster.run("payment", "explain", payment_id, "-o", "json").stdout)
+    return [f"{each['node']}: {each['event']}" for each in result["timeline"]], result["conclusion"]
+
+
+@pytest.mark.usefixtures("payment_id")
+def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
+    report = json.loads(cluster.run("audit", "-o", "json").stdout)
+    assert (report["is_clean"], report["decisions"], report["in_doubt"]) == (True, 1, 0)
+    assert report["money"]["INR"] == {"paid_in": 3_800_000, "customers": 3_800_000, "in_transit": 0}
+    *positions, period = cluster.run("settlement").stdout.splitlines()
+    assert positions == SETTLEMENT.splitlines()
+    assert period.endswith("Z, 1 decision")
+
+
+def test_a_payment_is_listed_and_shown(cluster, payment_id):
+    assert re.search(
+        f"{payment_id} +alice@ICICI +bob@HDFC +₹1,000.00 +committed", cluster.run("payment", "ls").stdout
+    )
+    shown = cluster.run("payment", "show", payment_id).stdout
+    assert re.findall(r"^(\w+): +committed", shown, re.MULTILINE) == ["gateway", "HDFC", "ICICI"]
+
+
+def test_a_payment_is_explained_from_the_outbox_to_the_response(cluster, payment_id):
+    timeline, conclusion = explain(cluster, payment_id)
+    expected = [
+        "client: saved in the outbox: ₹1,000.00 from alice@ICICI to bob@HDFC",
+        "client: sent Pay",
+        "gateway: received Pay",
+        "gateway: started in epoch 1: sent prepare to ICICI and HDFC",
+        "gateway: decided: committed",
+        "client: received committed",
+    ]
+    assert [line for line in timeline if line in expected] == expected
+    [request] = [line for line in timeline if line.startswith("gateway: requested by ")]
+    assert re.search(r"alice with the certificate client/shell, who logged in at \S+Z from (::1|127\.0)", request)
+    assert conclusion == "It was paid: all of its banks voted yes, and the gateway decided to commit."
+
+
+def test_an_unknown_payment_is_an_error(cluster):
+    error = cluster.run("payment", "explain", UNKNOWN_ID, expect=1).stderr
+    assert f"the gateway, the banks and the outbox have no record of a payment {UNKNOWN_ID}" in error
+
+
+def time_out_a_payment(cluster):
+    """Pay to a paused bank until its missing vote declines a payment, and return that payment's id."""
+    with connect(load_config(cluster.folder / "cluster.yaml")) as client:
+        client.log_in("alice", "alice123")
+        for _ in range(10):
+            request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 600, "INR")
+            cluster.run("chaos", "pause", "HDFC", "--hold")
+            try:
+                with suppress(Unavailable):  # The gateway noticed the paused bank before the payment started.
+                    assert client.pay(request).outcome == "declined"
+                    return request.payment_id
+            finally:
+                cluster.run("chaos", "resume", "HDFC")
+    raise AssertionError("no payment timed out")
+
+
+def test_a_timeout_is_explained_by_the_outage_of_its_bank(cluster):
+    _, conclusion = explain(cluster, time_out_a_payment(cluster))
+    assert conclusion.startswith("It was not paid: not all votes arrived before its deadline (HDFC: chaos: paused")
+
+
+def test_the_files_of_a_stopped_cluster_pass_the_audit_until_one_is_altered(cluster):
+    assert "is in use by its running node" in cluster.run("audit", "--files", expect=1).stderr
+    cluster.run("down")
+    summary = cluster.run("audit", "--files").stdout
+    assert re.fullmatch(r"money OK 38,000.00 INR \| .* in doubt \| all records agree\n", summary)
+    assert "could not be queried: gateway" in cluster.run("payment", "explain", UNKNOWN_ID, expect=1).stderr
+    alter(cluster.folder / "state" / "SBI.db", "UPDATE account SET posted = posted + 500 WHERE name = 'alice'")
+    first, *_, summary = cluster.run("audit", "--files", expect=8).stdout.splitlines()
+    assert first.startswith("double entry: SBI: account alice has posted, held, incoming ")
+    assert re.fullmatch(r"money FAILED 38,000.00 INR .* FAILED, findings: 3", summary)
