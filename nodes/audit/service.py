@@ -7,7 +7,6 @@ change, so a bank retains them as of its newest snapshots. A page takes about 10
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-import grpc
 from cachetools import FIFOCache
 
 from interbank.v1 import audit_pb2 as pb
@@ -18,7 +17,7 @@ from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, Recovery
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import Aborted
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.database import SnapshotExpired
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, hold_to_proto, key_to_proto
@@ -84,7 +83,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
             accounts, has_more = state.read_accounts(start, RECORDS_PAGE) if state.read_accounts else ((), False)
         except SnapshotExpired:
             message = f"snapshot {request.snapshot_number} has expired; take another one"
-            raise RpcError(grpc.StatusCode.ABORTED, message) from None
+            raise Aborted(message) from None
         response = pb.ReadSnapshotResponse(
             accounts=map(_account_to_proto, accounts),
             holds=map(hold_to_proto, state.holds[start:end]),

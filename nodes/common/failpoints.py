@@ -67,11 +67,6 @@ def enable_failpoints(path: Path | None) -> None:
     _on_failpoint = None if path is None else _TriggerFile(path).check
 
 
-def failpoints_enabled() -> bool:
-    """Return whether this process follows a trigger file."""
-    return _on_failpoint is not None
-
-
 def failpoint(point: str) -> None:
     """Mark that the process has reached ``point``, and fire the trigger for it if one is armed."""
     if _on_failpoint is not None:

@@ -58,12 +58,6 @@ def current_principal() -> Principal:
     return principal
 
 
-def current_user() -> str:
-    """Return the name of the current call's user, or an empty string if it has none."""
-    caller = _caller.get(None)
-    return caller.principal.user if caller and caller.principal else ""
-
-
 def set_caller(caller: Caller) -> None:
     """Make `current_caller` return ``caller`` for the rest of the current call."""
     _caller.set(caller)

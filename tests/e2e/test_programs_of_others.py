@@ -63,7 +63,7 @@ def with_packages(tmp_path_factory):
 
 
 FIRST_PAYMENT = "const first = await pay(request);"
-CROWD_AT_THE_DOOR = f"""
+LOGINS_OVER_THE_LIMIT = f"""
 await call("Logout", {{}});
 const password = process.env.CLUSTER_PASSWORD;
 for (let i = 0; i < 40; i++) call("Login", {{ user: "alice", password }}).catch(() => {{}});
@@ -79,7 +79,9 @@ def pay_from_node(cluster, folder, old, new):
     return run(folder, *command, password="alice123")
 
 
-@pytest.mark.parametrize("start", [FIRST_PAYMENT, CROWD_AT_THE_DOOR], ids=["at-once", "login-over-and-no-room"])
+@pytest.mark.parametrize(
+    "start", [FIRST_PAYMENT, LOGINS_OVER_THE_LIMIT], ids=["at-once", "session-ended-and-logins-limited"]
+)
 def test_a_node_js_client_built_only_from_the_proto_files_can_pay(cluster, with_packages, start):
     done = pay_from_node(cluster, with_packages, FIRST_PAYMENT, start)
     assert done.returncode == 0, done.stderr

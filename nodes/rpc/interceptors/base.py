@@ -109,12 +109,16 @@ class _InterceptedHandler(grpc.RpcMethodHandler):  # type: ignore[type-arg]  # g
 
     async def _serve(self, received: bytes | AsyncIterator[bytes], context: Context) -> Message | None:
         collect_call_garbage()
-        request, requests = (
-            (_try_decode(self._decode, received), None) if isinstance(received, bytes) else (None, received)
+        call = Call(
+            method=self._method,
+            context=context,
+            peer=read_peer(context.auth_context()),
+            metadata=tuple(context.invocation_metadata() or ()),
+            is_streaming=self.request_streaming or self.response_streaming,
+            request=_try_decode(self._decode, received) if isinstance(received, bytes) else None,
+            requests=None if isinstance(received, bytes) else received,
         )
-        peer, metadata = read_peer(context.auth_context()), tuple(context.invocation_metadata() or ())
-        is_streaming = self.request_streaming or self.response_streaming
-        return await self._run(Call(self._method, context, peer, metadata, is_streaming, request, requests))
+        return await self._run(call)
 
 
 async def _call_method(handler: MethodHandler, call: Call) -> Message | None:

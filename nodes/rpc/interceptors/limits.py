@@ -3,7 +3,7 @@
 A call over a limit is rejected at once with RESOURCE_EXHAUSTED and RetryInfo; nothing waits. No limit is shared
 between identities, and nodes and operators have none, so clients cannot use up what health checks and two-phase
 commit need. Limits follow the identity and not the certificate, because a client keeps its old certificates after
-a renewal.
+a renewal, and can derive a second one from each: an ECDSA signature (r, s) is equally valid as (r, -s).
 """
 
 import time
