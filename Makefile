@@ -7,7 +7,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling bench-fairness matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -64,18 +64,21 @@ handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HAN
 	$(PY) -m tests.integration.handshakes --handshakes $(or $(HANDSHAKES),100000)
 
 bench-peers: .venv-bench/.stamp ## the same loads on this project and on two PostgreSQL servers; OPTIONS="--for 10 --rounds 3"
-	PYTHONPATH=$(CURDIR):$(CURDIR)/nodes/client .venv-bench/bin/python -m tests.benchmarks $(OPTIONS)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/nodes/client .venv-bench/bin/python -m tests.benchmarks.peers $(OPTIONS)
 
 bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC for Python allows on this machine
 	$(PY) -m tests.benchmarks.ceiling $(OPTIONS)
 
-torture: setup ## 500 kills under load, judged by the files; resumes where it stopped; CYCLES=n, SEED=n
-	nice $(PY) -m orchestrator.chaos.run.torture --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
+bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="--rounds 10 --slice 2"
+	$(PY) -m tests.benchmarks.fairness $(OPTIONS)
+
+torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
+	nice $(PY) -m orchestrator.chaos.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)
 
-matrix: setup ## crash at every crash point under load, and check the result; SEED=n
+matrix: setup ## crash at every failpoint under load, and check the result; SEED=n
 	$(PY) -m orchestrator chaos matrix --every-bank --seed $(or $(SEED),0)
 
 login-timing: setup ## test whether response times reveal who has an account; SAMPLES=n of each

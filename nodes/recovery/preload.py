@@ -1,21 +1,19 @@
-"""Write a payment history for a cluster that has not started yet: ``python -m nodes.recovery.preload --help``.
+"""Fills the databases of a cluster that has not started yet with a synthetic history of payments.
 
-Used to measure what a long history costs. Everything goes through the rules and stores that the
-gateway and the banks use, so the files end up as they would have written them: decisions in
-order, each committed payment in the journals of both banks, balances that match them, and the
-hash chains. An audit finds no fault.
+`cluster bench` uses it to measure the cost of a long history. The payments go through the rules and stores of the
+gateway and the banks, as in a rebuild, so the files are as the nodes would have written them and pass an audit.
 """
 
-import argparse
 import random
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
 
-from nodes.bank.provisioning import OpeningAccounts, load_accounts
+import click
+
+from nodes.bank.provisioning import load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.parent_watch import exit_with_parent, parse_descriptor
 from nodes.core.ledger import Ledger
@@ -27,133 +25,103 @@ from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError
 from nodes.storage.sqlite.gateway import GatewayStore
 
-_BATCH = 10_000
-_APART_US = 100
-_VERSION_7_MS_BITS = 16
+_BATCH_SIZE = 10_000
+_INTERVAL_US = 100
+_PATH = click.Path(path_type=Path)
 
 
-class Past(NamedTuple):
-    """The history to write: how many payments, the last at ``ends_us``, between which users' accounts."""
-
-    payments: int
-    ends_us: int
-    payers: Sequence[str]
-    payees: Sequence[str]
-    banks: Sequence[str]
-    currency: str
-
-
-def imagine(past: Past) -> Iterator[tuple[Payment, int]]:
-    """Yield (payment, time in microseconds), oldest first: one unit each, between random banks and users."""
-    lot = random.Random(0)  # noqa: S311 - a made-up past, not a secret
-    for number in range(past.payments):
-        at_us = past.ends_us - (past.payments - number) * _APART_US
-        payer_bank, payee_bank = lot.sample(past.banks, 2)
-        payer, payee = lot.choice(past.payers), lot.choice(past.payees)
-        yield Payment(_name(number, at_us), payer, payer_bank, payee, payee_bank, 1, past.currency, ""), at_us
+def _generate_payments(
+    times_us: range, payers: Sequence[str], payees: Sequence[str], banks: Sequence[str], currency: str
+) -> Iterator[tuple[Payment, int]]:
+    """Yield (payment, time) for each time: one minor unit between random users at two random banks."""
+    choices = random.Random(0)  # noqa: S311 - synthetic data
+    for number, at_us in enumerate(times_us):
+        payer_bank, payee_bank = choices.sample(banks, 2)
+        payer, payee = choices.choice(payers), choices.choice(payees)
+        yield Payment(_uuid7(at_us, number), payer, payer_bank, payee, payee_bank, 1, currency, ""), at_us
 
 
-def _name(number: int, at_us: int) -> bytes:
-    """Return an id as a client would have created it at that time (RFC 9562, version 7)."""
-    head = (at_us // 1000) << _VERSION_7_MS_BITS | 0x7000
-    return (head << 64 | 0x8 << 60 | number).to_bytes(16)
+def _uuid7(at_us: int, number: int) -> bytes:
+    """Return a UUID version 7 (RFC 9562), as a client would have created it at that time."""
+    return ((at_us // 1000) << 80 | 0x7 << 76 | 0x2 << 62 | number).to_bytes(16)
 
 
-def write_past(gateway: GatewayStore, transactions: Path, banks: Mapping[str, BankStore], past: Past) -> None:
-    """Write the whole history.
+def _write_history(
+    gateway: GatewayStore,
+    log: Path,
+    banks: Mapping[str, BankStore],
+    payments: Iterator[tuple[Payment, int]],
+    now_us: int,
+) -> None:
+    """Commit all payments. The transaction log gets only the last one, as if it had been rotated."""
+    with closing(TransactionLog(log, gateway)) as transactions:
+        epoch, sequence = gateway.begin_epoch(), 0
+        participants = [Participant(name, Ledger(store.load_account)) for name, store in banks.items()]
+        decisions: list[Decision] = []
+        while batch := list(islice(payments, _BATCH_SIZE)):
+            decisions = [
+                Decision(sequence + number, epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
+                for number, (payment, at_us) in enumerate(batch, 1)
+            ]
+            sequence += len(batch)
+            gateway.commit(decisions, [], now_us)
+            for participant in participants:
+                for decision in decisions:
+                    if participant.bank in decision.payment.banks:
+                        replay(participant, decision, None)
+                banks[participant.bank].commit(participant.ledger.take_changes(), now_us)
+        transactions.append(decisions[-1:])
 
-    The file of transactions gets only the last one, as if the earlier lines had been moved away.
-    """
-    lines = TransactionLog(transactions, gateway)
-    epoch, payments, sequence = gateway.begin_epoch(), imagine(past), 0
-    participants = [Participant(name, Ledger(store.load_account)) for name, store in banks.items()]
-    decisions: list[Decision] = []
-    while batch := list(islice(payments, _BATCH)):
-        decisions = [
-            Decision(sequence + number, epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
-            for number, (payment, at_us) in enumerate(batch, 1)
-        ]
-        sequence += len(batch)
-        gateway.commit(decisions, [], past.ends_us)
-        for participant in participants:
-            for decision in decisions:
-                if participant.bank in decision.payment.banks:
-                    replay(participant, decision, None)
-            banks[participant.bank].commit(participant.ledger.take_changes(), past.ends_us)
-    lines.append(decisions[-1:])
-    lines.close()
 
-
-def main() -> int:
-    """Write a history; return the exit code."""
-    flags = _parse_flags()
-    exit_with_parent(flags.lifeline_fd)
+@click.command()
+@click.option("--gateway", type=_PATH, required=True, help="The gateway's database, which is created.")
+@click.option("--transactions", type=_PATH, required=True, help="The gateway's transaction log.")
+@click.option(
+    "--bank",
+    "banks",
+    type=(str, _PATH, _PATH),
+    multiple=True,
+    metavar="NAME DATABASE ACCOUNTS",
+    help="A bank, its database, which is created, and its accounts file. All files must list the same users.",
+)
+@click.option("--payees", type=click.IntRange(1), required=True, help="Open empty accounts payee-0, payee-1, ...")
+@click.option("--payments", type=click.IntRange(0), default=0, help="The number of payments from users to payees.")
+@click.option("--lifeline-fd", type=parse_descriptor, help="A pipe; this program exits when it closes.")
+def main(
+    *,
+    gateway: Path,
+    transactions: Path,
+    banks: Sequence[tuple[str, Path, Path]],
+    payees: int,
+    payments: int,
+    lifeline_fd: int | None,
+) -> None:
+    """Fill the databases of a cluster that has not started yet with past payments."""
+    if len(banks) < 2:
+        raise click.BadParameter("payments need two banks", param_hint="--bank")
+    exit_with_parent(lifeline_fd)
     now_us = time.time_ns() // 1000
-    # Before all payments, since an audit reads all nodes' books side by side, in time order.
-    opened_us = now_us - (flags.payments + 1) * _APART_US
+    times_us = range(now_us - payments * _INTERVAL_US, now_us, _INTERVAL_US)
+    # The accounts are opened before all payments, because an audit merges the nodes' records by time.
+    opened_us = times_us.start - _INTERVAL_US
+    payee_names = [f"payee-{number}" for number in range(payees)]
     try:
-        opening = [load_accounts(Path(accounts)) for _, _, accounts in flags.bank]
-        banks = {
-            name: _open(name, Path(database), accounts, flags.payees, opened_us)
-            for (name, database, _), accounts in zip(flags.bank, opening, strict=True)
-        }
-        if flags.payments:
-            past = Past(
-                flags.payments,
-                now_us,
-                list(opening[0].opening_minor),
-                _name_payees(flags.payees),
-                list(banks),
-                opening[0].currency,
-            )
-            gateway = GatewayStore.open(flags.gateway)
-            write_past(gateway, flags.transactions, banks, past)
-            gateway.close()
+        with ExitStack() as stack:
+            stores = {}
+            for name, database, accounts_file in banks:
+                accounts = load_accounts(accounts_file)
+                stores[name] = store = stack.enter_context(closing(BankStore.open(database, name)))
+                store.open_accounts(accounts.opening_minor, accounts.currency, opened_us)
+                store.open_accounts(dict.fromkeys(payee_names, 0), accounts.currency, opened_us)
+            if payments:
+                payers = list(accounts.opening_minor)
+                history = _generate_payments(times_us, payers, payee_names, list(stores), accounts.currency)
+                _write_history(
+                    stack.enter_context(closing(GatewayStore.open(gateway))), transactions, stores, history, now_us
+                )
     except (ConfigError, DatabaseError) as error:
-        sys.stderr.write(f"error: {error}\n")
-        return 1
-    for store in banks.values():
-        store.close()
-    return 0
-
-
-def _open(name: str, database: Path, accounts: OpeningAccounts, payees: int, now_us: int) -> BankStore:
-    store = BankStore.open(database, name)
-    store.open_accounts(accounts.opening_minor, accounts.currency, now_us)
-    store.open_accounts(dict.fromkeys(_name_payees(payees), 0), accounts.currency, now_us)
-    return store
-
-
-def _name_payees(count: int) -> list[str]:
-    return [f"payee-{number}" for number in range(count)]
-
-
-def _parse_flags() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m nodes.recovery.preload",
-        description="Fill the databases of a cluster that has not started yet with past payments.",
-        epilog="The payers are the users in the accounts files, which must all list the same users.",
-    )
-    parser.add_argument("--gateway", type=Path, required=True, help="the gateway's database, which is created")
-    parser.add_argument(
-        "--transactions", type=Path, required=True, help="the gateway's file of one line per payment"
-    )
-    parser.add_argument(
-        "--bank", nargs=3, action="append", required=True, metavar=("NAME", "DATABASE", "ACCOUNTS"),
-        help="a bank, its database, which is created, and the accounts file that it will start with",
-    )  # fmt: skip
-    parser.add_argument("--payees", type=int, default=0, help="also open empty accounts payee-0, payee-1, ... (0)")
-    parser.add_argument("--payments", type=int, default=0, help="how many payments, from payers to payees (0)")
-    parser.add_argument(
-        "--lifeline-fd", type=parse_descriptor, help="descriptor of a pipe; this program exits when it closes"
-    )
-    flags = parser.parse_args()
-    if len(flags.bank) < 2:
-        parser.error("--bank: payments need two banks")
-    if flags.payments < 0 or flags.payees < 0 or (flags.payments and not flags.payees):
-        parser.error("--payments and --payees: must be 0 or more, and payments need payees")
-    return flags
+        raise click.ClickException(str(error)) from error
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

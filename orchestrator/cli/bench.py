@@ -1,68 +1,57 @@
-"""`cluster bench`: measures payments a second, their latency and cost, then audits all records."""
+"""`cluster bench` and `cluster demo`: show how fast a cluster pays, and that a payment survives a crash."""
 
 import json
+import os
+import sys
 from contextlib import nullcontext
 from pathlib import Path
 
 import click
 
-from orchestrator.chaos.bench.loads import NAMES, NAMES_HERE, Sizes, choose_loads
 from orchestrator.cli.options import (
     FILE,
     Duration,
+    folder_option,
     output_option,
     report_option,
     require_folder,
     require_password,
     scratch_option,
 )
-from orchestrator.output.console import Progress
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import Progress, render_table
+from orchestrator.output.errors import FAILED, OK, CommandError
 
-_DEFAULT = Sizes()
+_LOADS_HERE = ("one", "unary", "callers", "batch")
+"""The loads that need only a user with two accounts."""
+_LOADS = (*_LOADS_HERE, "hot-accounts", "many-banks", "many-accounts", "history")
+_UP_TIMEOUT_S = 30.0
 
 
-@click.command()
+@click.command(context_settings={"show_default": True})
+@click.option("--load", "names", type=click.Choice(_LOADS), multiple=True, help="Only this load; may be repeated.")
+@click.option("--for", "for_s", type=Duration(minimum_s=0.1), default="10s", help="How long to measure each load.")
+@click.option("--callers", type=click.IntRange(1, 4000), default=64, help="Number of concurrent callers.")
 @click.option(
-    "--load", "names", type=click.Choice(NAMES), multiple=True, help="Run only this load; may be repeated."
+    "--batch",
+    "batches",
+    type=click.IntRange(1, 1024),
+    multiple=True,
+    default=(64, 256, 1024),
+    help="Payments per message; may be repeated.",
 )
+@click.option("--banks", type=click.IntRange(2, 99), default=30, help="Number of banks in many-banks.")
+@click.option("--accounts", type=click.IntRange(1001, 10**7), default=100_000, help="Payees in many-accounts.")
 @click.option(
-    "--for",
-    "for_s",
-    type=Duration(minimum_s=0.1),
-    default="10s",
-    show_default=True,
-    help="How long to measure each load.",
+    "--history",
+    "histories",
+    type=click.IntRange(1, 10**8),
+    multiple=True,
+    default=(1_000_000,),
+    help="Number of earlier payments in history; may be repeated.",
 )
-@click.option(
-    "--callers",
-    type=click.IntRange(1, 4000),
-    default=_DEFAULT.callers,
-    show_default=True,
-    help="Number of concurrent callers.",
-)
-@click.option(
-    "--batch", "batches", type=click.IntRange(1, 10_000), multiple=True, default=_DEFAULT.batches,
-    show_default=True, help="Payments per message; may be repeated.",
-)  # fmt: skip
-@click.option(
-    "--banks",
-    type=click.IntRange(2, 99),
-    default=_DEFAULT.banks,
-    show_default=True,
-    help="Number of banks in many-banks.",
-)
-@click.option(
-    "--accounts", type=click.IntRange(1001, 10_000_000), default=_DEFAULT.accounts, show_default=True,
-    help="Number of payees in many-accounts.",
-)  # fmt: skip
-@click.option(
-    "--history", "histories", type=click.IntRange(1, 100_000_000), multiple=True, default=_DEFAULT.histories,
-    show_default=True, help="Number of earlier payments in history; may be repeated.",
-)  # fmt: skip
-@click.option(
-    "--here", is_flag=True, help="Load the running cluster instead, with payments between accounts of one user."
-)
-@click.option("-u", "--user", default="alice", show_default=True, help="With --here: the user who pays.")
+@click.option("--here", is_flag=True, help="Load the running cluster instead, between the accounts of one user.")
+@click.option("-u", "--user", default="alice", help="With --here: the user who pays.")
 @scratch_option
 @report_option
 @output_option
@@ -83,12 +72,11 @@ def bench(
     output: str,
     file: Path,
 ) -> None:
-    """Measure payments a second, their latency and their cost, then audit all records.
+    """Measure throughput, latency and CPU cost, then audit all records.
 
-    Each load gets a new cluster, with the same durability and security as any other, which is removed
-    afterwards. If a cluster fails its audit, its folder is kept and named. Callers and nodes share the
-    machine, so the cost of the callers is shown as well. FSYNCS counts the committed transactions of all
-    nodes, each of which is one fsync of a node's log.
+    Each load gets a temporary cluster with the same durability and security as any other. If a cluster fails its
+    audit, its folder is kept and named. The callers share the machine with the nodes, so their cost is shown as
+    well. FSYNCS counts the database commits of all nodes, each of which is one fsync.
 
     \b
     Loads (default: all):
@@ -110,34 +98,87 @@ def bench(
       cluster bench --report bench
       CLUSTER_PASSWORD=alice123 cluster bench --here --load one
     """
-    from orchestrator.chaos.bench.machine import describe_machine, is_in_memory
-    from orchestrator.chaos.bench.measuring import measure_all
-    from orchestrator.chaos.bench.report import write_report
-    from orchestrator.chaos.bench.target import find_running, scratch_target
-    from orchestrator.chaos.bench.view import format_table, make_document
+    from orchestrator.chaos import bench as benchmark
+    from orchestrator.chaos.harness.cluster import ClusterHandle
 
-    sizes = Sizes(callers, batches, banks, accounts, histories)
-    loads = choose_loads(names or (NAMES_HERE if here else NAMES), sizes)
-    running, disk = None, scratch
+    names = names or (_LOADS_HERE if here else _LOADS)
+    loads = [
+        load for load in benchmark.make_loads(callers, batches, banks, accounts, histories) if load.name in names
+    ]
+    existing, disk = None, scratch
     if here:
-        if strays := set(names) - set(NAMES_HERE):
-            raise click.BadParameter(f"{min(strays)} needs its own cluster: omit --here")
-        folder = require_folder(file)
-        running, disk = nullcontext(find_running(folder, user, require_password(user))), folder.state
-    targets = [(load, running or scratch_target(load, scratch)) for load in loads]
-    machine = describe_machine(disk)
-    if is_in_memory(machine["file_system"]):
+        if unsuitable := set(names) - set(_LOADS_HERE):
+            raise click.BadParameter(f"{min(unsuitable)} needs its own cluster: omit --here")
+        existing = ClusterHandle(require_folder(file), require_password(user))
+        existing.require_payer(user)
+        disk = existing.folder.state
+    machine = benchmark.describe_machine(disk)
+    if machine["file_system"] in ("tmpfs", "ramfs"):
         click.echo(f"{disk} is in memory, where an fsync costs nothing: on a disk, payments take longer", err=True)
-    results = []
+
+    results: list[benchmark.BenchResult] = []
     try:
-        with Progress() as progress:
-            for result in measure_all(targets, for_s, progress.update):
-                progress.clear()
-                results.append(result)
+        with Progress(len(loads)) as progress:
+
+            def show_stage(stage: str) -> None:
+                progress.update(f"{loads[len(results)].title}: {stage}", len(results))
+
+            for load in loads:
+                show_stage("starting")
+                with nullcontext(existing) if existing else benchmark.bench_cluster(load, scratch) as cluster:
+                    results.append(benchmark.measure(cluster, load, for_s, show_stage, user if here else ""))
+                    if findings := results[-1].findings:
+                        raise CommandError(f"{load.title}: the audit failed: {'; '.join(findings)}")
     finally:
         if output == "json":
-            click.echo(json.dumps(make_document(results, machine)))
+            click.echo(json.dumps(benchmark.results_to_json(results, machine)))
         elif results:
-            click.echo("\n".join(format_table(results, is_wide=output == "wide")))
+            lines = [*render_table(benchmark.summary_rows(results)), *benchmark.list_problems(results)]
+            for result in results if output == "wide" else ():
+                lines += ["", result.load.title, *render_table(benchmark.process_rows(result))]
+            click.echo("\n".join(lines))
         if report is not None and results:
-            click.echo(f"report: {write_report(report, results, machine)}", err=True)
+            click.echo(f"report: {benchmark.write_report(report, results, machine)}", err=True)
+
+
+@click.command()
+@output_option
+@folder_option
+def demo(*, output: str, folder: ClusterFolder) -> None:
+    """Kill a bank between its vote and the decision, and watch the payment complete anyway.
+
+    Starts the cluster if it is not up. A customer of the first bank in cluster.yaml pays a customer of the
+    second. The first bank votes yes and is killed with -9 before the decision; it restarts, asks the gateway,
+    and posts the payment. At the end the ledgers of all banks are added up. Takes some seconds; exits with 1 if
+    any step fails. If the payer does not have the demo password, theirs is taken from CLUSTER_PASSWORD.
+
+    \b
+    Examples:
+      cluster demo
+    """
+    from interbank import ClientError
+    from orchestrator.chaos.demo import Demo, choose_accounts
+    from orchestrator.chaos.harness.cluster import ClusterHandle
+    from orchestrator.ops.status import exit_code, print_status
+    from orchestrator.supervisor.control import all_ready
+    from orchestrator.supervisor.preflight import require_databases
+    from orchestrator.supervisor.up import bring_up
+
+    cluster = ClusterHandle(folder, os.environ.get("CLUSTER_PASSWORD", ""))
+    accounts = choose_accounts(cluster.config)
+    require_databases(folder)
+    nodes, _ = bring_up(cluster.config, _UP_TIMEOUT_S)
+    if not all_ready(nodes):
+        code = exit_code(nodes)
+        print_status(nodes, output, code)
+        sys.exit(code)
+    steps: list[str] = []
+    failure = ""
+    try:
+        Demo(cluster, accounts, steps.append if output == "json" else click.echo).run()
+    except (CommandError, ClientError) as error:
+        failure = str(error)
+        click.echo(f"FAILED: {failure}", err=True)
+    if output == "json":
+        click.echo(json.dumps({"steps": steps, "failure": failure}, ensure_ascii=False))
+    sys.exit(FAILED if failure else OK)

@@ -1,44 +1,73 @@
-"""`cluster chaos kill|pause|resume|crash NODE`: break a node on purpose, and watch it recover.
+"""`cluster chaos`: inject faults into nodes and links, crash processes at failpoints, and run whole experiments.
 
-The commands in `chaos_links` break the links between nodes.
+A command that injects a fault for a time holds its lease: when the command exits for any reason, the supervisor
+heals the fault.
 """
+
+import json
+import os
+import secrets
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from orchestrator.cli import chaos_links
-from orchestrator.cli.chaos_crash import crash, points
-from orchestrator.cli.chaos_matrix import matrix
-from orchestrator.cli.chaos_run import run
-from orchestrator.cli.options import DURATION, Group, complete_node, folder_option, output_option
+from orchestrator.cli.options import (
+    DURATION,
+    FILE,
+    Duration,
+    Group,
+    complete_node,
+    folder_option,
+    output_option,
+    report_option,
+    require_folder,
+    require_password,
+    scratch_option,
+)
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.console import print_result
-from orchestrator.supervisor.control import send_command, stream_command
+from orchestrator.output.console import print_result, render_table
+from orchestrator.output.errors import FAILED, OK
+from orchestrator.output.formats import pluralize
+from orchestrator.proxy.faults import ANY, FaultKind
+from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes, send_command, stream_command
 
-_SILENT_AFTER_S = 5.0
+if TYPE_CHECKING:
+    from orchestrator.chaos.nemesis import Schedule
+    from orchestrator.chaos.run import RunResult
+
+_HEARTBEAT_TIMEOUT_S = 5.0
+_node_argument = click.argument("node", shell_complete=complete_node)
 
 
 @click.group(cls=Group)
 def chaos() -> None:
-    """Break nodes, and the links between them, on purpose.
+    """Inject faults into nodes and the network between them.
 
     \b
     Examples:
-      cluster chaos kill HDFC           signal 9; the supervisor restarts it
-      cluster chaos pause gateway       frozen until it counts as hung, then killed and restarted
-      cluster chaos pause SBI --hold    frozen until it is resumed
+      cluster chaos kill HDFC           SIGKILL; the supervisor restarts it
+      cluster chaos pause gateway       paused until it counts as hung, then killed and restarted
+      cluster chaos pause SBI --hold    paused until it is resumed
       cluster chaos resume SBI
       cluster chaos crash gateway --at gateway.decision.before-dispatch
-      cluster chaos cut 'HDFC->gateway' --for 20s     (links: in clusters with `profile: test`)
-      cluster chaos run --for 60s --report report     a campaign in a new cluster, with a verdict
+      cluster chaos cut 'HDFC->gateway' --for 20s     network faults need `profile: test`
+      cluster chaos run --for 60s --report report     all faults in a new cluster, with a verdict
     """
 
 
+# -- nodes ----------------------------------------------------------------------------
+
+
 @chaos.command()
-@click.argument("node", shell_complete=complete_node)
+@_node_argument
 @output_option
 @folder_option
 def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
-    """Kill NODE with signal 9; the supervisor restarts it.
+    """Kill NODE with SIGKILL; the supervisor restarts it.
 
     \b
     Examples:
@@ -49,13 +78,13 @@ def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
 
 
 @chaos.command()
-@click.argument("node", shell_complete=complete_node)
-@click.option("--hold", is_flag=True, help="Keep it frozen until `chaos resume`, even after it counts as hung.")
-@click.option("--for", "for_s", type=DURATION, help="Thaw it after this time, or when this command ends.")
+@_node_argument
+@click.option("--hold", is_flag=True, help="Keep it paused until `chaos resume`, even after it counts as hung.")
+@click.option("--for", "for_s", type=DURATION, help="Resume it after this time, or when this command exits.")
 @output_option
 @folder_option
 def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: ClusterFolder) -> None:
-    """Freeze NODE, like a machine that is swapping or a virtual machine that is being moved.
+    """Pause NODE, like a machine that is swapping or a virtual machine that is being moved.
 
     \b
     Examples:
@@ -65,22 +94,23 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
     """
     if hold and for_s is not None:
         raise click.UsageError("give --hold or --for, not both")
-    if for_s is not None:
-        _pause_for(node, for_s, output, folder)
+    if for_s is None:
+        send_command(folder.control_socket, {"do": "pause", "node": node, "hold": hold})
+        end = f"`cluster chaos resume {node}` resumes it" if hold else "it will count as hung, and be restarted"
+        print_result(output, f"{node} is paused; {end}", node=node, done="paused", is_held=hold)
         return
-    send_command(folder.control_socket, {"do": "pause", "node": node, "hold": hold})
-    end = (
-        f"`cluster chaos resume {node}` thaws it" if hold else "it will count as hung, and be killed and restarted"
-    )
-    print_result(output, f"{node} is frozen; {end}", node=node, done="paused", is_held=hold)
+    message = f"{node} is paused for {for_s:g} s; Ctrl-C resumes it"
+    request = {"do": "pause", "node": node, "for_s": for_s}
+    _hold_lease(folder, request, lambda _: print_result(output, message, node=node, done="paused", for_s=for_s))
+    print_result(output, f"{node} continues", node=node, done="resumed")
 
 
 @chaos.command()
-@click.argument("node", shell_complete=complete_node)
+@_node_argument
 @output_option
 @folder_option
 def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
-    """Thaw NODE after a pause.
+    """Resume NODE after a pause.
 
     \b
     Examples:
@@ -89,20 +119,417 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
     if send_command(folder.control_socket, {"do": "resume", "node": node})["done"]:
         print_result(output, f"{node} continues", node=node, done="resumed")
     else:
-        print_result(output, f"{node} was not frozen", node=node, done="nothing")
+        print_result(output, f"{node} was not paused", node=node, done="nothing")
 
 
-def _pause_for(node: str, for_s: float, output: str, folder: ClusterFolder) -> None:
-    is_told = False
-    for _ in stream_command(
-        folder.control_socket, {"do": "pause", "node": node, "for_s": for_s}, timeout_s=_SILENT_AFTER_S
-    ):
-        if not is_told:
-            said = f"{node} is frozen for {for_s:g} s; Ctrl-C thaws it"
-            print_result(output, said, node=node, done="paused", for_s=for_s)
-        is_told = True
-    print_result(output, f"{node} continues", node=node, done="resumed")
+def _hold_lease(
+    folder: ClusterFolder, request: dict[str, Any], on_granted: Callable[[dict[str, Any]], None]
+) -> dict[str, Any]:
+    """Send a request for a leased fault, and return the supervisor's first response once the fault has ended."""
+    responses = stream_command(folder.control_socket, request, timeout_s=_HEARTBEAT_TIMEOUT_S)
+    if (first := next(responses, None)) is None:
+        raise SupervisorNotRunning("the supervisor exited before it responded")
+    on_granted(first)
+    for _ in responses:
+        pass
+    return first
 
 
-for _command in (crash, matrix, points, run, *chaos_links.COMMANDS):
-    chaos.add_command(_command)
+# -- links ----------------------------------------------------------------------------
+
+
+def _parse_direction(_: click.Context, __: click.Parameter, value: str) -> tuple[str, str]:
+    source, arrow, target = value.partition("->" if "->" in value else ":")
+    if not (source and arrow and target):
+        # Without quotes, the user's shell takes the > as a redirection.
+        raise click.BadParameter(f"{value!r} is not A->B: quote it, as in 'HDFC->gateway', or write HDFC:gateway")
+    return source, target
+
+
+def _add_link_command(kind: FaultKind, summary: str, example: str, *options: click.Option) -> None:
+    """Add the command for one kind of network fault. The ``options`` are named as the fields of its `Fault`."""
+    help_text = f"""{summary}
+
+    A and B are gateway, client, the name of a bank, or *. A->B is what A sends to B, on every connection between
+    the two, whoever opened it. Quote the arrow, or write A:B. The fault ends after the given time, with
+    `cluster chaos heal`, or when this command exits for any reason.
+
+    \b
+    Examples:
+      cluster chaos {kind} {example}
+    """
+
+    @chaos.command(kind.value, help=help_text, params=list(options))
+    @click.argument("direction", metavar="A->B", callback=_parse_direction)
+    @click.option(
+        "--for", "for_s", type=DURATION, default="30s", show_default=True, help="How long the fault lasts."
+    )
+    @output_option
+    @folder_option
+    def inject(
+        *, direction: tuple[str, str], for_s: float, output: str, folder: ClusterFolder, **amounts: float
+    ) -> None:
+        def announce(response: dict[str, Any]) -> None:
+            fault = response["fault"]
+            message = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"
+            print_result(output, message, fault=fault, done="injected")
+
+        source, target = direction
+        owner = f"chaos {kind}, process {os.getpid()}"
+        request = {"kind": kind, "source": source, "target": target, "left_s": for_s, "owner": owner, **amounts}
+        fault = _hold_lease(folder, {"do": "inject", **request}, announce)["fault"]
+        print_result(output, f"healed: {fault['text']}", fault=fault, done="healed")
+
+
+_add_link_command(
+    FaultKind.DELAY,
+    "Delay what A sends to B.",
+    "HDFC:gateway --by 200ms --jitter 50ms",
+    click.Option(["--by", "delay_s"], type=DURATION, default="200ms", show_default=True, help="The delay."),
+    click.Option(
+        ["--jitter", "jitter_s"], type=DURATION, default=0.0, help="Additional random delay, up to this."
+    ),
+)
+_add_link_command(
+    FaultKind.DROP,
+    "Drop packets from A to B, which TCP then retransmits.",
+    "gateway:SBI --rate 20 --for 1m",
+    click.Option(
+        ["--rate", "loss"], type=click.FloatRange(0, 100, min_open=True), default=10.0, show_default=True,
+        callback=lambda _, __, percent: percent / 100, help="Percentage of packets to drop.",
+    ),
+)  # fmt: skip
+_add_link_command(
+    FaultKind.LIMIT,
+    "Limit the bandwidth from A to B.",
+    "client:gateway --to 4",
+    click.Option(
+        ["--to", "bytes_per_s"], type=click.FloatRange(1), default=16.0, show_default=True,
+        callback=lambda _, __, kib_per_s: kib_per_s * 1024, help="The limit in KiB per second.",
+    ),
+)  # fmt: skip
+_add_link_command(
+    FaultKind.CUT, "Block everything from A to B, but nothing from B to A.", "'HDFC->gateway' --for 20s"
+)
+_add_link_command(
+    FaultKind.PARTITION, "Block everything between A and B, in both directions.", "'gateway->*' --for 10s"
+)
+_add_link_command(
+    FaultKind.RESET, "Reset each connection in the middle of what A sends to B.", "client:gateway --for 5s"
+)
+
+
+@chaos.command()
+@output_option
+@folder_option
+def ls(*, output: str, folder: ClusterFolder) -> None:
+    """Show the active faults, how long each will last, and which nodes are paused.
+
+    \b
+    Examples:
+      cluster chaos ls
+      cluster chaos ls -o json
+    """
+    nodes = fetch_nodes(folder.control_socket)
+    faults = list({fault["id"]: fault for node in nodes for fault in node["faults"]}.values())
+    paused = {node["name"]: node["reason"] for node in nodes if node["reason"].startswith("paused")}
+    if output == "json":
+        click.echo(json.dumps({"faults": faults, "paused": list(paused)}, indent=2))
+        return
+    if not faults and not paused:
+        click.echo("no faults are active", err=True)
+    for line in render_table([(f["id"], f["text"], f"{f['left_s']:.1f} s left", f["owner"]) for f in faults]):
+        click.echo(line)
+    for name, reason in paused.items():
+        click.echo(f"{name} is {reason}; `cluster chaos resume {name}` resumes it")
+
+
+@chaos.command()
+@click.argument("fault_id", metavar="[ID]", required=False)
+@click.option("--all", "is_all", is_flag=True, help="End all faults, and resume paused nodes.")
+@output_option
+@folder_option
+def heal(*, fault_id: str | None, is_all: bool, output: str, folder: ClusterFolder) -> None:
+    """End one fault, or all of them, early.
+
+    \b
+    Examples:
+      cluster chaos heal f3
+      cluster chaos heal --all
+    """
+    if (fault_id is not None) == is_all:
+        raise click.UsageError("name one fault (see `cluster chaos ls`), or give --all")
+    healed = send_command(folder.control_socket, {"do": "heal", "id": fault_id or ANY})["healed"]
+    if fault_id is not None and not healed:
+        raise click.ClickException(f"there is no fault {fault_id!r}; see `cluster chaos ls`")
+    print_result(output, f"healed: {', '.join(healed) or 'no fault was active'}", healed=healed)
+
+
+# -- failpoints -----------------------------------------------------------------------
+
+
+@chaos.command()
+@click.option("--match", "pattern", default="*", metavar="GLOB", help="Only failpoints whose names match.")
+@output_option
+def points(*, pattern: str, output: str) -> None:
+    """List the failpoints, which lie between any two steps that have an effect on disk or on another process.
+
+    \b
+    Examples:
+      cluster chaos points
+      cluster chaos points --match "bank.*" -o wide
+    """
+    from orchestrator.chaos.failpoints import match_failpoints
+
+    matches = match_failpoints([pattern])
+    if output == "json":
+        keys = ("name", "description", "scenario", "actions")
+        click.echo(json.dumps([{key: getattr(point, key) for key in keys} for point in matches], indent=2))
+        return
+    rows = [("FAILPOINT", "STATE AT THIS POINT", "REACHED WHEN")]
+    rows += [(point.name, point.description, point.scenario) for point in matches]
+    click.echo("\n".join(render_table([row if output == "wide" else row[:2] for row in rows])))
+
+
+@chaos.command()
+@_node_argument
+@click.option("--at", "name", required=True, metavar="FAILPOINT", help="`cluster chaos points` lists all.")
+@click.option(
+    "--action",
+    type=click.Choice(["kill", "kill-twice", "raise", "sleep", "full", "io-error", "commit-then-error"]),
+    default="kill",
+    show_default=True,
+    help="What happens there; kill-twice is for a node's start, the last three are for database writes.",
+)
+@click.option(
+    "--hit", type=click.IntRange(1), default=1, show_default=True, help="Fire the Nth time it is reached."
+)
+@click.option("--sleep", "sleep_s", type=DURATION, default="2s", show_default=True, help="How long `sleep` lasts.")
+@click.option("--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for it.")
+@output_option
+@folder_option
+def crash(
+    *,
+    node: str,
+    name: str,
+    action: str,
+    hit: int,
+    sleep_s: float,
+    wait_s: float,
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Crash NODE when it reaches a failpoint, and report how long it takes to serve again.
+
+    NODE is the program to crash: the gateway, a bank, supervisor, shell, up or down. The cluster must have
+    `profile: test` in cluster.yaml. The failpoint fires once; if it has not fired within --wait, it is disarmed.
+    Exits with 1 if the failpoint did not fire or the node does not serve again.
+
+    \b
+    Examples:
+      cluster chaos crash gateway --at gateway.decision.before-dispatch
+      cluster chaos crash HDFC --at bank.hold.before-commit --action full
+      cluster chaos crash SBI --at bank.vote.before-send --action sleep --sleep 5s --hit 3
+    """
+    from orchestrator.chaos.failpoints import Crash, get_failpoint, inject_crash, validate_crash
+    from orchestrator.chaos.harness.cluster import ClusterHandle
+
+    cluster, requested = ClusterHandle(folder), Crash(node, get_failpoint(name), action, hit, sleep_s)
+    validate_crash(cluster.config, requested)
+    click.echo(
+        f"{node} will crash when it reaches {name}, which happens when {requested.point.scenario}", err=True
+    )
+    result = inject_crash(cluster, requested, wait_s)
+    fields = {"is_hit": result.is_hit, "recovered_after_s": result.recovered_after_s}
+    print_result(output, result.message, node=node, point=name, action=action, **fields)
+    sys.exit(OK if result.is_recovered else FAILED)
+
+
+@chaos.command()
+@click.option(
+    "--points", "patterns", multiple=True, metavar="GLOB", help="Only these failpoints; may be repeated."
+)
+@click.option("--seed", default=0, show_default=True, help="Chooses the bank and the hit at each failpoint.")
+@click.option("--every-bank", is_flag=True, help="Crash every bank at each failpoint, not only one.")
+@output_option
+def matrix(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: str) -> None:
+    """Crash processes at every failpoint while payments run, and check each recovery.
+
+    Runs in temporary clusters on free ports; a cluster that is running here is not touched. After each crash the
+    cluster must serve again, nothing may stay in doubt, no money may be created or lost, and every acknowledged
+    outcome must still hold, both when the payment is looked up and when it is retried. At the end all databases
+    are audited. Each failpoint takes some seconds. Exits with 1 if one was not reached or a check fails.
+
+    \b
+    Examples:
+      cluster chaos matrix
+      cluster chaos matrix --points "gateway.decision.*"
+      cluster chaos matrix --every-bank --seed 7 -o json
+    """
+    from orchestrator.chaos.failpoints import match_failpoints
+    from orchestrator.chaos.harness.cluster import TempCluster
+    from orchestrator.chaos.matrix import HEADER, SPEC, Matrix, make_cases, summarize
+
+    selected, results = match_failpoints(patterns or ["*"]), []
+    show: Callable[..., None] = click.secho if output != "json" else lambda *_, **__: None
+    with TempCluster(SPEC) as main, TempCluster(SPEC) as disposable, closing(Matrix(main, disposable)) as runner:
+        show(HEADER)
+        for case in make_cases(main.config, selected, seed, every_bank=every_bank):
+            results.append(result := runner.run_case(case))
+            show("\n    ".join([result.format_row(), *result.findings]), fg=None if result.is_passed else "red")
+        findings = runner.audit()
+        is_passed = not findings and all(result.is_passed for result in results)
+        if not is_passed:
+            main.keep()
+            click.echo(f"the cluster's folder is kept: {main.folder.root}", err=True)
+    for finding in findings:
+        show(finding, fg="red")
+    show(summarize(results, findings, runner.acknowledged))
+    if output == "json":
+        cases = [result.to_json() for result in results]
+        click.echo(
+            json.dumps({"seed": seed, "is_passed": is_passed, "cases": cases, "findings": findings}, indent=2)
+        )
+    sys.exit(OK if is_passed else FAILED)
+
+
+# -- runs -----------------------------------------------------------------------------
+
+
+@chaos.command()
+@click.argument("schedule_file", metavar="[FILE]", required=False, type=click.Path(path_type=Path, exists=True))
+@click.option(
+    "--for", "for_s", type=Duration(minimum_s=3.0), default="60s", show_default=True, help="The duration."
+)
+@click.option("--seed", type=click.IntRange(0), help="Seed of the schedule.  [default: random, and printed]")
+@click.option(
+    "--every",
+    "every_s",
+    type=Duration(minimum_s=0.1),
+    default="3s",
+    show_default=True,
+    help="Mean time between faults.",
+)
+@click.option("--only", "kinds", multiple=True, metavar="KIND", help="Only this kind of fault; may be repeated.")
+@report_option
+@click.option("--here", is_flag=True, help="Use the running test cluster instead, while one user pays.")
+@click.option("-u", "--user", default="alice", show_default=True, help="With --here: the user who pays.")
+@scratch_option
+@output_option
+@click.option("-f", "--file", **{**FILE, "help": "With --here: the running cluster's configuration."})
+def run(
+    *,
+    schedule_file: Path | None,
+    for_s: float,
+    seed: int | None,
+    every_s: float,
+    kinds: tuple[str, ...],
+    report: Path | None,
+    here: bool,
+    user: str,
+    scratch: Path,
+    output: str,
+    file: Path,
+) -> None:
+    """Inject a seeded schedule of faults while clients pay, then check the cluster's databases.
+
+    Starts a temporary cluster whose clients pay each other, spend from one account concurrently, reuse
+    idempotency keys, read their own writes, and pay from outboxes. Nodes, clients and the supervisor are killed,
+    paused, restarted or run out of disk space; links are cut, slowed or reset. After all faults have healed, every
+    acknowledged outcome must be in the databases. FILE, the schedule of an earlier report, replays its faults.
+
+    --report writes a page with charts, JUnit XML, the history, and the schedule.
+
+    With --here the faults go into the running cluster, which must be a test cluster whose records agree. One of
+    its users pays between their own accounts, with the password in CLUSTER_PASSWORD. The cluster is stopped for
+    the checks, and started again.
+
+    \b
+    Kinds of faults: kill restart pause disk-full cut partition delay drop reset kill-all
+      kill-client kill-supervisor
+    \b
+    Exit code: 0 if every check passes, 1 if any fails (the cluster's folder is kept).
+    \b
+    Examples:
+      cluster chaos run --for 60s --report chaos-report
+      cluster chaos run --seed 7 --for 2m --only kill --only partition
+      cluster chaos run chaos-report/schedule.json
+      CLUSTER_PASSWORD=alice123 cluster chaos run --here --for 30s
+    """
+    from tempfile import mkdtemp
+
+    from orchestrator.chaos.harness.cluster import ClusterHandle, TempCluster
+    from orchestrator.chaos.nemesis import KINDS, Schedule, validate_kind
+    from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
+    from orchestrator.output.errors import sigterm_as_ctrl_c
+
+    existing = ClusterHandle(require_folder(file), require_password(user)) if here else None
+    banks = tuple(existing.config.banks) if existing else BANKS
+    for kind in kinds:
+        validate_kind(kind)
+    if schedule_file:
+        schedule = Schedule.from_json(schedule_file.read_bytes())
+    else:
+        kinds = kinds or tuple(kind for kind in KINDS if not (here and kind == "kill-client"))
+        schedule = Schedule.draw(secrets.randbelow(10**6) if seed is None else seed, for_s, banks, kinds, every_s)
+    if existing:
+        _validate_schedule_here(schedule, banks)
+        validate_existing(existing, user)
+
+    def log(line: str) -> None:
+        click.echo(line, err=True)
+
+    log(f"seed {schedule.seed}, {schedule.for_s:g} s, {pluralize(len(schedule.steps), 'fault')}")
+    if existing:
+        with sigterm_as_ctrl_c():
+            try:
+                result = run_chaos(existing, schedule, log, user)
+            finally:
+                existing.up()
+        if report is None and not result.is_passed:
+            report = Path(mkdtemp(prefix="chaos-report-", dir=scratch))
+        _print_run(result, output, report)
+    else:
+        with TempCluster(cluster_spec(schedule.banks), scratch) as cluster:
+            result = run_chaos(cluster, schedule, log)
+            _print_run(result, output, report)
+            if not result.is_passed:
+                cluster.keep()
+                result.write_report(cluster.folder.root)
+                log(f"the cluster's folder is kept: {cluster.folder.root}")
+    sys.exit(OK if result.is_passed else FAILED)
+
+
+def _validate_schedule_here(schedule: "Schedule", banks: tuple[str, ...]) -> None:
+    if set(schedule.banks) != set(banks):
+        raise click.BadParameter(f"the schedule is for the banks {', '.join(schedule.banks)}: omit --here")
+    if any(step.kind == "kill-client" for step in schedule.steps):
+        raise click.BadParameter("kill-client needs the clients of a temporary cluster: omit --here")
+
+
+def _print_run(result: "RunResult", output: str, report: Path | None) -> None:
+    if report is not None:
+        result.write_report(report)
+        click.echo(f"report: {report / 'index.html'}", err=True)
+    if output == "json":
+        click.echo(json.dumps(result.to_json(), indent=2))
+        return
+    stats = result.stats
+    rows = [(each.claim, f"{each.examined:,}", "ok" if each.is_passed else "FAILED") for each in result.verdicts]
+    click.echo("\n".join(render_table([("CHECK", "EXAMINED", "RESULT"), *rows])))
+    for verdict in result.verdicts:
+        for finding in verdict.findings:
+            click.secho(finding, fg="red")
+    for event in result.events:
+        if event.error:
+            click.echo(f"at {event.started_s:.1f} s, {event.step} could not be injected: {event.error}")
+    click.echo(
+        f"{stats.acknowledged:,} payments acknowledged, {stats.committed:,} committed; "
+        f"{stats.settled:,} were unknown for a while; {pluralize(sum(stats.faults.values()), 'fault')}"
+    )
+    if times_s := stats.recovery_s:
+        click.echo(
+            f"recovery after a kill, with no other fault active: median {times_s[(len(times_s) - 1) // 2]:.2f} s, "
+            f"maximum {times_s[-1]:.2f} s ({pluralize(len(times_s), 'kill')})"
+        )
+    click.secho("PASSED" if result.is_passed else "FAILED", fg="green" if result.is_passed else "red")

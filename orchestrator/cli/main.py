@@ -22,7 +22,7 @@ COMMANDS = {
     "status": ("monitoring:status", "Show the state of every node, and any problem."),
     "metrics": ("monitoring:metrics", "Print or serve metrics for Prometheus."),
     "shell": ("shell:shell", "Log in, pay, and see balances and history."),
-    "demo": ("demo:demo", "Kill a bank during a payment, and watch the payment complete."),
+    "demo": ("bench:demo", "Kill a bank during a payment, and watch the payment complete."),
     "logs": ("monitoring:logs", "Show the logs of the nodes, merged by time."),
     "events": ("monitoring:events", "Show when nodes started, exited, hung and were restarted."),
     "ps": ("monitoring:ps", "Show the processes of the cluster."),

@@ -6,9 +6,6 @@ from pathlib import Path
 
 from interbank.names import is_bank_name
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.users import read_users
-from orchestrator.ops.status import describe_nodes
-from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, fetch_supervisor
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
@@ -55,14 +52,3 @@ def orphaned_files(config: ClusterConfig) -> list[Path]:
     root = config.folder.root
     files = [*sorted(root.glob("state/*.db")), *sorted(root.glob("certs/bank/*.crt"))]
     return [path for path in files if is_bank_name(path.stem) and path.stem not in config.banks]
-
-
-def find_payers_banks(config: ClusterConfig, user: str) -> list[str]:
-    """Return the banks between which ``user`` can pay in the running cluster; raises `CommandError`."""
-    away = [node["name"] for node in describe_nodes(config.folder) if not node["is_ready"]]
-    if away:
-        raise CommandError(f"{', '.join(away)} not serving: run `cluster up` first")
-    banks = [bank for each in read_users(config) if each.name == user for bank in each.accounts]
-    if len(banks) < 2:
-        raise CommandError(f"{user} needs accounts at two banks, to pay from one to the other; see {config.users}")
-    return banks

@@ -1,1 +1,1 @@
-"""Runs the same loads on this project and on a hand-written alternative; see README.md beside this file."""
+"""Benchmarks that `make` runs: against PostgreSQL, on an empty gateway, and for fairness. See README.md here."""

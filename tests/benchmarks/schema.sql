@@ -1,7 +1,7 @@
--- The books of one bank, as an expert would write them for speed: every lock is short, every index is
+-- The ledger of one bank, as an expert would write it for speed: every lock is short, every index is
 -- needed, and what must hold is checked by the database.
 
--- Room on each page for the next version of a row, so that an update touches no index.
+-- Free space on each page for the next version of a row, so that an update touches no index.
 CREATE TABLE account (
     id integer PRIMARY KEY,
     posted bigint NOT NULL CHECK (posted >= 0)

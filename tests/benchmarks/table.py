@@ -1,11 +1,38 @@
-"""The table of ratios, in Markdown, as shown in the README."""
+"""The results of a load in one form for this project and its peers, and their table in Markdown."""
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
-from tests.benchmarks.figures import Figures
+from orchestrator.chaos.harness.generator import Window
+from orchestrator.chaos.harness.report import percentile
 
 BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
+
+
+class Figures(NamedTuple):
+    """One measurement."""
+
+    payments_per_s: float
+    p50_ms: float
+    p99_ms: float
+    cpu_us: float
+    """CPU time for each payment, of all processes together, including callers."""
+
+    @classmethod
+    def from_window(cls, window: Window, cpu_s: float) -> Self:
+        """Return the results of a load that was measured here."""
+        p50_ms, p99_ms = (percentile(window.latencies_ms, percent) for percent in (50, 99))
+        return cls(window.payments_per_s, p50_ms, p99_ms, cpu_s * 1e6 / (window.payments or 1))
+
+    @classmethod
+    def from_json(cls, load: dict[str, Any]) -> Self:
+        """Return the results of a load from the output of `cluster bench -o json`."""
+        return cls(
+            load["payments_per_s"],
+            load["latency_ms"]["p50"],
+            load["latency_ms"]["p99"],
+            sum(process["cpu_us_per_payment"] for process in load["processes"]),
+        )
 
 
 class Row(NamedTuple):

@@ -17,14 +17,14 @@ async def test_concurrent_decisions_share_a_sync(tmp_path):
 
 
 async def test_a_decision_returns_only_after_its_sync(tmp_path, monkeypatch):
-    heard = []
+    returned = []
 
     def sync(_):
-        assert not heard
+        assert not returned
         assert (tmp_path / "log").read_text() == "commit a\n"
 
     monkeypatch.setattr(os, "fdatasync", sync)
     with DecisionLog(tmp_path / "log") as log:
         await log.record("a")
-        heard.append("a")
+        returned.append("a")
     assert log.syncs == 1

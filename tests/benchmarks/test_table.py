@@ -4,11 +4,9 @@ import json
 
 import pytest
 
-from orchestrator.chaos.bench.latencies import Latencies
-from orchestrator.chaos.bench.view import make_document
-from tests.benchmarks.figures import Figures
-from tests.benchmarks.table import BEGIN, END, Row, format_markdown, put_between_marks
-from tests.unit.orchestrator.benchmark.results import make_result
+from orchestrator.chaos.bench import results_to_json
+from tests.benchmarks.table import BEGIN, END, Figures, Row, format_markdown, put_between_marks
+from tests.unit.orchestrator.chaos.test_bench import make_result
 
 OURS = Figures(4500, 12.34, 30.0, 321.0)
 SLOW, FAST = Figures(900, 30, 60, 500), Figures(3000, 20, 40, 400)
@@ -44,15 +42,12 @@ def test_the_table_replaces_the_last_one():
 
 
 @pytest.mark.parametrize("text", ["", BEGIN, END, f"{END}{BEGIN}"])
-def test_a_document_without_the_marks_is_refused(text):
+def test_a_document_without_the_marks_is_rejected(text):
     with pytest.raises(ValueError, match="there is no"):
         put_between_marks(text, "new")
 
 
 def test_the_bench_and_a_peer_compute_the_same_figures():
-    document = json.loads(json.dumps(make_document([make_result()], {})))
-    latencies = Latencies()
-    latencies.add(0.010, 999)
-    latencies.add(0.080)
-    measured = Figures.of(latencies, measured_s=2.0, cpu_s=1.1)
-    assert Figures.read(document["loads"][0]) == pytest.approx(measured, rel=0.01)
+    result = make_result()
+    document = json.loads(json.dumps(results_to_json([result], {})))
+    assert Figures.from_json(document["loads"][0]) == pytest.approx(Figures.from_window(result.window, cpu_s=1.1))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.load import customers_of
+from tests.e2e.load import Customers
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -16,7 +16,7 @@ def save(cluster):
 
 
 def test_a_backup_taken_under_load_is_complete_and_can_be_restored(cluster):
-    with customers_of(cluster.folder) as customers:
+    with Customers(cluster.folder) as customers:
         saved = save(cluster)
         customers.pay_more(20)
     assert not customers.failures

@@ -13,7 +13,7 @@ from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import issue_leaf, list_leaves
 from orchestrator.shell.session import connect
-from tests.e2e.load import customers_of
+from tests.e2e.load import Customers
 from tests.support.watching import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -36,7 +36,7 @@ def all_in_use(rows):
 
 def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
     before, running = certificates_of(cluster), processes(cluster)
-    with customers_of(cluster.folder) as customers:
+    with Customers(cluster.folder) as customers:
         cluster.run("certs", "rotate")
         customers.pay_more(60)
         between = certificates_of(cluster)
@@ -89,7 +89,7 @@ def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluste
 
 
 def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
-    with customers_of(cluster.folder) as customers:
+    with Customers(cluster.folder) as customers:
         cluster.run("certs", "rotate", "gateway", "--revoke")
         customers.pay_more(40)
     assert not customers.failures

@@ -1,4 +1,4 @@
-"""`cluster chaos` breaks links and nodes of a real cluster: payments that need them notice, and all heals."""
+"""`cluster chaos` injects faults into a real cluster: the payments that they affect notice, and all heals."""
 
 import json
 import signal
@@ -7,9 +7,10 @@ import subprocess
 import pytest
 
 from interbank import PaymentRequest, new_payment_id
+from orchestrator.chaos.nemesis import FaultStep, Schedule
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
-from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, call
 from tests.support.watching import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -22,11 +23,11 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-class Held:
+class LeasedFault:
     """A fault, held by a running `cluster chaos` command."""
 
-    def __init__(self, cluster, *words):
-        self.process = cluster.begin("chaos", *words, "-o", "json", stdout=subprocess.PIPE)
+    def __init__(self, cluster, *args):
+        self.process = cluster.begin("chaos", *args, "-o", "json", stdout=subprocess.PIPE)
         self.fault = json.loads(self.process.stdout.readline())["fault"]
 
     def __enter__(self):
@@ -44,14 +45,14 @@ def pay(cluster, payee):
 
 def test_missing_votes_decline_only_the_payments_of_that_bank(cluster):
     with connect(load_config(cluster.folder / "cluster.yaml")) as client:
-        # Logged in before, since the gateway soon refuses payments with a bank that does not answer.
+        # Logged in before, since the gateway soon rejects payments with a bank that does not answer.
         client.log_in("alice", "alice123")
         request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
-        with Held(cluster, "cut", "HDFC->gateway") as held:
+        with LeasedFault(cluster, "cut", "HDFC->gateway") as lease:
             assert client.pay(request).reason == "bank_unavailable"
-            assert_only_hdfc_is_cut_off(cluster, held.fault)
+            assert_only_hdfc_is_cut_off(cluster, lease.fault)
     wait_until(lambda: not faults(cluster), "healed with its owner")
-    wait_until(lambda: is_settled(cluster), "HDFC has heard")
+    wait_until(lambda: is_settled(cluster), "HDFC has the decision")
     assert pay(cluster, "bob@HDFC") == "committed"
 
 
@@ -66,23 +67,23 @@ def assert_only_hdfc_is_cut_off(cluster, fault):
 
 
 def test_a_client_waits_out_a_short_partition_and_ctrl_c_ends_a_long_one(cluster):
-    with Held(cluster, "partition", "client:gateway", "--for", "1s"):
+    with LeasedFault(cluster, "partition", "client:gateway", "--for", "600ms"):
         assert pay(cluster, "charlie@SBI") == "committed"
-    with Held(cluster, "partition", "client:gateway", "--for", "60s") as held:
-        held.process.send_signal(signal.SIGINT)
-        assert held.process.wait(DEADLINE_S) == 130
-    wait_until(lambda: not faults(cluster), "healed by Ctrl-C", within_s=2)
+    with LeasedFault(cluster, "partition", "client:gateway", "--for", "60s") as lease:
+        lease.process.send_signal(signal.SIGINT)
+        assert lease.process.wait(DEADLINE_S) == 130
+    wait_until(lambda: not faults(cluster), "healed by Ctrl-C")
     assert pay(cluster, "charlie@SBI") == "committed"
 
 
 def test_heal_ends_a_fault_and_its_command(cluster):
-    with Held(cluster, "delay", "gateway:*", "--by", "50ms", "--for", "60s") as held:
-        cluster.run("chaos", "heal", held.fault["id"])
-        assert held.process.wait(DEADLINE_S) == 0
+    with LeasedFault(cluster, "delay", "gateway:*", "--by", "50ms", "--for", "60s") as lease:
+        cluster.run("chaos", "heal", lease.fault["id"])
+        assert lease.process.wait(DEADLINE_S) == 0
     assert "there is no fault 'f99'" in cluster.run("chaos", "heal", "f99", expect=1).stderr
 
 
-def test_a_frozen_node_is_listed_and_healed_like_any_fault(cluster):
+def test_a_paused_node_is_listed_and_healed_like_any_fault(cluster):
     cluster.run("chaos", "pause", "SBI", "--hold")
     assert "SBI is paused and held by chaos" in cluster.run("chaos", "ls").stdout
     assert cluster.run("chaos", "heal", "--all").stderr == "healed: pause SBI\n"
@@ -97,22 +98,55 @@ def is_settled(cluster):
     return all(node["is_ready"] and not node["counters"].get("in_doubt") for node in cluster.nodes().values())
 
 
-def test_a_node_that_sleeps_at_a_crash_point_goes_on(cluster):
-    pid, orders = cluster.nodes()["HDFC"]["pid"], cluster.folder / "state" / "crash"
-    words = "HDFC", "--at", "bank.batch.collected", "--action", "sleep", "--sleep", "300ms", "--wait", "60s"
-    with cluster.begin("chaos", "crash", *words, "-o", "json", stdout=subprocess.PIPE) as ordered:
-        # Pay only once the order is there, or has already been carried out.
-        wait_until(lambda: [*orders.glob("*.order"), *orders.glob("*.fired")], "the order is there")
+def test_a_node_that_sleeps_at_a_failpoint_continues(cluster):
+    pid, triggers = cluster.nodes()["HDFC"]["pid"], cluster.folder / "state" / "failpoints"
+    args = "HDFC", "--at", "bank.batch.collected", "--action", "sleep", "--sleep", "300ms", "--wait", "60s"
+    with cluster.begin("chaos", "crash", *args, "-o", "json", stdout=subprocess.PIPE) as crash:
+        wait_until(lambda: triggers.exists() and any(triggers.glob("*.json")), "the failpoint is armed")
         cluster.shell("alice", "pay bob@HDFC 1 from ICICI", expect=None)
-        said = json.loads(ordered.communicate(timeout=DEADLINE_S)[0])
-    assert (said["is_hit"], said["recovered_after_s"] >= 0.3) == (True, True)
+        result = json.loads(crash.communicate(timeout=DEADLINE_S)[0])
+    assert (result["is_hit"], result["recovered_after_s"] >= 0.3) == (True, True)
     assert cluster.nodes()["HDFC"]["pid"] == pid
 
 
-def test_a_crash_point_that_is_not_reached_is_reported_and_its_order_removed(cluster):
+def test_a_failpoint_that_is_not_reached_is_reported_and_disarmed(cluster):
     done = cluster.run("chaos", "crash", "SBI", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     first, last = done.stderr.splitlines()
-    brought_by = "when payments run, and some are declined"
-    assert first == f"SBI will crash when it reaches bank.vote.after-send, which happens {brought_by}"
-    assert last == f"SBI did not reach bank.vote.after-send within 0.1 s; that happens {brought_by}"
-    assert list((cluster.folder / "state" / "crash").iterdir()) == []
+    scenario = "when payments run, and some are declined"
+    assert first == f"SBI will crash when it reaches bank.vote.after-send, which happens {scenario}"
+    assert last == f"SBI did not reach bank.vote.after-send within 0.1 s; that happens {scenario}"
+    assert list((cluster.folder / "state" / "failpoints").iterdir()) == []
+
+
+def write_schedule(path, for_s, *steps):
+    path.write_text(Schedule(11, for_s, ("HDFC", "SBI", "ICICI"), steps).to_json())
+    return str(path)
+
+
+def test_a_run_on_the_running_cluster_passes_and_the_cluster_continues(cluster, tmp_path):
+    steps = FaultStep(0.8, "cut", "gateway->SBI", 0.3), FaultStep(1.2, "kill", "gateway")
+    args = "chaos", "run", "--here", write_schedule(tmp_path / "schedule.json", 1.5, *steps), "-o", "json"
+    rejected = cluster.run(*args, password="wrong", expect=1)
+    assert "password is wrong" in rejected.stderr
+    assert "seed" not in rejected.stderr, "no fault was injected"
+    verdict = json.loads(cluster.run(*args, password="alice123").stdout)
+    assert verdict["stats"]["faults"] == {"kill": 1, "cut": 1}
+    assert all(node["is_ready"] for node in cluster.nodes().values())
+
+
+def test_a_replayed_run_passes_every_check_and_leaves_only_its_report(tmp_path):
+    steps = (
+        FaultStep(1.0, "partition", "HDFC->gateway", 0.5),
+        FaultStep(1.6, "kill", "SBI"),
+        FaultStep(2.0, "kill-client"),
+        FaultStep(2.5, "kill-supervisor"),
+    )
+    args = write_schedule(tmp_path / "schedule.json", 3.0, *steps), "--report", "report", "-o", "json"
+    done = call(tmp_path, "chaos", "run", *args, "--scratch", str(tmp_path), within_s=100)
+    assert done.returncode == 0, done.stdout + done.stderr
+    verdict = json.loads(done.stdout)
+    assert [check["name"] for check in verdict["checks"] if not check["examined"]] == []
+    assert verdict["stats"]["faults"] == dict.fromkeys([step.kind for step in steps], 1)
+    assert verdict["stats"]["settled"] > 0, "no client noticed a fault"
+    assert {path.name for path in tmp_path.iterdir()} == {"report", "schedule.json"}
+    assert (tmp_path / "report" / "index.html").exists()

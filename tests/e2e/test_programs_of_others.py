@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import interbank
-from orchestrator.chaos.harness.scratch import ScratchCluster
+from orchestrator.chaos.harness.cluster import TempCluster
 from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
 
@@ -43,10 +43,10 @@ def test_the_readmes_example_of_a_test_passes_as_written_and_leaves_nothing(tmp_
     assert not list((tmp_path / "made").glob("cluster-*"))
 
 
-def test_a_scratch_cluster_has_every_attribute_that_the_readme_names():
+def test_a_temporary_cluster_has_every_attribute_that_the_readme_names():
     named = set(re.findall(r"`payments\.(\w+)", (ROOT / "README.md").read_text()))
     assert named == {"address", "load_tls"}
-    assert named <= set(dir(ScratchCluster))
+    assert named <= set(dir(TempCluster))
 
 
 @pytest.fixture(scope="module")

@@ -1,25 +1,28 @@
-"""Checks self-contained HTML pages: one well-formed file that loads nothing else."""
+"""Parses a report page, and checks that it is one well-formed file that loads nothing else."""
 
-import re
+import json
 from html.parser import HTMLParser
 
 
-class Page(HTMLParser):
-    """Parses such a page, and fails for any other. Has its ``tags`` and all ``texts``."""
+class ReportPage(HTMLParser):
+    """A parsed page: its visible ``text``, and the data of its ``charts``."""
 
-    def __init__(self, page: str) -> None:
+    def __init__(self, html: str) -> None:
         super().__init__()
-        self.tags: set[str] = set()
-        self.texts = ""
+        self.text = ""
+        self.charts: list[dict] = []
         self._open: list[str] = []
-        self.feed(page)
+        self.feed(html)
         assert self._open == []
-        assert not re.findall(r"url\(|@import|\bnan\b", page)
+        assert "var uPlot=" in html
+        assert "url(" not in html
+        assert "@import" not in html
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        assert tag not in ("script", "img", "link", "iframe")
-        assert not {"src", "href", "data", "action", "srcset"} & dict(attrs).keys()
-        self.tags.add(tag)
+        attributes = dict(attrs)
+        assert not {"src", "href", "data", "action", "srcset"} & attributes.keys()
+        if chart := attributes.get("data-chart"):
+            self.charts.append(json.loads(chart))
         if tag != "meta":
             self._open.append(tag)
 
@@ -27,4 +30,5 @@ class Page(HTMLParser):
         assert self._open.pop() == tag
 
     def handle_data(self, data: str) -> None:
-        self.texts += data
+        if not {"script", "style"} & set(self._open):
+            self.text += data

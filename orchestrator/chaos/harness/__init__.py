@@ -1,1 +1,9 @@
-"""A temporary cluster, a workload, a checker and a report."""
+"""The harness for experiments on real clusters, in the manner of Jepsen.
+
+cluster         a temporary cluster, or a handle to an existing one
+workload        clients that pay and read, and record a history of every response
+outbox_client   client processes that pay from an outbox and can be killed
+generator       a load generator process for benchmarks
+checker         the invariants that a history and a cluster must satisfy
+report          percentiles, JUnit XML and self-contained HTML pages
+"""

@@ -31,13 +31,14 @@ from orchestrator.config.users import read_users
 from orchestrator.ops.status import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
-from orchestrator.supervisor.control import Node, all_ready, require_nodes, send_command
+from orchestrator.supervisor.control import Node, Nodes, all_ready, is_responding, require_nodes, send_command
 from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
 from orchestrator.supervisor.up import join_or_start, prepare
 
 _UP_TIMEOUT_S = 120.0
+_RECOVERY_TIMEOUT_S = 30.0
 _COMMAND_TIMEOUT_S = 90.0
 _POLL_INTERVAL_S = 0.02
 
@@ -103,11 +104,18 @@ class ClusterHandle:
         stop_cluster(self.folder)
 
     def restore_service(self) -> None:
-        """Like `up`, but first restart the nodes that the supervisor has given up. Raises `CommandError`."""
-        for name, node in self.nodes().items():
+        """Make all nodes serve again with an operator's commands, if need be. Raises `CommandError`."""
+        socket, env = self.folder.control_socket, {"CLUSTER_FILE": str(self.folder.config)}
+        if not is_responding(socket):
+            self.run("up", check=False, env=env)
+
+        def is_settled(nodes: Nodes) -> bool:
+            return all_ready(nodes) or any(node["state"] == "FATAL" for node in nodes)
+
+        for node in require_nodes(socket, is_settled, timeout_s=_RECOVERY_TIMEOUT_S):
             if node["state"] == "FATAL":
-                self.control("restart", name)
-        self.up()
+                self.run("restart", node["name"], check=False, env=env)
+        require_nodes(socket, all_ready, timeout_s=_RECOVERY_TIMEOUT_S)
 
     def nodes(self) -> dict[str, Node]:
         """Return the status of every node by name, whether or not the cluster is running."""
@@ -166,9 +174,9 @@ class ClusterHandle:
 
     @property
     def tls_files(self) -> TlsFiles:
-        """The CA certificate, and a client's certificate and key. `up` creates them."""
+        """The CA certificate, a client's certificate and key, and the revocation list. `up` creates them."""
         folder = self.folder
-        return TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"))
+        return TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"), folder.revoked)
 
     def load_tls(self) -> Tls:
         """Load `tls_files`, for programs that create their own clients."""

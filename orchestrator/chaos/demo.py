@@ -1,0 +1,156 @@
+"""`cluster demo`: a bank crashes between its vote and the decision, and the payment still completes.
+
+The demo needs no failpoint. It pauses the payee's bank, so that the decision has to wait. The payer's bank votes
+yes and is killed with SIGKILL. Then the payee's bank resumes and votes. Every step is verified.
+"""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import NamedTuple
+
+from interbank import Client, ClientError, PaymentRequest, Unauthenticated, new_payment_id
+from nodes.core.settlement import check_positions, sum_paid_in
+from nodes.security.users import Role
+from orchestrator.chaos.harness.checker import snapshot_positions
+from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import read_users
+from orchestrator.ops.admin_client import connect_bank
+from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import format_money
+from orchestrator.supervisor.control import stream_command
+
+_AMOUNT_MINOR = 10_000
+_STEP_TIMEOUT_S = 15.0
+
+
+class DemoConfig(NamedTuple):
+    """Who pays whom, from which bank to which."""
+
+    payer: str
+    payer_bank: str
+    payee: str
+    payee_bank: str
+
+
+def choose_accounts(config: ClusterConfig) -> DemoConfig:
+    """Choose the first two local banks, and the first customers who qualify. Raises `CommandError`."""
+    banks = [name for name in config.banks if name not in config.remote_banks]
+    if len(banks) < 2:
+        raise CommandError(f"the demo needs two banks on this host, and cluster.yaml has only {', '.join(banks)}")
+    payer_bank, payee_bank, *_ = banks
+    customers = [user for user in read_users(config) if user.role is Role.CUSTOMER and not user.is_disabled]
+    payers = [user.name for user in customers if user.accounts.get(payer_bank, 0) >= _AMOUNT_MINOR]
+    if not payers:
+        amount = format_money(_AMOUNT_MINOR, config.currency)
+        raise CommandError(f"no customer in {config.users.name} has {amount} at {payer_bank}")
+    payees = [user.name for user in customers if payee_bank in user.accounts]
+    if not payees:
+        raise CommandError(f"no customer in {config.users.name} has an account at {payee_bank}")
+    payer = payers[0]
+    return DemoConfig(payer, payer_bank, next((name for name in payees if name != payer), payer), payee_bank)
+
+
+class Demo:
+    """One run of the demo on a serving cluster. ``log`` receives each step as it happens."""
+
+    def __init__(self, cluster: ClusterHandle, accounts: DemoConfig, log: Callable[[str], None]) -> None:
+        self._cluster = cluster
+        self._accounts = accounts
+        self._log = log
+        self._currency = cluster.config.currency
+        self._started_s = time.monotonic()
+
+    def run(self) -> None:
+        """Run all steps. Raises `CommandError` or `interbank.ClientError` if one fails."""
+        payer, payer_bank, *_ = self._accounts
+        with self._cluster.connect() as client:
+            self._log_in(client)
+            before = client.balances(payer_bank).balances[0]
+            available, amount = self._format(before.available_minor), self._format(_AMOUNT_MINOR)
+            self._step(f"{payer} has {available} at {payer_bank}")
+            if before.available_minor < _AMOUNT_MINOR:
+                raise CommandError(f"{payer} has only {available} at {payer_bank}, and needs {amount}")
+            outcome = self._pay_through_crash(client)
+            posted_minor = before.posted_minor - (_AMOUNT_MINOR if outcome == COMMITTED else 0)
+            self._await(
+                lambda: self._has_posted(client, posted_minor),
+                f"{payer_bank} is back, and has applied the decision",
+            )
+        positions = snapshot_positions(self._cluster)
+        if findings := check_positions(positions):
+            raise CommandError("; ".join(findings))
+        self._step("all banks agree on what they owe each other")
+        total = self._format(sum_paid_in(positions)[self._currency])
+        self._step(f"all ledgers add up: customers own {total}, exactly what was paid in")
+        self._log(draw_diagram(self._accounts, outcome))
+
+    def _log_in(self, client: Client) -> None:
+        """Try the demo password, then the one of the cluster handle."""
+        payer = self._accounts.payer
+        try:
+            client.log_in(payer, f"{payer}123")
+        except Unauthenticated as error:
+            if not self._cluster.password:
+                raise CommandError(f"{error} (if the password was changed, set CLUSTER_PASSWORD)") from error
+            client.log_in(payer, self._cluster.password)
+
+    def _pay_through_crash(self, client: Client) -> str:
+        payer, payer_bank, payee, payee_bank = self._accounts
+        key, payee_account = new_payment_id(), f"{payee}@{payee_bank}"
+        request = PaymentRequest(
+            key, f"{payer}@{payer_bank}", payee_account, _AMOUNT_MINOR, self._currency, "demo"
+        )
+        pause = {"do": "pause", "node": payee_bank, "for_s": _STEP_TIMEOUT_S}
+        # The bank resumes when this connection closes, even if this process is killed.
+        with (
+            ThreadPoolExecutor(1) as pool,
+            closing(stream_command(self._cluster.folder.control_socket, pause)) as paused,
+        ):
+            next(paused, None)
+            self._step(f"{payee_bank} is paused: its vote has to wait")
+            response = pool.submit(client.pay, request)
+            self._step(f"{payer} pays {payee_account} {self._format(_AMOUNT_MINOR)} from {payer_bank}: {key}")
+            with connect_bank(self._cluster.config, payer_bank) as bank:
+                self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")
+            self._cluster.control("kill", payer_bank)
+            self._step(f"{payer_bank} is killed with -9: it holds the money, but does not know the decision")
+            self._step(f"{payee_bank} resumes, and votes")
+        result = response.result()
+        self._step(f"the gateway has decided: {result.outcome} {result.reason}".rstrip())
+        return result.outcome
+
+    def _has_posted(self, client: Client, posted_minor: int) -> bool:
+        try:
+            balances = client.balances(self._accounts.payer_bank).balances
+        except ClientError:
+            return False
+        return [(balance.posted_minor, balance.held_minor) for balance in balances] == [(posted_minor, 0)]
+
+    def _await(self, condition: Callable[[], bool], description: str) -> None:
+        if not poll(condition, _STEP_TIMEOUT_S):
+            raise CommandError(f"{description}: not within {_STEP_TIMEOUT_S:g} s")
+        self._step(description)
+
+    def _step(self, description: str) -> None:
+        self._log(f"{time.monotonic() - self._started_s:6.2f} s  {description}")
+
+    def _format(self, amount_minor: int) -> str:
+        return format_money(amount_minor, self._currency)
+
+
+def draw_diagram(accounts: DemoConfig, outcome: str) -> str:
+    """Return a diagram of what happened."""
+    payer, payer_bank, _, payee_bank = accounts
+    width = max(len(payer_bank), len(payee_bank))
+    indent, span = " " * (len(payer) + 15), width + 32
+    return f"""
+  {payer} ──pay──> gateway ──prepare──> {payer_bank:<{width}}  yes ✗ killed ······ back: asks, posts
+{indent}│{" " * span}│
+{indent}├──────prepare──> {payee_bank:<{width}}  (paused) ·· yes
+{indent}│{" " * span}│
+{indent}└{"─" * span}┴─ decision: {outcome.upper()} ──> {payer}
+"""

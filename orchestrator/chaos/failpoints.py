@@ -1,0 +1,342 @@
+"""The registry of failpoints, and the injection of a crash at one of them.
+
+A failpoint lies between two steps that have an effect on disk or on another process. A crash there must lose no
+money and leave no client with a false response. A name has the form ``process.operation.position``. The registry
+follows the order of a payment and of a process's life, so that gaps are easy to see.
+
+`nodes.common.failpoints` implements failpoints in the processes, and `orchestrator.chaos.scenarios` drives a
+process to each. A test verifies that the registry lists exactly the ``failpoint("...")`` calls of the source.
+"""
+
+import difflib
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+from uuid import uuid4
+
+from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
+from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes, fetch_supervisor
+
+SHELL = "shell"
+_RECOVERY_TIMEOUT_S = 10.0
+_RAISE_EXIT_TIMEOUT_S = 3.0
+"""A process that has not exited this long after ``raise`` has handled the exception."""
+
+
+class Scenario(StrEnum):
+    """What drives a process to a failpoint."""
+
+    LOAD = "payments run, and some are declined"
+    STREAM = "many payments are sent on one stream"
+    RESTART = "the node is killed and restarted"
+    STOP = "the node is shut down cleanly and restarted"
+    BANK_KILLED = "the bank is killed, so its stream breaks and is opened again"
+    GATEWAY_KILLED = "the gateway is killed, so its streams break and are opened again"
+    BANK_PAUSED = "another bank is paused for longer than the payment timeout"
+    LOGIN = "a user logs in and out"
+    CONFLICT = "a bank asks about a transaction that no gateway can have started"
+    MOVE = "a bank registers another address"
+    HEURISTIC = "an operator resolves a payment that a bank holds from a future epoch"
+    LATE = "an abort arrives before its prepare and again after it, then a commit for an unknown payment"
+    ROTATION = "a node's certificate is rotated"
+    FIRST_START = "a cluster starts for the first time"
+    SHELL = "a shell pays"
+    SHELL_LOCKED = "a shell pays while another sends from the same outbox"
+    SHELL_SESSION = "a shell's session ends while a payment waits"
+    SHELL_EXPIRED = "a payment has waited in the outbox for more than a day"
+    SHELL_OVERDUE = "a payment was sent a day ago, and its response never arrived"
+    SHELL_CANCEL = "a queued payment is canceled"
+    UP = "a stopped cluster is started"
+    DOWN = "the cluster is stopped"
+    WIPE = "the cluster is stopped and wiped"
+
+
+class Phase(Enum):
+    """Where a failpoint lies relative to a database commit."""
+
+    NONE = auto()
+    WRITING = auto()
+    COMMITTED = auto()
+
+
+_DISK_ERRORS = {Phase.NONE: (), Phase.WRITING: ("full", "io-error"), Phase.COMMITTED: ("commit-then-error",)}
+
+
+class Failpoint(NamedTuple):
+    """One failpoint; ``description`` is the state of the process there."""
+
+    name: str
+    description: str
+    scenario: Scenario = Scenario.LOAD
+    phase: Phase = Phase.NONE
+
+    @property
+    def actions(self) -> tuple[str, ...]:
+        """The actions that are possible here. A node can crash twice in a row only while it starts."""
+        is_startup = self.name.startswith(("gateway.start.", "bank.start."))
+        return ("kill", "raise", "sleep", *(["kill-twice"] if is_startup else []), *_DISK_ERRORS[self.phase])
+
+    def processes(self, config: ClusterConfig) -> tuple[str, ...]:
+        """Return the processes that can reach this failpoint, as `cluster chaos crash` names them."""
+        banks, prefix = tuple(config.banks), self.name.partition(".")[0]
+        shared = {"bank": banks, "node": (GATEWAY, *banks), "store": (GATEWAY, *banks, SHELL), "client": (SHELL,)}
+        return shared.get(prefix, (prefix,))
+
+
+_S = Scenario
+
+FAILPOINTS = (
+    # -- the gateway: start and stop --------------------------------------------------
+    Failpoint("gateway.start.before-parent-watch", "the flags are parsed, but the process does not watch its supervisor yet", _S.RESTART),
+    Failpoint("gateway.start.before-new-epoch", "the database is open, but the epoch is still that of the last run", _S.RESTART),
+    Failpoint("gateway.start.after-new-epoch", "the new epoch is durable, but nothing is served yet", _S.RESTART),
+    Failpoint("gateway.start.after-log-catch-up", "transactions.json is complete, but nothing is served yet", _S.RESTART),
+    Failpoint("gateway.start.listening", "it listens, but is not connected to any bank yet", _S.RESTART),
+    Failpoint("gateway.start.banks-connected", "it is connected to the banks, but does not report readiness yet", _S.RESTART),
+    Failpoint("gateway.stop.requested", "shutdown is requested while payments are in flight", _S.STOP),
+    Failpoint("gateway.stop.calls-drained", "all calls from clients have ended, but the streams to the banks are open", _S.STOP),
+    Failpoint("gateway.stop.streams-closed", "the streams to the banks are closed, but the database is open", _S.STOP),
+    Failpoint("gateway.stop.database-closed", "the database is closed, but the process has not exited", _S.STOP),
+    # -- the gateway: sessions --------------------------------------------------------
+    Failpoint("gateway.session.before-write", "a session starts or ends, but nothing is written yet", _S.LOGIN, Phase.WRITING),
+    Failpoint("gateway.login.before-response", "a session is durable, but its user does not have the token", _S.LOGIN),
+    Failpoint("gateway.logout.before-response", "the end of a session is durable, but not acknowledged", _S.LOGIN),
+    # -- the gateway: a payment -------------------------------------------------------
+    Failpoint("gateway.pay.admitted", "a payment request is valid and authorized, but the payment has not started"),
+    Failpoint("gateway.pay-many.read", "a message with many payments has been read, but none has started", _S.STREAM),
+    Failpoint("gateway.audit-log.before-write", "payments were requested, but the audit log lacks them"),
+    Failpoint("gateway.batch.collected", "the events of a batch are collected, but none is processed"),
+    Failpoint("gateway.prepare.before-send", "payments have started, but no bank has received them"),
+    Failpoint("gateway.prepare.sent-to-one", "the prepares have been sent to one bank, but not to the others"),
+    Failpoint("gateway.vote.received", "the votes of one bank have arrived, but are not counted"),
+    Failpoint("gateway.decision.before-write", "all votes are yes, but the decision is not written", phase=Phase.WRITING),
+    Failpoint("gateway.decline.before-write", "a vote is no, but the decision is not written", phase=Phase.WRITING),
+    Failpoint("gateway.decision.before-commit", "the decision is written, but not committed", phase=Phase.WRITING),
+    Failpoint("gateway.decision.after-commit", "a batch without declines is durable, but the store has not returned", phase=Phase.COMMITTED),
+    Failpoint("gateway.decline.after-commit", "a batch with declines is durable, but the store has not returned", phase=Phase.COMMITTED),
+    Failpoint("gateway.decision.before-dispatch", "the decision is durable, but sent to neither clients nor banks"),
+    Failpoint("gateway.decision.before-send", "the clients have their outcomes, but no message to the banks is queued"),
+    Failpoint("gateway.decision.sent-to-one", "the decision has been sent to one bank, but not to the others"),
+    Failpoint("gateway.decision.confirmed", "one bank has confirmed that it posted, but that is not recorded"),
+    Failpoint("gateway.transaction-log.before-write", "the clients have their outcomes, but transactions.json lacks the payments"),
+    Failpoint("gateway.transaction-log.after-write", "transactions.json has the payments, but the batch has not ended"),
+    Failpoint("gateway.pay.before-response", "the outcome is known, but the response does not exist yet"),
+    Failpoint("gateway.pay-many.before-response", "outcomes are known, but their message is not sent", _S.STREAM),
+    Failpoint("gateway.timeout.expired", "a payment's deadline has passed, but nothing is decided", _S.BANK_PAUSED),
+    # -- the gateway: banks -----------------------------------------------------------
+    Failpoint("gateway.register.before-write", "a bank's new address has arrived, but is not saved", _S.MOVE, Phase.WRITING),
+    Failpoint("gateway.register.before-connect", "a bank's address is durable, but the gateway has not connected to it", _S.BANK_KILLED),
+    Failpoint("gateway.bank-stream.opened", "a bank has reported its in-doubt transactions, but the report is not processed", _S.BANK_KILLED),
+    Failpoint("gateway.bank-stream.renewed", "a new stream to a bank is open, while the old one still carries earlier messages", _S.ROTATION),
+    Failpoint("gateway.bank-stream.lost", "the stream to a bank has ended, but its payments are not rejected yet", _S.BANK_KILLED),
+    Failpoint("gateway.inquiry.received", "a bank has asked about its in-doubt transactions", _S.BANK_PAUSED),
+    Failpoint("gateway.inquiry.before-response", "the response to a bank's inquiry is known, but not sent", _S.BANK_PAUSED),
+    Failpoint("gateway.conflict.before-commit", "a conflict between two records is written, but not committed", _S.CONFLICT, Phase.WRITING),
+    Failpoint("gateway.heuristic.before-commit", "a heuristic decision is written, but not committed", _S.HEURISTIC, Phase.WRITING),
+    Failpoint("gateway.heuristic.after-commit", "a heuristic decision is durable, but sent to nobody", _S.HEURISTIC, Phase.COMMITTED),
+    # -- a bank: start and stop -------------------------------------------------------
+    Failpoint("bank.start.before-parent-watch", "the flags are parsed, but the process does not watch its supervisor yet", _S.RESTART),
+    Failpoint("bank.start.before-provisioning", "the ledger is open, but new accounts do not exist yet", _S.RESTART),
+    Failpoint("bank.accounts.before-commit", "new accounts are written, but not committed", _S.FIRST_START, Phase.WRITING),
+    Failpoint("bank.accounts.after-commit", "new accounts are durable, but nothing is served yet", _S.FIRST_START, Phase.COMMITTED),
+    Failpoint("bank.start.listening", "it listens, but has not registered with the gateway", _S.RESTART),
+    Failpoint("bank.stop.requested", "shutdown is requested while payments are in flight", _S.STOP),
+    Failpoint("bank.stop.calls-drained", "the gateway's stream is closed, but the database is open", _S.STOP),
+    Failpoint("bank.stop.database-closed", "the database is closed, but the process has not exited", _S.STOP),
+    # -- a bank: a payment ------------------------------------------------------------
+    Failpoint("bank.prepare.received", "prepares have arrived, but none is processed"),
+    Failpoint("bank.decision.received", "decisions have arrived, but none is processed"),
+    Failpoint("bank.batch.collected", "the events of a batch are collected, but none is processed"),
+    Failpoint("bank.batch.before-write", "the results of a batch are known, but nothing is written", phase=Phase.WRITING),
+    Failpoint("bank.hold.before-commit", "a hold is written, but not committed", phase=Phase.WRITING),
+    Failpoint("bank.entry.before-commit", "a payment is posted, but not committed", phase=Phase.WRITING),
+    Failpoint("bank.batch.after-commit", "a batch is durable, but the store has not returned", phase=Phase.COMMITTED),
+    Failpoint("bank.vote.before-send", "votes are durable, but not sent to the gateway"),
+    Failpoint("bank.vote.after-send", "votes have been sent, but may never arrive"),
+    Failpoint("bank.entry.before-confirm", "journal entries are durable, but not confirmed to the gateway"),
+    Failpoint("bank.entry.after-confirm", "journal entries have been confirmed, but the message may never arrive"),
+    Failpoint("bank.decision.without-hold", "a decision has arrived for a payment that the bank does not hold", _S.LATE),
+    Failpoint("bank.message.duplicate", "a message has arrived about a payment that is already in the journal", _S.LATE),
+    Failpoint("bank.conflict.before-report", "a message conflicts with the bank's records, but that is not reported", _S.LATE),
+    # -- a bank: the gateway ----------------------------------------------------------
+    Failpoint("bank.gateway-stream.opened", "the gateway has opened a stream, but lacks the bank's in-doubt transactions", _S.RESTART),
+    Failpoint("bank.gateway-stream.lost", "the gateway's stream has ended, but the bank has not reacted", _S.GATEWAY_KILLED),
+    Failpoint("bank.register.before-send", "it is about to register with the gateway", _S.GATEWAY_KILLED),
+    Failpoint("bank.register.after-response", "the gateway has registered it, but the bank has not recorded that", _S.RESTART),
+    Failpoint("bank.inquiry.before-send", "it is about to ask about its in-doubt transactions", _S.BANK_PAUSED),
+    Failpoint("bank.inquiry.after-response", "it has the decisions on its in-doubt transactions, but has posted none", _S.BANK_PAUSED),
+    # -- any database: inside a commit ------------------------------------------------
+    Failpoint("store.commit.before-fsync", "a commit is in the write-ahead log, but the log is not synced", phase=Phase.WRITING),
+    Failpoint("store.commit.after-fsync", "a commit is durable, but SQLite has not returned", phase=Phase.COMMITTED),
+    Failpoint("store.checkpoint.half-written", "some pages of the write-ahead log are copied into the database", _S.STOP),
+    Failpoint("store.checkpoint.before-fsync", "all pages of the write-ahead log are copied into the database, which is not synced", _S.STOP),
+    Failpoint("store.checkpoint.after-fsync", "the checkpoint is durable, but the write-ahead log has not been restarted", _S.STOP),
+    # -- the gateway or a bank --------------------------------------------------------
+    Failpoint("node.certificate.before-swap", "a new certificate is loaded and valid, but not in use", _S.ROTATION),
+    Failpoint("node.schema.before-commit", "the tables are created, but not committed", _S.FIRST_START, Phase.WRITING),
+    # -- a client ---------------------------------------------------------------------
+    Failpoint("client.payment.before-save", "a payment has its idempotency key, but is not saved", _S.SHELL),
+    Failpoint("client.outbox.before-save", "the outbox is open, but the payment is not in it", _S.SHELL, Phase.WRITING),
+    Failpoint("client.outbox.after-save", "the payment is in the outbox, but the call has not returned", _S.SHELL, Phase.COMMITTED),
+    Failpoint("client.payment.after-save", "the payment is saved, but that is not shown to the user", _S.SHELL),
+    Failpoint("client.sender.waiting-for-lock", "another shell is sending, and this one waits for the outbox lock", _S.SHELL_LOCKED),
+    Failpoint("client.sender.locked", "it holds the outbox lock, but has read no payment", _S.SHELL),
+    Failpoint("client.sender.before-mark-sent", "a payment is about to be sent, but still marked as never sent", _S.SHELL),
+    Failpoint("client.outbox.before-update", "the outbox is open, but a payment's new state is not written", _S.SHELL, Phase.WRITING),
+    Failpoint("client.outbox.after-update", "a payment's new state is written, but the call has not returned", _S.SHELL, Phase.COMMITTED),
+    Failpoint("client.sender.after-mark-sent", "a payment is marked as sent, but has not been sent", _S.SHELL),
+    Failpoint("client.pay.after-send", "a payment has been sent, but its response may never arrive", _S.SHELL),
+    Failpoint("client.sender.before-record-outcome", "the outcome has arrived, but is not in the outbox", _S.SHELL),
+    Failpoint("client.sender.after-record-outcome", "the outcome is in the outbox, but not shown to the user", _S.SHELL),
+    Failpoint("client.session.renewed", "an expired session has been renewed while payments wait", _S.SHELL_SESSION),
+    Failpoint("client.sender.expired", "a payment has waited for too long, but is not marked as expired", _S.SHELL_EXPIRED),
+    Failpoint("client.sender.overdue", "a payment that was sent over a day ago is about to be retried, to learn its outcome", _S.SHELL_OVERDUE),
+    Failpoint("client.outbox.after-cancel", "a payment is canceled, but that is not shown to the user", _S.SHELL_CANCEL, Phase.COMMITTED),
+    # -- the supervisor ---------------------------------------------------------------
+    Failpoint("supervisor.start.lock-taken", "it has locked the cluster's folder, but read nothing", _S.UP),
+    Failpoint("supervisor.start.before-listen", "it has locked the cluster's folder, but does not accept commands", _S.UP),
+    Failpoint("supervisor.start.listening", "it accepts commands, but has started no node", _S.UP),
+    Failpoint("supervisor.event.before-write", "something has happened to a node, but is not in the event log", _S.RESTART),
+    Failpoint("supervisor.spawn.before-exec", "a node is about to be started", _S.RESTART),
+    Failpoint("supervisor.spawn.before-watch", "a node has been started, but nothing would notice its exit", _S.RESTART),
+    Failpoint("supervisor.spawn.started", "a node has been started, and the event is logged", _S.RESTART),
+    Failpoint("supervisor.health-check.spawned", "the health checker has been started, but checks no node yet", _S.UP),
+    Failpoint("supervisor.reap.before-wait", "a node has exited, but its process is not reaped", _S.RESTART),
+    Failpoint("supervisor.reap.after-wait", "a node's process is reaped, but its restart is not decided", _S.RESTART),
+    Failpoint("supervisor.backoff.waiting", "a node is about to wait for its next start", _S.RESTART),
+    Failpoint("supervisor.stop.term-sent", "a node has been sent SIGTERM, but may not exit", _S.STOP),
+    Failpoint("supervisor.down.requested", "shutdown is requested, but all nodes are running", _S.DOWN),
+    Failpoint("supervisor.down.gateway-stopped", "the gateway has stopped, but the banks are running", _S.DOWN),
+    Failpoint("supervisor.down.nodes-stopped", "all nodes have stopped, but it still accepts commands", _S.DOWN),
+    Failpoint("supervisor.down.socket-closed", "its socket is gone, but it still holds the lock on the folder", _S.DOWN),
+    # -- the commands -----------------------------------------------------------------
+    Failpoint("up.start.before-prepare", "no other `up` can start the cluster, but no file has been created", _S.UP),
+    Failpoint("up.file.before-fsync", "a file's new version is written to a temporary file, but not synced", _S.FIRST_START),
+    Failpoint("up.file.before-rename", "a file's new version is complete in a temporary file", _S.FIRST_START),
+    Failpoint("up.file.after-rename", "the new file has replaced the old one, but the folder is not synced", _S.FIRST_START),
+    Failpoint("up.certificates.after-ca-key", "the certificate authority has a key, but no certificate", _S.FIRST_START),
+    Failpoint("up.certificates.after-leaf-key", "a node has a key, but no certificate", _S.FIRST_START),
+    Failpoint("up.start.after-prepare", "everything that the nodes need exists, but no supervisor has been started", _S.UP),
+    Failpoint("up.supervisor.before-plan", "a supervisor has been started, but does not know which nodes to run", _S.UP),
+    Failpoint("up.supervisor.after-plan", "a supervisor has its plan, but does not respond yet", _S.UP),
+    Failpoint("down.stopped", "everything has stopped, but that is not shown to the user", _S.DOWN),
+    Failpoint("down.half-wiped", "the certificates are deleted, but the databases and logs are not", _S.WIPE),
+)  # fmt: skip
+
+
+def get_failpoint(name: str) -> Failpoint:
+    """Return the failpoint of that name. Raises `CommandError`, which suggests similar names."""
+    by_name = {point.name: point for point in FAILPOINTS}
+    if name not in by_name:
+        similar = difflib.get_close_matches(name, by_name, cutoff=0.5)
+        hint = f"; did you mean {' or '.join(similar)}" if similar else ""
+        raise CommandError(f"there is no failpoint {name[:60]!r}{hint}; `cluster chaos points` lists all")
+    return by_name[name]
+
+
+def match_failpoints(patterns: Sequence[str]) -> list[Failpoint]:
+    """Return the failpoints whose names match any of the globs. Raises `CommandError` if there are none."""
+    matches = [point for point in FAILPOINTS if any(fnmatchcase(point.name, each) for each in patterns)]
+    if not matches:
+        raise CommandError(f"no failpoint matches {' or '.join(patterns)}; `cluster chaos points` lists all")
+    return matches
+
+
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """The ``action`` to perform when ``process`` reaches ``point`` for the ``hit``-th time."""
+
+    process: str
+    point: Failpoint
+    action: str = "kill"
+    hit: int = 1
+    sleep_s: float = 2.0
+
+
+class CrashResult(NamedTuple):
+    """The result of `inject_crash`. ``recovered_after_s`` is set only for a node that serves again."""
+
+    is_hit: bool
+    is_recovered: bool
+    message: str
+    recovered_after_s: float | None = None
+
+
+def validate_crash(config: ClusterConfig, crash: Crash) -> None:
+    """Raise `CommandError` unless the cluster has failpoints enabled and the crash is possible."""
+    require_test_profile(config, "failpoints")
+    name, processes, actions = crash.point.name, crash.point.processes(config), crash.point.actions
+    if crash.process not in processes:
+        raise CommandError(f"{crash.process} never reaches {name}; these do: {', '.join(processes)}")
+    if crash.action not in actions:
+        raise CommandError(f"{crash.action} is not possible at {name}; possible: {', '.join(actions)}")
+    with suppress(SupervisorNotRunning):
+        if not fetch_supervisor(config.folder.control_socket)["is_test"]:
+            raise CommandError(
+                "the cluster was started without `profile: test` and has no failpoints; "
+                "run `cluster down`, then `cluster up`"
+            )
+
+
+@contextmanager
+def armed(cluster: ClusterHandle, crash: Crash, expires_s: float) -> Iterator[Callable[[], float | None]]:
+    """Arm the failpoint while the context lasts, for at most ``expires_s``.
+
+    Provides a function that returns when the failpoint fired, in seconds since 1970, or None if it has not.
+    """
+    path = cluster.folder.failpoint_file(crash.process)
+    arm_failpoint(
+        path,
+        Trigger(str(uuid4()), crash.point.name, crash.action, crash.hit, time.time() + expires_s, crash.sleep_s),
+    )
+    try:
+        yield lambda: fired_at_s(path)
+    finally:
+        disarm_failpoint(path)
+
+
+def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> CrashResult:
+    """Arm a crash that `validate_crash` accepts, wait up to ``timeout_s`` for it, then wait for the recovery."""
+    process, point = crash.process, crash.point
+    is_node = process in cluster.config.addresses
+    starts = _count_starts(cluster, process) if is_node else 0
+    with armed(cluster, crash, timeout_s) as fired_at_s:
+        crashed_at_s = poll(fired_at_s, timeout_s)
+    if crashed_at_s is None:
+        message = (
+            f"{process} did not reach {point.name} within {timeout_s:g} s; that happens when {point.scenario}"
+        )
+        return CrashResult(False, False, message)
+    reached = f"{process} reached {point.name} ({point.description}): {crash.action}"
+    if not is_node:
+        hint = "; `cluster up` starts it and its nodes again" if process == "supervisor" else ""
+        return CrashResult(True, True, reached + hint)
+
+    timeout_s = max(_RECOVERY_TIMEOUT_S, timeout_s)
+    exit_timeout_s = _RAISE_EXIT_TIMEOUT_S if crash.action == "raise" else timeout_s
+    if crash.action == "sleep":
+        time.sleep(crash.sleep_s)
+    elif not poll(lambda: _count_starts(cluster, process) > starts, exit_timeout_s):
+        if crash.action == "raise":
+            return CrashResult(True, True, f"{reached} ended a call, and the process continues")
+        return CrashResult(True, False, f"{reached}; it was not restarted within {timeout_s:g} s")
+    if not poll(lambda: cluster.nodes()[process]["is_ready"], timeout_s):
+        reason = cluster.nodes()[process]["reason"]
+        return CrashResult(True, False, f"{reached}; it does not serve within {timeout_s:g} s: {reason}")
+    after_s = time.time() - crashed_at_s
+    return CrashResult(True, True, f"{reached}; it serves again after {after_s:.2f} s", after_s)
+
+
+def _count_starts(cluster: ClusterHandle, name: str) -> int:
+    for node in fetch_nodes(cluster.folder.control_socket):
+        if node["name"] == name:
+            return int(node["starts"])
+    raise CommandError(f"{name} is in cluster.yaml, but not in the running cluster; run `cluster down`, then `up`")

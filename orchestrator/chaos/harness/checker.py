@@ -1,0 +1,306 @@
+"""The checker: the invariants that must hold whatever was done to a cluster.
+
+Checks of a finished run compare the history with the database files of the stopped nodes. They return a `Verdict`
+for each invariant, with the number of things examined, since a check that examined nothing proves nothing.
+Checks of a running cluster are for use between two faults. They return a line for each violation.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+from uuid import UUID
+
+from interbank import ClientError, OutboxItem, OutboxState, PaymentView
+from nodes.audit.checks import AuditReport, audit
+from nodes.core.models import Outcome
+from nodes.core.records import BankRecords, GatewayRecords, decision_from_row, entry_from_row
+from nodes.core.settlement import Positions, check_positions, sum_paid_in
+from nodes.storage.sqlite.reader import open_databases
+from nodes.wire.codec import clearing_from_proto
+from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.workload import (
+    COMMITTED,
+    DECLINED,
+    OUTCOMES,
+    REJECTED,
+    UNKNOWN,
+    Attempt,
+    ReadOp,
+    Worker,
+)
+from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.audit import make_receipt
+from orchestrator.output.errors import CommandError
+
+_MAX_FINDINGS = 20
+_SNAPSHOT_TIMEOUT_S = 15.0
+_EXIT_EVENTS = ("backoff", "exited", "fatal", "proxy-exited", "internal-error")
+"""The supervisor's events about a process, or a part of itself, that ended without a request to."""
+_INJECTED_EXIT = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
+
+
+class Verdict(NamedTuple):
+    """The result of checking one invariant: how many things were examined, and the violations."""
+
+    name: str
+    claim: str
+    examined: int
+    findings: tuple[str, ...]
+
+    @property
+    def is_passed(self) -> bool:
+        """Whether the invariant holds."""
+        return not self.findings
+
+
+def verdict(name: str, claim: str, examined: int, findings: Iterable[str]) -> Verdict:
+    """Return a verdict that lists the first findings and counts the others."""
+    listed = list(findings)
+    if len(listed) > _MAX_FINDINGS:
+        listed[_MAX_FINDINGS:] = [f"and {len(listed) - _MAX_FINDINGS} more"]
+    return Verdict(name, claim, examined, tuple(listed))
+
+
+def all_findings(verdicts: Iterable[Verdict]) -> list[str]:
+    """Return the findings of all verdicts."""
+    return [finding for each in verdicts for finding in each.findings]
+
+
+# -- a finished run -------------------------------------------------------------------
+
+
+def check_audit(report: AuditReport, receipts: int = 0) -> list[Verdict]:
+    """Return a verdict for each check of an audit that compared the records with ``receipts`` outcomes."""
+    findings: defaultdict[str, list[str]] = defaultdict(list)
+    for finding in report.findings_and_alarms:
+        findings[finding.check].append(str(finding))
+    claims = {
+        "receipt": ("every acknowledged outcome is in the databases", receipts),
+        "atomicity": ("each payment happened at all of its banks, or at none", report.decisions),
+        "exactly once": ("no payment happened twice", report.entries),
+        "money": ("no money was created or lost", len(report.money)),
+        "double entry": ("the balance of every account matches its journal", report.entries),
+        "chain": ("no record was altered", report.decisions),
+        "checkpoint": ("no record is missing from the end of a database", report.decisions),
+    }
+    claims |= dict.fromkeys(findings.keys() - claims, ("the audit reports nothing else", report.decisions))
+    return [verdict(name, claim, examined, findings[name]) for name, (claim, examined) in claims.items()]
+
+
+def check_databases(
+    gateway_path: Path, bank_paths: Mapping[str, Path], attempts: Sequence[Attempt], *, is_complete: bool
+) -> list[Verdict]:
+    """Compare the databases of a stopped cluster with each other and with the acknowledged outcomes.
+
+    ``is_complete`` states that ``attempts`` has every payment that was ever requested in this cluster.
+    Raises `nodes.storage.sqlite.database.DatabaseError`.
+    """
+    acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
+    receipts = [make_receipt(a.payer, a.request, Outcome[a.outcome.upper()]) for a in acknowledged.values()]
+    with open_databases(gateway_path, dict(bank_paths)) as (gateway, banks):
+        report = audit(gateway, banks, receipts)
+        overdrafts = [line for bank in banks for line in _overdrafts(bank)]
+        holds = [f"still held: {h.amount_minor} of {h.debit_account} at {b.name}" for b in banks for h in b.holds]
+        unrequested = list(_unrequested(gateway, attempts)) if is_complete else []
+    traced = report.decisions if is_complete else 0
+    return [
+        *check_audit(report, len(receipts)),
+        verdict("overdraft", "no account was below zero after any entry", report.entries, overdrafts),
+        verdict("holds", "nothing is held or in doubt", report.entries, holds),
+        verdict("requested", "every recorded payment was requested by a client", traced, unrequested),
+    ]
+
+
+def _overdrafts(bank: BankRecords) -> list[str]:
+    """Replay a journal; return the first overdraft of each customer's account."""
+    balances: defaultdict[str, int] = defaultdict(int)
+    overdrafts: dict[str, str] = {}
+    for row in (row for page in bank.entries() for row in zip(*page, strict=True)):
+        sequence, entry = row[0], entry_from_row(row)
+        if entry.outcome == Outcome.COMMITTED:
+            account = entry.debit_account
+            balances[account] -= entry.amount_minor
+            balances[entry.credit_account] += entry.amount_minor
+            if balances[account] < 0 and not account.startswith("@"):
+                overdrafts.setdefault(
+                    account, f"{account}@{bank.name} has {balances[account]} after entry {sequence}"
+                )
+    return list(overdrafts.values())
+
+
+def _unrequested(gateway: GatewayRecords, attempts: Iterable[Attempt]) -> Iterator[str]:
+    """Yield the recorded payments that no client requested, such as one that was retried under a new key."""
+    requested = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
+    for row in (row for page in gateway.decisions() for row in zip(*page, strict=True)):
+        payment = decision_from_row(row).payment
+        if payment.key not in requested:
+            yield f"payment {UUID(bytes=payment.payment_id)} of {payment.payer}"
+
+
+def check_history(
+    attempts: Sequence[Attempt], reads: Sequence[ReadOp] = (), *, may_lack_funds: str, errors: Iterable[str] = ()
+) -> list[Verdict]:
+    """Check a history by itself.
+
+    Only payments of the user ``may_lack_funds`` may be declined for insufficient funds. ``errors`` lists what
+    failed to complete after the faults had ended.
+    """
+    conflicts = [each for each in attempts if each.is_conflict and each.outcome != UNKNOWN]
+    payments = [each for each in attempts if not each.is_conflict]
+    decided = [each for each in payments if each.outcome in OUTCOMES]
+    unjustified = (
+        _describe(each)
+        for each in payments
+        if each.outcome in (DECLINED, REJECTED)
+        and each.detail != "bank_unavailable"
+        and (each.detail, each.payer) != ("insufficient_funds", may_lack_funds)
+    )
+    accepted_conflicts = (_describe(each) for each in conflicts if each.outcome != REJECTED)
+    stale_reads = (
+        f"{read.client}: {read.subject}: {read.value}, expected {read.minimum} to {read.maximum}"
+        for read in reads
+        if not read.is_consistent
+    )
+    last_attempts = {(each.client, each.request.payment_id, each.is_conflict): each for each in attempts}
+    incomplete = [*errors, *(_describe(each) for each in last_attempts.values() if each.outcome == UNKNOWN)]
+    if not any(each.outcome == COMMITTED for each in decided):
+        incomplete.append("no payment committed, so this run proves nothing")
+    keys = len({each.request.payment_id for each in payments})
+    return [
+        verdict("finality", "an acknowledged outcome never changes", len(decided), _changed_outcomes(decided)),
+        verdict("declines", "payments fail only for lack of funds or of a vote", len(decided), unjustified),
+        verdict("idempotency", "another payment under a used key is rejected", len(conflicts), accepted_conflicts),
+        verdict("reads", "clients read their own writes", len(reads), stale_reads),
+        verdict("liveness", "after the faults have ended, every payment gets an outcome", keys, incomplete),
+    ]
+
+
+def _changed_outcomes(decided: Iterable[Attempt]) -> Iterator[str]:
+    first_attempts: dict[str, Attempt] = {}
+    for attempt in decided:
+        first = first_attempts.setdefault(attempt.request.payment_id, attempt)
+        if (first.outcome, first.detail) != (attempt.outcome, attempt.detail):
+            yield f"{_describe(attempt)}, but {first.client} had received {first.outcome} {first.detail}".rstrip()
+
+
+def _describe(attempt: Attempt) -> str:
+    detail = f" ({attempt.detail})" if attempt.detail else ""
+    return f"{attempt.client}: payment {attempt.request.payment_id} was {attempt.outcome}{detail}"
+
+
+def check_exits(events: Sequence[Mapping[str, str]]) -> Verdict:
+    """Check the supervisor's events for processes that crashed or hung by themselves, even if they recovered."""
+    crashes = (
+        f"{event['node'] or 'supervisor'}: {event['text']}"
+        for event in events
+        if event["event"] in _EXIT_EVENTS and not _INJECTED_EXIT.match(event["text"])
+    )
+    starts = sum(event["event"] == "started" for event in events)
+    return verdict("crashes", "no process failed except by an injected fault", starts, crashes)
+
+
+def check_injections(scheduled: int, skipped: Sequence[str]) -> Verdict:
+    """Check that faults were injected. One may be impossible at its time, but if all were, nothing was tested."""
+    injected = scheduled - len(skipped)
+    return verdict("faults", "the scheduled faults were injected", injected, [] if injected else skipped)
+
+
+# -- a running cluster ----------------------------------------------------------------
+
+
+def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
+    """Check that no bank has in-doubt transactions, at the latest after ``timeout_s``. Stop the payments first."""
+
+    def check_banks() -> list[str]:
+        findings = []
+        for name, bank in banks.items():
+            try:
+                if in_doubt := bank.status().bank.in_doubt:
+                    findings.append(f"{name} still holds {in_doubt} in doubt after {timeout_s:g} s")
+            except ClientError as error:
+                findings.append(f"{name} does not report its status: {error}")
+        return findings
+
+    with ExitStack() as stack:
+        banks = {name: stack.enter_context(connect_bank(cluster.config, name)) for name in cluster.config.banks}
+        return poll(check_banks, timeout_s, until=lambda findings: not findings)
+
+
+def count_committed(cluster: ClusterHandle) -> int:
+    """Return how many payments the gateway has recorded as committed."""
+    with connect_gateway(cluster.config) as gateway:
+        return gateway.status().gateway.committed
+
+
+def check_recorded(acknowledged: int, recorded: int) -> list[str]:
+    """Check that no acknowledged commit is lost. More may be recorded, since a response can be lost."""
+    return [f"{acknowledged} payments were acknowledged, but only {recorded} are recorded"] * (
+        recorded < acknowledged
+    )
+
+
+def snapshot_positions(cluster: ClusterHandle) -> Positions:
+    """Return the banks' positions in a consistent snapshot. Raises `CommandError` if a bank stays unavailable."""
+
+    def take_snapshot() -> Positions:
+        with suppress(ClientError):
+            return {bank.bank: clearing_from_proto(bank) for bank in gateway.take_snapshot().banks}
+        return {}
+
+    with connect_gateway(cluster.config) as gateway:
+        positions = poll(take_snapshot, _SNAPSHOT_TIMEOUT_S)
+    if not positions:
+        raise CommandError(f"no consistent snapshot of the banks within {_SNAPSHOT_TIMEOUT_S:g} s")
+    return positions
+
+
+def check_money(cluster: ClusterHandle, paid_in_minor: int) -> list[str]:
+    """Check that each ledger balances, that the banks agree on their positions, and that they hold the total."""
+    positions = snapshot_positions(cluster)
+    with connect_gateway(cluster.config) as gateway:
+        totals = gateway.collect_totals()
+    findings = [f"{bank.bank}: {line}" for bank in totals.banks for line in bank.discrepancies]
+    findings += [f"{bank} does not report its totals" for bank in totals.unavailable_banks]
+    findings += check_positions(positions)
+    if (paid_in := sum_paid_in(positions)) != {cluster.config.currency: paid_in_minor}:
+        findings.append(f"the accounts were opened with {paid_in}, not {paid_in_minor}")
+    return findings
+
+
+def check_replay(attempt: Attempt, worker: Worker) -> list[str]:
+    """Check that an acknowledged outcome still holds, when the payment is looked up and when it is retried."""
+    try:
+        recorded = worker.call(lambda client: client.payment(attempt.request.payment_id))
+        retried = worker.call(lambda client: client.pay(attempt.request))
+    except ClientError as error:
+        return [f"{_describe(attempt)}, but now: {error}"]
+    findings = []
+    if (recorded.outcome, recorded.reason) != (attempt.outcome, attempt.detail):
+        findings.append(f"{_describe(attempt)}, but is recorded as {recorded.outcome} {recorded.reason}")
+    if (retried.outcome, retried.reason, retried.replayed) != (attempt.outcome, attempt.detail, True):
+        findings.append(f"{_describe(attempt)}, but a retry returned {retried}")
+    return findings
+
+
+def check_outbox(items: Sequence[OutboxItem], recorded: Sequence[PaymentView], *, was_saved: bool) -> list[str]:
+    """Check that the one payment of a crashed shell is not lost, duplicated, pending or misreported.
+
+    ``items`` are its records in the outbox, and ``recorded`` those at the gateway.
+    """
+    findings = []
+    if was_saved and not items:
+        findings.append("the payment that the shell had saved is lost")
+    if len(recorded) > 1:
+        findings.append(f"one payment of the shell was made {len(recorded)} times")
+    outcomes = {view.payment_id: view.outcome for view in recorded}
+    for item in items:
+        payment_id, state = item.request.payment_id, item.state.name.lower()
+        outcome = outcomes.pop(payment_id, None)
+        if not item.state.is_final:
+            findings.append(f"the outbox still has {payment_id} as {state}")
+        if (state if item.state in (OutboxState.COMMITTED, OutboxState.DECLINED) else None) != outcome:
+            findings.append(f"the outbox has {payment_id} as {state}, the gateway as {outcome}")
+    return [*findings, *(f"{payment_id} was made, but the outbox does not have it" for payment_id in outcomes)]

@@ -1,0 +1,303 @@
+"""The load generator of benchmarks: a process with many concurrent callers on real connections.
+
+The load is a closed loop: each caller sends its next payment when the previous one has its response. The process
+keeps a sample for every response, with times on the system's monotonic clock, so that its parent can cut any
+window out of them afterwards. It exits when its parent does.
+"""
+
+import asyncio
+import multiprocessing
+import random
+import signal
+import time
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import partial
+from itertools import cycle, islice, permutations
+from multiprocessing.connection import Connection
+from typing import Self, TypeVar
+
+import grpc
+from uuid_utils import uuid7
+
+from interbank import AsyncClient, ClientError, PaymentRequest
+from interbank.names import Identity, PeerKind
+from interbank.tls import TlsFiles, dial, load_tls
+from interbank.v1 import payment_pb2 as pb
+from interbank.v1 import payment_pb2_grpc
+from nodes.core.models import Reason
+from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.output.errors import CommandError
+
+SLOTS_PER_S = 10
+_FAILED = "failed: "
+_CALL_TIMEOUT_S = 10.0
+_RESPONSE_TIMEOUT_S = 60.0
+_PAUSE_AFTER_ERROR_S = 0.05
+
+_Request = TypeVar("_Request")
+_Metadata = list[tuple[str, str]]
+
+
+class CallStyle(StrEnum):
+    """How a caller pays."""
+
+    UNARY = "unary"
+    """`Pay`: one payment in each call."""
+    CLIENT = "client"
+    """`interbank.AsyncClient`, which batches the concurrent payments of the callers who share it."""
+    STREAM = "stream"
+    """`PayMany`: many payments in each message, one message at a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class GeneratorConfig:
+    """Where, as whom and how to pay. The ``callers`` are distributed over the ``payers``."""
+
+    address: str
+    tls_files: TlsFiles
+    password: str = field(repr=False)
+    currency: str
+    banks: Sequence[str]
+    payers: Sequence[str]
+    payees: int
+    """The number of users ``payee-<n>`` to choose from; with 0, each payer pays between their own accounts."""
+    style: CallStyle
+    callers: int
+    batch: int = 1
+
+    def account_pairs(self, payer: str) -> Iterator[tuple[str, str]]:
+        """Yield (payer's account, payee's account) at two different banks, endlessly."""
+        if not self.payees:
+            # In a circle, each account receives what it pays, so none runs out of money.
+            accounts = [f"{payer}@{bank}" for bank in self.banks]
+            yield from cycle(zip(accounts, [*accounts[1:], accounts[0]], strict=True))
+        fraction, bank_pairs = random.Random(payer).random, list(permutations(self.banks, 2))
+        while True:
+            payer_bank, payee_bank = bank_pairs[int(fraction() * len(bank_pairs))]
+            yield f"{payer}@{payer_bank}", f"payee-{int(fraction() * self.payees)}@{payee_bank}"
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """The payments that committed within one span of time."""
+
+    duration_s: float
+    latencies_ms: list[float]
+    """One for each payment, in ascending order."""
+    timeline: list[int]
+    """The number of payments in each complete slot; a second has `SLOTS_PER_S` slots."""
+
+    @property
+    def payments(self) -> int:
+        """The number of payments."""
+        return len(self.latencies_ms)
+
+    @property
+    def payments_per_s(self) -> float:
+        """The throughput."""
+        return self.payments / self.duration_s
+
+
+class Samples:
+    """The responses to all payments. ``outcomes`` counts ``committed``, ``declined: ...`` and ``failed: ...``."""
+
+    def __init__(self) -> None:
+        self.outcomes: Counter[str] = Counter()
+        self._ended_s, self._latency_s, self._payments = array("d"), array("d"), array("I")
+
+    def record(self, outcome: str, sent_s: float, payments: int = 1) -> None:
+        """Record payments that were sent at ``sent_s`` and have their response now."""
+        self.outcomes[outcome] += payments
+        if outcome == COMMITTED:
+            now_s = time.monotonic()
+            self._ended_s.append(now_s)
+            self._latency_s.append(now_s - sent_s)
+            self._payments.append(payments)
+
+    def window(self, from_s: float, to_s: float) -> Window:
+        """Return the payments that committed from ``from_s`` up to ``to_s``."""
+        latencies_ms: list[float] = []
+        slots: Counter[int] = Counter()
+        for index in range(bisect_left(self._ended_s, from_s), bisect_left(self._ended_s, to_s)):
+            latencies_ms += [self._latency_s[index] * 1000] * self._payments[index]
+            slots[int((self._ended_s[index] - from_s) * SLOTS_PER_S)] += self._payments[index]
+        timeline = [slots[slot] for slot in range(int((to_s - from_s) * SLOTS_PER_S))]
+        return Window(to_s - from_s, sorted(latencies_ms), timeline)
+
+
+class LoadGenerator:
+    """The generator process as a context manager. On entry all payers are logged in and the callers pay.
+
+    Its methods raise `CommandError` if the process fails.
+    """
+
+    def __init__(self, config: GeneratorConfig) -> None:
+        self._pipe, child_end = multiprocessing.Pipe()
+        # gRPC does not survive a fork.
+        self._process = multiprocessing.get_context("spawn").Process(target=_main, args=(config, child_end))
+        with child_end:
+            self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+
+    def __enter__(self) -> Self:
+        try:
+            self._receive()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.join()
+        self._pipe.close()
+
+    def run_for(self, duration_s: float) -> tuple[float, float]:
+        """Let the callers pay for this long; return the start and the end, for `Samples.window`."""
+        from_s = time.monotonic()
+        if self._pipe.poll(duration_s):
+            self._receive()
+        return from_s, time.monotonic()
+
+    def stop(self) -> Samples:
+        """Wait for the payments in flight, and return all samples."""
+        with suppress(ConnectionError):  # `_receive` reports why the process has exited
+            self._pipe.send("stop")
+        return self._receive()
+
+    def _receive(self) -> Samples:
+        if not self._pipe.poll(_RESPONSE_TIMEOUT_S):
+            raise CommandError(
+                f"the load generator (process {self.pid}) has not responded for {_RESPONSE_TIMEOUT_S:g} s"
+            )
+        try:
+            message: Samples | str = self._pipe.recv()
+        except (EOFError, ConnectionError):
+            message = "it exited unexpectedly"
+        if isinstance(message, str):
+            raise CommandError(f"the load generator failed: {message}")
+        return message
+
+
+def _main(config: GeneratorConfig, pipe: Connection) -> None:
+    """Send empty samples once the callers pay, and all samples after the request to stop; or an error message."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which kills this process
+    with suppress(EOFError, ConnectionError):  # the parent has exited
+        try:
+            pipe.send(asyncio.run(_Callers(config).run(pipe)))
+        except grpc.aio.AioRpcError as error:
+            pipe.send(f"{error.code().name}: {error.details()}")
+        except ClientError as error:
+            pipe.send(str(error))
+
+
+class _Callers:
+    """All callers of the generator process."""
+
+    def __init__(self, config: GeneratorConfig) -> None:
+        self._config = config
+        self._tls = load_tls(config.tls_files, kind=PeerKind.CLIENT)
+        self._samples = Samples()
+        self._is_stopping = False
+
+    async def run(self, pipe: Connection) -> Samples:
+        config = self._config
+        async with AsyncExitStack() as stack:
+            gateway = Identity(self._tls.identity.cluster, PeerKind.GATEWAY)
+            self._stub = payment_pb2_grpc.PaymentServiceStub(
+                await stack.enter_async_context(dial(config.address, self._tls, gateway))
+            )
+            payers = [await self._log_in(payer, stack) for payer in config.payers]
+            pipe.send(self._samples)
+            callers = [asyncio.create_task(pay()) for pay in islice(cycle(payers), config.callers)]
+            await asyncio.to_thread(pipe.recv)
+            self._is_stopping = True
+            await asyncio.gather(*callers)
+        return self._samples
+
+    async def _log_in(self, payer: str, stack: AsyncExitStack) -> Callable[[], Coroutine[None, None, None]]:
+        """Log a payer in; return the loop of a caller, which many callers can run at once."""
+        config, pairs = self._config, self._config.account_pairs(payer)
+        if config.style is CallStyle.CLIENT:
+            client = await stack.enter_async_context(AsyncClient(config.address, self._tls))
+            await client.log_in(payer, config.password)
+            requests = (PaymentRequest(str(uuid7()), *pair, 1, config.currency) for pair in pairs)
+            return lambda: self._pay_singly(partial(self._pay_by_client, client), requests)
+        session = await self._stub.Login(
+            pb.LoginRequest(user=payer, password=config.password), timeout=_CALL_TIMEOUT_S
+        )
+        metadata = [("authorization", f"Bearer {session.token}")]
+        messages = (
+            pb.PayRequest(
+                payment_id=str(uuid7()),
+                payer_account=source,
+                payee_account=target,
+                amount_minor=1,
+                currency=config.currency,
+            )
+            for source, target in pairs
+        )
+        if config.style is CallStyle.STREAM:
+            return lambda: self._pay_on_stream(metadata, messages)
+        return lambda: self._pay_singly(partial(self._pay_by_call, metadata), messages)
+
+    async def _pay_singly(self, pay: Callable[[_Request], Awaitable[str]], requests: Iterator[_Request]) -> None:
+        while not self._is_stopping:
+            request, sent_s = next(requests), time.monotonic()
+            outcome = await pay(request)
+            self._samples.record(outcome, sent_s)
+            if outcome.startswith(_FAILED):
+                await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
+
+    async def _pay_by_call(self, metadata: _Metadata, request: pb.PayRequest) -> str:
+        try:
+            return _outcome(await self._stub.Pay(request, timeout=_CALL_TIMEOUT_S, metadata=metadata))
+        except grpc.aio.AioRpcError as error:
+            return f"{_FAILED}{error.code().name}"
+
+    async def _pay_by_client(self, client: AsyncClient, request: PaymentRequest) -> str:
+        try:
+            result = await client.pay(request)
+        except ClientError as error:
+            return f"{_FAILED}{type(error).__name__}"
+        return COMMITTED if result.outcome == COMMITTED else f"declined: {result.reason}"
+
+    async def _pay_on_stream(self, metadata: _Metadata, requests: Iterator[pb.PayRequest]) -> None:
+        stream = self._stub.PayMany(metadata=metadata)
+        while not self._is_stopping:
+            payments = list(islice(requests, self._config.batch))
+            sent_s, in_flight = time.monotonic(), len(payments)
+            try:
+                await stream.write(pb.PayManyRequest(payments=payments))
+                while in_flight:
+                    response = await stream.read()
+                    if not isinstance(response, pb.PayManyResponse):
+                        raise EOFError
+                    in_flight -= len(response.results)
+                    self._record_results(response.results, sent_s)
+            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, EOFError) as error:
+                cause = error.code().name if isinstance(error, grpc.aio.AioRpcError) else "the stream has ended"
+                self._samples.record(f"{_FAILED}{cause}", sent_s, in_flight)
+                await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
+                stream = self._stub.PayMany(metadata=metadata)
+        await stream.done_writing()
+
+    def _record_results(self, results: Sequence[pb.PayResult], sent_s: float) -> None:
+        others = [result for result in results if result.outcome != pb.OUTCOME_COMMITTED]
+        self._samples.record(COMMITTED, sent_s, len(results) - len(others))
+        for result in others:
+            outcome = f"{_FAILED}{result.error.message}" if result.HasField("error") else _outcome(result)
+            self._samples.record(outcome, sent_s)
+
+
+def _outcome(response: pb.PayResponse | pb.PayResult) -> str:
+    if response.outcome == pb.OUTCOME_COMMITTED:
+        return COMMITTED
+    return f"declined: {Reason(response.reason).name.lower()}"

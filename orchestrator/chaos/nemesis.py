@@ -1,0 +1,269 @@
+"""The nemesis: draws a schedule of faults from a seed, and injects each at its time.
+
+    ================  =====================================================================
+    kill              SIGKILL to a node
+    kill-all          SIGKILL to all nodes at once
+    restart           a node is shut down cleanly and restarted
+    pause             a node is stopped with SIGSTOP for a time
+    cut, partition    one direction of a link, or both, carry nothing for a time
+    delay, drop       one direction is slow, or loses packets, for a time
+    reset             connections are reset in the middle of a message, for a time
+    disk-full         a node's next write to its files fails, as on a full disk
+    kill-client       SIGKILL to a client that pays from its outbox
+    kill-supervisor   SIGKILL to the supervisor, which ends all nodes; then `up`
+    ================  =====================================================================
+
+A schedule is plain data, so a report can store it for a replay. A fault with a duration is leased over the
+control connection, so it heals even if this process is killed. A step that is impossible at its time, for example
+while the supervisor is down, is recorded with its error and does not count.
+"""
+
+import json
+import resource
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from random import Random
+from typing import Self
+
+import psutil
+
+from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import CLIENT, GATEWAY
+from orchestrator.supervisor.control import (
+    SupervisorNotRunning,
+    SupervisorTimeout,
+    fetch_supervisor,
+    stream_command,
+)
+
+NODE_KINDS = ("kill", "restart", "pause", "disk-full")
+LINK_KINDS = ("cut", "partition", "delay", "drop", "reset")
+KINDS = (*NODE_KINDS, *LINK_KINDS, "kill-all", "kill-client", "kill-supervisor")
+
+_QUIET_S = 1.5
+"""The time without faults at both ends of a run, as a baseline for the charts."""
+_DURATIONS_S = {
+    **dict.fromkeys(LINK_KINDS, (0.5, 4.0)),
+    "reset": (0.1, 1.0),
+    "pause": (0.2, 4.0),
+    "disk-full": (0.5, 2.0),
+}
+_LINK_PARAMETERS = {"delay": {"delay_s": 0.2, "jitter_s": 0.1}, "drop": {"loss": 0.3}}
+_FULL_DISK_BYTES = 4096
+"""Writes beyond this file size fail, which simulates a full disk without root."""
+_HEARTBEAT_TIMEOUT_S = 5.0
+_RECOVERY_TIMEOUT_S = 20.0
+_EXIT_TIMEOUT_S = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class FaultStep:
+    """Inject a fault into ``target`` (a node, ``A->B``, or empty) at ``at_s``, for ``lasts_s`` if it lasts."""
+
+    at_s: float
+    kind: str
+    target: str = ""
+    lasts_s: float = 0.0
+
+    def __str__(self) -> str:
+        duration = f"for {self.lasts_s:.1f} s" if self.lasts_s else ""
+        return " ".join(filter(None, (self.kind, self.target, duration)))
+
+    @property
+    def label(self) -> str:
+        """The target as a report names it."""
+        return self.target or ("clients" if self.kind == "kill-client" else "all nodes")
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The faults of a run. With ``awaits_recovery``, each step first waits until all nodes serve."""
+
+    seed: int
+    for_s: float
+    banks: tuple[str, ...]
+    steps: tuple[FaultStep, ...]
+    awaits_recovery: bool = False
+
+    @classmethod
+    def draw(cls, seed: int, for_s: float, banks: Sequence[str], kinds: Sequence[str], every_s: float) -> Self:
+        """Draw a step about every ``every_s``. Each of the ``kinds`` occurs once before any is repeated."""
+        random = Random(f"{seed}/{for_s}/{','.join(banks)}/{','.join(kinds)}/{every_s}")
+        steps: list[FaultStep] = []
+        deck: list[str] = []
+        at_s = _QUIET_S
+        while at_s <= for_s - _QUIET_S:
+            deck = deck or random.sample(kinds, len(kinds))
+            kind = deck.pop()
+            lasts_s = min(random.uniform(*_DURATIONS_S.get(kind, (0.0, 0.0))), for_s - at_s)
+            steps.append(FaultStep(round(at_s, 2), kind, random.choice(_targets(kind, banks)), round(lasts_s, 2)))
+            at_s += every_s * random.uniform(0.5, 1.5)
+        return cls(seed, for_s, tuple(banks), tuple(steps))
+
+    def to_json(self) -> str:
+        """Return the schedule as readable JSON."""
+        return json.dumps(asdict(self), indent=1)
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> Self:
+        """Parse a schedule from `to_json`, or one written by hand. Raises `CommandError`."""
+        try:
+            fields = json.loads(text)
+            steps = tuple(sorted((FaultStep(**step) for step in fields["steps"]), key=lambda step: step.at_s))
+            banks = tuple(fields["banks"])
+            for step in steps:
+                _validate_step(step, banks)
+            return cls(
+                int(fields["seed"]), float(fields["for_s"]), banks, steps, bool(fields.get("awaits_recovery"))
+            )
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            raise CommandError(f"this is not a schedule of faults: {error}") from error
+
+
+def validate_kind(kind: str) -> None:
+    """Raise `CommandError` unless the kind of fault exists."""
+    if kind not in KINDS:
+        raise CommandError(f"there is no kind of fault {kind!r}; known kinds: {', '.join(KINDS)}")
+
+
+def _targets(kind: str, banks: Sequence[str]) -> list[str]:
+    if kind in LINK_KINDS:
+        pairs = [(CLIENT, GATEWAY), *((GATEWAY, bank) for bank in banks)]
+        return [*(f"{a}->{b}" for a, b in pairs), *(f"{b}->{a}" for a, b in pairs)]
+    return [GATEWAY, *banks] if kind in NODE_KINDS else [""]
+
+
+def _validate_step(step: FaultStep, banks: Sequence[str]) -> None:
+    validate_kind(step.kind)
+    if step.target not in (targets := _targets(step.kind, banks)):
+        raise CommandError(f"step {step}: the target must be one of {targets}")
+    if not (step.at_s >= 0 and step.lasts_s >= 0):
+        raise CommandError(f"step {step}: times must not be negative")
+
+
+@dataclass(slots=True)
+class FaultEvent:
+    """A step as it was executed, on the clock of the history. ``error`` says why it could not be injected."""
+
+    step: FaultStep
+    started_s: float
+    ended_s: float
+    error: str = ""
+    killed_s: float | None = None
+    """When the killed nodes were certainly dead, so that no later payment was served by an old process."""
+
+
+class Nemesis:
+    """Executes a schedule, each step in its own thread. ``kill_client`` kills the client that a number selects."""
+
+    def __init__(
+        self, cluster: ClusterHandle, now_s: Callable[[], float], kill_client: Callable[[int], None]
+    ) -> None:
+        self._cluster = cluster
+        self._now_s = now_s
+        self._kill_client = kill_client
+        self._healing = threading.Event()
+        self._threads: list[threading.Thread] = []
+
+    def run(self, schedule: Schedule, log: Callable[[str], None]) -> list[FaultEvent]:
+        """Execute all steps. Returns, or raises, only after every fault has healed."""
+        events = []
+        try:
+            for step in schedule.steps:
+                self._sleep_until(step.at_s)
+                if schedule.awaits_recovery:
+                    self._await_recovery()
+                events.append(event := FaultEvent(step, self._now_s(), self._now_s()))
+                self._threads.append(thread := threading.Thread(target=self._execute, args=(event,)))
+                thread.start()
+                log(f"{event.started_s:5.1f} s  {step}")
+            self._sleep_until(schedule.for_s)
+        finally:
+            self._healing.set()
+            for thread in self._threads:
+                thread.join()
+        return events
+
+    def _sleep_until(self, at_s: float) -> None:
+        self._healing.wait(max(0.0, at_s - self._now_s()))
+
+    def _await_recovery(self) -> None:
+        """Wait for the earlier steps and for all nodes. The checker reports a node that never recovers."""
+        for thread in self._threads:
+            thread.join()
+        with suppress(SupervisorTimeout):
+            poll(lambda: all(node["is_ready"] for node in self._cluster.nodes().values()), _RECOVERY_TIMEOUT_S)
+
+    def _execute(self, event: FaultEvent) -> None:
+        try:
+            self._inject(event)
+        except Exception as error:  # Whatever went wrong, the fault was not injected and must not count.
+            event.error = str(error) or type(error).__name__
+        event.ended_s = self._now_s()
+
+    def _inject(self, event: FaultEvent) -> None:
+        step = event.step
+        match step.kind:
+            case "kill" | "kill-all":
+                for node in [step.target] if step.target else self._running_nodes():
+                    self._cluster.control("kill", node)
+                event.killed_s = self._now_s()
+            case "kill-supervisor":
+                self._kill_supervisor()
+                event.killed_s = self._now_s()
+                self._cluster.up()
+            case "kill-client":
+                self._kill_client(int(step.at_s * 100))
+            case "restart":
+                self._cluster.control("restart", step.target)
+            case "pause":
+                self._lease(do="pause", node=step.target, for_s=step.lasts_s)
+            case "disk-full":
+                self._fill_disk(step)
+            case kind:
+                source, target = step.target.split("->")
+                fault = {"kind": kind, "source": source, "target": target, **_LINK_PARAMETERS.get(kind, {})}
+                self._lease(do="inject", owner="chaos run", left_s=step.lasts_s, **fault)
+
+    def _running_nodes(self) -> dict[str, int]:
+        pids = {name: node["pid"] for name, node in self._cluster.nodes().items() if node.get("pid")}
+        if not pids:
+            raise CommandError("no node is running")
+        return pids
+
+    def _lease(self, **request: object) -> None:
+        """Send a request whose effect lasts until it expires or this connection closes."""
+        is_granted = False
+        for _ in stream_command(self._cluster.folder.control_socket, request, timeout_s=_HEARTBEAT_TIMEOUT_S):
+            is_granted = True
+            if self._healing.is_set():
+                break
+        if not is_granted:
+            raise SupervisorNotRunning("the supervisor exited before it injected the fault")
+
+    def _fill_disk(self, step: FaultStep) -> None:
+        pid = self._running_nodes().get(step.target)
+        if pid is None:
+            raise CommandError(f"{step.target} is not running")
+        process = psutil.Process(pid)
+        process.rlimit(psutil.RLIMIT_FSIZE, (_FULL_DISK_BYTES, resource.RLIM_INFINITY))
+        self._healing.wait(step.lasts_s)
+        with suppress(psutil.NoSuchProcess):  # as expected, the node has exited after a failed write
+            process.rlimit(psutil.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+            raise CommandError(f"{step.target} wrote nothing during the fault")
+
+    def _kill_supervisor(self) -> None:
+        supervisor = psutil.Process(fetch_supervisor(self._cluster.folder.control_socket)["pid"])
+        processes = [supervisor, *supervisor.children()]
+        supervisor.kill()
+        poll(lambda: all(map(_has_exited, processes)), _EXIT_TIMEOUT_S)
+
+
+def _has_exited(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

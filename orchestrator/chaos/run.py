@@ -1,0 +1,352 @@
+"""`cluster chaos run`: put a cluster under load, inject a schedule of faults, and check the result.
+
+1. The workload pays and reads, and records a history. Two more clients pay from outboxes in their own processes.
+2. The nemesis injects the faults at their scheduled times.
+3. After all faults have healed, new payments must commit at every bank, and pending ones must get their outcomes.
+4. The cluster is stopped, and the checker compares the history with the database files.
+
+A run without a committed payment or without an injected fault fails, because it proves nothing.
+
+Sources: Jepsen (bank test, histories, nemeses), TigerBeetle's Vortex, etcd's robustness tests.
+"""
+
+import json
+import shlex
+import shutil
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from random import Random
+
+from interbank import PaymentRequest
+from orchestrator.chaos.harness import checker
+from orchestrator.chaos.harness.checker import Verdict
+from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec
+from orchestrator.chaos.harness.outbox_client import OutboxClients
+from orchestrator.chaos.harness.report import percentile, render_junit, render_page
+from orchestrator.chaos.harness.workload import (
+    COMMITTED,
+    DECLINED,
+    OUTCOMES,
+    UNKNOWN,
+    Attempt,
+    DuplicateWorker,
+    History,
+    ReadYourWritesWorker,
+    SharedRequests,
+    TransferWorker,
+    Worker,
+    Workload,
+    new_request,
+)
+from orchestrator.chaos.nemesis import FaultEvent, Nemesis, Schedule
+from orchestrator.config.cluster_yaml import require_test_profile
+from orchestrator.ops.audit import audit_running, bank_databases
+from orchestrator.ops.logs import LogFilter, parse_since, read_last
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
+
+BANKS = ("HDFC", "ICICI", "SBI")
+_TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))
+_READER_USERS = ("reader-0", "reader-1")
+_OUTBOX_USERS = ("outbox-0", "outbox-1")
+_HOT_USER, _HOT_WORKERS = "hot", 3
+_DUPLICATE_USER, _DUPLICATE_WORKERS = "duplicate", 4
+_OPENING_MINOR = 1_000_000_000
+_HOT_OPENING_MINOR = 10_000
+"""So little that payments often lack funds, which gives concurrent workers a chance to spend it twice."""
+
+_COMMIT_TIMEOUT_S = 30.0
+_DRAIN_TIMEOUT_S = 60.0
+_IN_DOUBT_TIMEOUT_S = 10.0
+_MAX_EVENTS = 1_000_000
+_MIN_INTERVAL_S = 0.5
+_MAX_INTERVALS = 300
+
+
+# -- statistics -----------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """The payments that committed in the interval that ends at ``at_s``; without any, the latencies are None."""
+
+    at_s: float
+    payments_per_s: float
+    p50_ms: float | None
+    p99_ms: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryTime:
+    """The time from a kill until a new payment through its victim committed; None if none did."""
+
+    victim: str
+    at_s: float
+    took_s: float | None
+    is_isolated: bool
+    """Whether no other fault was active meanwhile."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunStats:
+    """The statistics of a run. A payment counts once, however often it was sent."""
+
+    duration_s: float
+    acknowledged: int
+    committed: int
+    declined: int
+    declines: dict[str, int]
+    """The declined payments by reason."""
+    replayed: int
+    """Responses that repeated an outcome."""
+    unknown: int
+    """Attempts that got no outcome."""
+    settled: int
+    """Payments whose outcome was unknown at some time and acknowledged later."""
+    p50_ms: float
+    p99_ms: float
+    faults: dict[str, int]
+    """The injected faults by kind."""
+    skipped_faults: int
+    recoveries: list[RecoveryTime]
+    intervals: list[Interval]
+
+    @property
+    def recovery_s(self) -> list[float]:
+        """The isolated recovery times in ascending order."""
+        return sorted(each.took_s for each in self.recoveries if each.took_s is not None and each.is_isolated)
+
+
+def compute_stats(history: Sequence[Attempt], events: Sequence[FaultEvent], duration_s: float) -> RunStats:
+    """Compute the statistics. The latency of a payment runs from its first attempt to its first outcome."""
+    attempts = sorted((each for each in history if not each.is_conflict), key=lambda each: each.ended_s)
+    first_outcomes: dict[str, Attempt] = {}
+    first_sent_s: dict[str, float] = {}
+    for attempt in attempts:
+        key = attempt.request.payment_id
+        first_sent_s[key] = min(attempt.sent_s, first_sent_s.get(key, attempt.sent_s))
+        if attempt.outcome in OUTCOMES:
+            first_outcomes.setdefault(key, attempt)
+    commits = [each for each in first_outcomes.values() if each.outcome == COMMITTED]
+    latencies = [(each.ended_s, 1000 * (each.ended_s - first_sent_s[each.request.payment_id])) for each in commits]
+    ordered_ms = sorted(ms for _, ms in latencies)
+    declines = Counter(each.detail for each in first_outcomes.values() if each.outcome == DECLINED)
+    unknown = [each.request.payment_id for each in attempts if each.outcome == UNKNOWN]
+    injected = [event for event in events if not event.error]
+    return RunStats(
+        duration_s=duration_s,
+        acknowledged=len(first_outcomes),
+        committed=len(commits),
+        declined=declines.total(),
+        declines=dict(declines.most_common()),
+        replayed=sum(each.outcome in OUTCOMES for each in attempts) - len(first_outcomes),
+        unknown=len(unknown),
+        settled=len(first_outcomes.keys() & unknown),
+        p50_ms=percentile(ordered_ms, 50),
+        p99_ms=percentile(ordered_ms, 99),
+        faults=dict(Counter(event.step.kind for event in injected).most_common()),
+        skipped_faults=len(events) - len(injected),
+        recoveries=_recovery_times(commits, injected),
+        intervals=_intervals(latencies, duration_s),
+    )
+
+
+def _recovery_times(commits: Sequence[Attempt], events: Sequence[FaultEvent]) -> list[RecoveryTime]:
+    commits = sorted(commits, key=lambda each: each.sent_s)
+    recoveries = []
+    for event in events:
+        if event.killed_s is None:
+            continue
+        target = event.step.target
+        later = commits[bisect_left(commits, event.killed_s, key=lambda each: each.sent_s) :]
+        ends_s = [each.ended_s for each in later if target in ("", GATEWAY, *each.banks)]
+        recovered_s = min(ends_s, default=event.killed_s)
+        is_isolated = not any(
+            other is not event and other.step.kind != "kill-client"
+            for other in events
+            if other.started_s < recovered_s and other.ended_s > event.started_s
+        )
+        took_s = round(recovered_s - event.killed_s, 3) if ends_s else None
+        recoveries.append(RecoveryTime(target or event.step.kind, round(event.started_s, 3), took_s, is_isolated))
+    return recoveries
+
+
+def _intervals(latencies: Sequence[tuple[float, float]], duration_s: float) -> list[Interval]:
+    """Group (time of the commit, latency in ms) by time. The first interval is the empty one that ends at 0."""
+    length_s = max(_MIN_INTERVAL_S, duration_s / _MAX_INTERVALS)
+    groups: list[list[float]] = [[] for _ in range(int(duration_s / length_s) + 1)]
+    for ended_s, latency_ms in sorted(latencies, key=lambda pair: pair[1]):
+        if (index := int(ended_s / length_s) + 1) < len(groups):
+            groups[index].append(latency_ms)
+    return [
+        Interval(
+            index * length_s, len(group) / length_s, percentile(group, 50) or None, percentile(group, 99) or None
+        )
+        for index, group in enumerate(groups)
+    ]
+
+
+# -- the run --------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RunResult:
+    """The result of a run on the cluster whose cluster.yaml is ``config``."""
+
+    schedule: Schedule
+    events: list[FaultEvent]
+    verdicts: list[Verdict]
+    stats: RunStats
+    history: History
+    config: Path
+
+    @property
+    def is_passed(self) -> bool:
+        """Whether every check passed."""
+        return all(each.is_passed for each in self.verdicts)
+
+    def to_json(self) -> dict[str, object]:
+        """Return the verdicts and the statistics as plain values."""
+        stats = asdict(replace(self.stats, intervals=[]))
+        del stats["intervals"]
+        recovery = {f"recovery_p{percent}_s": percentile(self.stats.recovery_s, percent) for percent in (50, 99)}
+        return {
+            "is_passed": self.is_passed,
+            "seed": self.schedule.seed,
+            "checks": [each._asdict() for each in self.verdicts],
+            "stats": stats | recovery,
+        }
+
+    def write_report(self, folder: Path) -> None:
+        """Write the page, JUnit XML, the verdicts, the faults, the history and what a replay needs."""
+        folder.mkdir(parents=True, exist_ok=True)
+        replay = shlex.join(["cluster", "chaos", "run", str(folder / "schedule.json")])
+        bands = [(event.started_s, event.ended_s) for event in self.events if not event.error]
+        files = {
+            "index.html": render_page("run.html.j2", result=self, bands=bands, replay=replay),
+            "junit.xml": render_junit(
+                f"chaos run, seed {self.schedule.seed}", self.verdicts, self.stats.duration_s
+            ),
+            "verdict.json": json.dumps({**self.to_json(), "replay": replay}, indent=1),
+            "schedule.json": self.schedule.to_json(),
+            "faults.json": json.dumps([asdict(event) for event in self.events], indent=1),
+        }
+        for name, text in files.items():
+            (folder / name).write_text(text, encoding="utf-8")
+        self.history.save(folder / "history.jsonl")
+        if not folder.samefile(self.config.parent):
+            shutil.copy(self.config, folder)
+
+
+def cluster_spec(banks: Sequence[str]) -> ClusterSpec:
+    """Return the temporary cluster for a run, which has a user for each kind of worker."""
+    users = (*_TRANSFER_USERS, *_READER_USERS, *_OUTBOX_USERS, _DUPLICATE_USER)
+    balances = {**dict.fromkeys(users, _OPENING_MINOR), _HOT_USER: _HOT_OPENING_MINOR}
+    # Not even a slow machine leaves a node silent for so long, so a node that counts as hung has a bug.
+    settings = "profile: test\nliveness: {hung_after: 30s}"
+    return ClusterSpec(
+        banks, {user: f"{minor / 100:.2f}" for user, minor in balances.items()}, settings, "chaos.local"
+    )
+
+
+def validate_existing(cluster: ClusterHandle, user: str) -> None:
+    """Raise unless the running cluster allows faults, ``user`` can pay there, and its records agree."""
+    require_test_profile(cluster.config, "chaos runs")
+    cluster.require_payer(user)
+    cluster.connect(user).close()  # a wrong password would look like payments that never complete
+    if findings := checker.all_findings(checker.check_audit(audit_running(cluster.config))):
+        raise CommandError(f"the records disagree before the run, see `cluster audit`: {'; '.join(findings[:3])}")
+
+
+def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], None], user: str = "") -> RunResult:
+    """Start the cluster, run the schedule under load, stop the cluster and check it. Raises `CommandError`.
+
+    Without ``user``, the cluster must be a new one from `cluster_spec`. With it, the cluster must have passed
+    `validate_existing`, and only that user pays, between their own accounts.
+    """
+    since = LogFilter(since=parse_since("0s"))
+    with ExitStack() as cleanup:
+        cleanup.callback(cluster.down)
+        cluster.up()
+        banks = cluster.require_payer(user) if user else schedule.banks
+        history = History()
+        workload = Workload(_make_workers(cluster, history, schedule.seed, banks, user))
+        outboxes = OutboxClients(cluster, () if user else _OUTBOX_USERS)
+        for clients in (outboxes, workload):
+            cleanup.callback(clients.close)
+            clients.start()
+        events = Nemesis(cluster, history.now_s, outboxes.kill).run(schedule, log)
+        duration_s = history.now_s()
+        log(f"{duration_s:5.1f} s  healed; waiting for the outcome of every payment")
+        errors = []
+        try:
+            cluster.restore_service()
+            history.wait_for_commits(banks, history.now_s(), _COMMIT_TIMEOUT_S)
+        except (CommandError, SupervisorNotRunning, SupervisorTimeout) as error:
+            errors.append(f"after all faults had ended: {error}")
+        errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
+        errors += checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S)
+
+    log("stopped; checking the databases")
+    folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]
+    databases = folder.database(GATEWAY), bank_databases(cluster.config, {})
+    verdicts = [
+        *checker.check_databases(*databases, attempts, is_complete=not user),
+        *checker.check_history(attempts, history.reads, may_lack_funds=user or _HOT_USER, errors=errors),
+        checker.check_exits([line.fields for line in read_last(folder.logs, ["supervisor"], since, _MAX_EVENTS)]),
+        checker.check_injections(len(events), [f"{each.step}: {each.error}" for each in events if each.error]),
+    ]
+    stats = compute_stats(history.attempts, events, duration_s)
+    return RunResult(schedule, events, verdicts, stats, history, folder.config)
+
+
+def _make_workers(
+    cluster: ClusterHandle, history: History, seed: int, banks: Sequence[str], user: str
+) -> list[Worker]:
+    """Return the workers. With ``user``, only those that need no accounts of their own, all as that user."""
+    hot_user, duplicate_user, connect = user or _HOT_USER, user or _DUPLICATE_USER, cluster.connect
+
+    def request(payer: str, payee: str, amount_minor: int) -> PaymentRequest:
+        return replace(new_request(payer, payee, amount_minor), currency=cluster.config.currency)
+
+    def spend_hot_account(random: Random) -> PaymentRequest:
+        """Spend from the hot account faster than the user's other accounts refill it."""
+        accounts = [f"{hot_user}@{banks[0]}", f"{hot_user}@{random.choice(banks[1:])}"]
+        payer, payee = accounts if random.random() < 0.6 else reversed(accounts)
+        return request(payer, payee, random.randint(500, 2500))
+
+    def pay_own_account(random: Random) -> PaymentRequest:
+        payer, payee = (f"{duplicate_user}@{bank}" for bank in random.sample(banks, 2))
+        return request(payer, payee, random.randint(1, 99))
+
+    def pay_anybody(payer: str, payer_banks: Sequence[str], random: Random) -> PaymentRequest:
+        account = f"{payer}@{random.choice(payer_banks)}"
+        payees = [f"{payee}@{bank}" for payee in _TRANSFER_USERS for bank in banks]
+        return request(
+            account, random.choice([each for each in payees if each != account]), random.randint(1, 500)
+        )
+
+    shared = SharedRequests(partial(pay_own_account, Random(f"{seed}/duplicate")))
+    workers: list[Worker] = [
+        DuplicateWorker(f"duplicate-{n}", duplicate_user, connect, history, shared)
+        for n in range(_DUPLICATE_WORKERS)
+    ]
+    for name in (f"hot-{number}" for number in range(_HOT_WORKERS)):
+        workers.append(
+            TransferWorker(name, hot_user, connect, history, partial(spend_hot_account, Random(f"{seed}/{name}")))
+        )
+    if user:
+        return workers
+    for name in _TRANSFER_USERS:
+        generate = partial(pay_anybody, name, banks, Random(f"{seed}/{name}"))
+        workers.append(TransferWorker(name, name, connect, history, generate))
+    for name in _READER_USERS:
+        generate = partial(pay_anybody, name, banks[:1], Random(f"{seed}/{name}"))
+        workers.append(ReadYourWritesWorker(name, connect, history, generate, _OPENING_MINOR))
+    return workers

@@ -1,0 +1,32 @@
+"""A temporary cluster removes its folder, unless something went wrong."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster, poll
+
+SPEC = ClusterSpec(["HDFC"], {"payer": "1.00"}, "profile: test", "shop.test")
+
+
+def test_the_folder_is_kept_and_named_after_an_exception(tmp_path):
+    with pytest.raises(ArithmeticError) as failed, TempCluster(SPEC, tmp_path):
+        raise ArithmeticError
+    [kept] = tmp_path.iterdir()
+    assert failed.value.__notes__ == [f"the cluster's folder is kept: {kept}"]
+    assert (kept / "cluster.yaml").exists()
+
+
+def test_any_thread_can_create_a_cluster_and_leaves_nothing(tmp_path):
+    def create():
+        with TempCluster(SPEC, tmp_path) as cluster:
+            return cluster.config
+
+    with ThreadPoolExecutor() as threads:
+        assert threads.submit(create).result().name == "shop.test"
+    assert not list(tmp_path.iterdir())
+
+
+def test_poll_returns_the_first_satisfying_result_or_the_last():
+    assert poll(iter([0, 0, 7]).__next__, 60) == 7
+    assert poll(lambda: ["finding"], 0, until=lambda findings: not findings) == ["finding"]

@@ -1,0 +1,88 @@
+"""A preloaded history is in the databases as if the payments had been made, and passes the audit."""
+
+import json
+import time
+from itertools import pairwise
+
+import pytest
+from click.testing import CliRunner
+
+from nodes.audit.checks import audit
+from nodes.gateway.transaction_log import TransactionLog
+from nodes.recovery.preload import main
+from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.reader import open_databases
+
+PAYMENTS = 12_000
+BANKS = ("HDFC", "ICICI", "SBI")
+OPENING = 1_000_000
+
+
+def make_options(folder, *more):
+    """Write the opening accounts of a cluster; return the options that preload it."""
+    accounts = {"currency": "INR", "accounts": {"alice": OPENING, "bob": OPENING}}
+    options = [f"--gateway={folder / 'gateway.db'}", f"--transactions={folder / 'transactions.json'}"]
+    for bank in BANKS:
+        (folder / f"{bank}.accounts.json").write_text(json.dumps(accounts))
+        options += ["--bank", bank, str(folder / f"{bank}.db"), str(folder / f"{bank}.accounts.json")]
+    return [*options, *more]
+
+
+def preload(folder, *more):
+    return CliRunner().invoke(main, make_options(folder, *more), catch_exceptions=False)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("history")
+    done = preload(folder, "--payees", "50", "--payments", str(PAYMENTS))
+    assert done.exit_code == 0, done.output
+    return folder
+
+
+def test_the_audit_finds_every_payment_and_nothing_wrong(folder):
+    with open_databases(folder / "gateway.db", {bank: folder / f"{bank}.db" for bank in BANKS}) as (
+        gateway,
+        banks,
+    ):
+        report = audit(gateway, banks)
+    assert report.findings == []
+    assert report.decisions == PAYMENTS
+    assert report.entries == 2 * PAYMENTS + 2 * len(BANKS)  # and the openings
+    assert report.money["INR"].paid_in == report.money["INR"].customers == 2 * len(BANKS) * OPENING
+
+
+def test_the_nodes_open_the_files_as_their_own(folder):
+    gateway = GatewayStore.open(folder / "gateway.db")
+    assert gateway.counters() == (PAYMENTS, 0)
+    assert gateway.last_sequence() == PAYMENTS
+    assert gateway.begin_epoch() == 2
+    decisions = list(gateway.decisions_since(0))
+    assert all(early.payment.payment_id < late.payment.payment_id for early, late in pairwise(decisions))
+    assert {decision.payment.payment_id[6] >> 4 for decision in decisions} == {7}
+    assert {decision.payment.payment_id[8] >> 6 for decision in decisions} == {2}
+    assert decisions[-1].decided_at_us < time.time_ns() // 1000
+    size = (folder / "transactions.json").stat().st_size
+    TransactionLog(folder / "transactions.json", gateway).close()
+    assert (folder / "transactions.json").stat().st_size == size < 1000  # nothing is written again
+    gateway.close()
+    for bank in BANKS:
+        store = BankStore.open(folder / f"{bank}.db", bank)
+        assert store.open_accounts({"alice": OPENING, "payee-49": 0}, "INR", 0) == 0
+        assert store.count_customers() == 52
+        store.close()
+
+
+@pytest.mark.parametrize("options", ["--payments 1", "--payments -1 --payees 1", "--payees x"])
+def test_an_invalid_option_writes_nothing(tmp_path, options):
+    assert preload(tmp_path, *options.split()).exit_code == 2
+    assert not list(tmp_path.glob("*.db"))
+
+
+def test_without_payments_only_accounts_are_opened(tmp_path):
+    assert preload(tmp_path, "--payees", "3").exit_code == 0
+    assert not (tmp_path / "gateway.db").exists()
+    store = BankStore.open(tmp_path / "SBI.db", "SBI")
+    assert store.count_customers() == 5
+    store.close()
