@@ -29,9 +29,7 @@ def make_cluster(tmp_path, closed_at_end):
     return make
 
 
-class CommandResult(namedtuple("CommandResult", "code stdout stderr")):
-    shown = property(lambda self: self.stdout)
-    said = property(lambda self: self.stderr)
+CommandResult = namedtuple("CommandResult", "code stdout stderr")
 
 
 @pytest.fixture

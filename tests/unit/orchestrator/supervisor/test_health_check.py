@@ -108,13 +108,13 @@ async def checker(authority):
 async def test_a_banks_counters_and_the_reason_that_it_is_not_ready_are_reported(bank, checker):
     bank.response = pb.GetStatusResponse(
         instance="i1",
-        not_ready_reason="the gateway is away",
+        not_ready_reason="the gateway is unavailable",
         bank=pb.BankStatus(in_doubt=2, net_due_minor=-5, currency="INR"),
         certificate=pb.CertificateStatus(serial="7f", has_stale_streams=True),
     )
     checker.watch(bank.port)
     result = await checker.result("responder", "i1")
-    assert (result["is_ready"], result["reason"]) == (False, "the gateway is away")
+    assert (result["is_ready"], result["reason"]) == (False, "the gateway is unavailable")
     expected = {"in_doubt": 2, "net_due_minor": -5, "gateway_is_connected": False}
     assert expected.items() <= result["counters"].items()
     assert (result["certificate"]["serial"], result["certificate"]["has_stale_streams"]) == ("7f", True)

@@ -26,7 +26,7 @@ def path(tmp_path):
     return tmp_path / "supervisor.lock"
 
 
-def test_a_contender_is_told_the_owner_and_leaks_no_descriptor(path):
+def test_a_second_lock_names_the_owner_and_leaks_no_descriptor(path):
     with file_lock(path):
         descriptors = count_open()
         message = f"supervisor.lock is held by process {os.getpid()}, .*: wait for it, or stop it"
