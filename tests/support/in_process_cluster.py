@@ -70,7 +70,7 @@ class InProcessCluster:
         self._send_decisions(self.process_batch(votes), skipped=[*missed_by.split(), unavailable])
         return payment_id
 
-    def settle(self, payment_id: UUID, *, commit: bool, payer: str = "alice", missed_by: str = "") -> str:
+    def resolve(self, payment_id: UUID, *, commit: bool, payer: str = "alice", missed_by: str = "") -> str:
         """Have an operator resolve a payment that is in doubt. Return the error, or an empty string."""
         key = payment_id.bytes, payer
         holds = {name: hold for name, each in self.participants.items() if (hold := each.ledger.holds.get(key))}

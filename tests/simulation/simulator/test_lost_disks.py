@@ -83,7 +83,7 @@ def _settle(cluster: InProcessCluster, decided: Mapping[PaymentKey, Decision]) -
     for payment_id, payer in sorted({transaction[:2] for transaction in cluster.coordinator.unresolved}):
         decision = decided.get((payment_id, payer))
         is_committed = decision is not None and decision.is_committed
-        assert not cluster.settle(UUID(bytes=payment_id), payer=payer, commit=is_committed)
+        assert not cluster.resolve(UUID(bytes=payment_id), payer=payer, commit=is_committed)
 
 
 def _receipts(observer: Observer) -> Iterator[ClientReceipt]:

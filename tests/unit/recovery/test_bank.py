@@ -238,7 +238,7 @@ def test_a_hold_that_needs_a_heuristic_decision_is_kept(cluster, tmp_path):
     assert recover(cluster).in_doubt == 1
     assert handshake(cluster) == ""
     last = InProcessCluster(tmp_path)
-    assert last.settle(unknown, commit=True) == ""
+    assert last.resolve(unknown, commit=True) == ""
     last.stop()
     assert findings(cluster) == []
 

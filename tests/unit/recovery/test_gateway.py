@@ -136,7 +136,7 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
     assert again.coordinator.in_doubt_status(held, None).explanation.startswith(
         "the gateway's records of epoch 1 were lost"
     )
-    again.settle(cluster.lost, commit=commit)
+    again.resolve(cluster.lost, commit=commit)
     again.stop()
 
     assert findings(cluster) == []
@@ -156,7 +156,7 @@ def test_a_heuristic_decision_that_overrules_a_receipt_is_an_alarm_but_no_findin
     cluster.paths["gateway"].unlink()
     recover(cluster)
     again = InProcessCluster(tmp_path)
-    again.settle(cluster.lost, commit=False)
+    again.resolve(cluster.lost, commit=False)
     again.stop()
     receipt = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
     report = cluster.audit((receipt,))
@@ -261,7 +261,7 @@ def test_a_resolved_payment_raises_no_alarm_after_another_recovery(cluster, tmp_
     recover(cluster)
     shutil.copy(cluster.paths["gateway"], tmp_path / "copy.db")
     again = InProcessCluster(tmp_path)
-    again.settle(cluster.lost, commit=True)
+    again.resolve(cluster.lost, commit=True)
     again.stop()
     put_back_old_copy(cluster)
     assert recover(cluster).committed == 1
@@ -314,7 +314,7 @@ def test_a_heuristic_commit_that_has_not_reached_one_bank_is_money_in_transit(cl
     cluster.paths["gateway"].unlink()
     recover(cluster)
     again = InProcessCluster(tmp_path)
-    again.settle(cluster.lost, commit=True, missed_by="HDFC")
+    again.resolve(cluster.lost, commit=True, missed_by="HDFC")
     again.stop()
     report = cluster.audit()
     assert report.findings == []
