@@ -213,7 +213,7 @@ class RunResult:
 
     def to_json(self) -> dict[str, object]:
         """Return the verdicts and the statistics as plain values."""
-        stats = asdict(replace(self.stats, intervals=[]))
+        stats = asdict(self.stats)
         del stats["intervals"]
         recovery = {f"recovery_p{percent}_s": percentile(self.stats.recovery_s, percent) for percent in (50, 99)}
         return {
@@ -276,6 +276,8 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
         cluster.up()
         banks = cluster.require_payer(user) if user else schedule.banks
         history = History()
+        if not user:  # the folder of a temporary cluster is kept after an error
+            cleanup.callback(history.save, cluster.folder.root / "history.jsonl")
         workload = Workload(_make_workers(cluster, history, schedule.seed, banks, user))
         outboxes = OutboxClients(cluster, () if user else _OUTBOX_USERS)
         for clients in (outboxes, workload):

@@ -55,7 +55,7 @@ def measure(load: BenchLoad, rounds: int, slice_s: int, scratch: Path) -> dict[s
         with LoadGenerator(replace(load.generator_config(cluster), payers=[_BUSY_USER])) as generator:
             generator.run_for(_WARM_UP_S)
             for number in range(rounds):
-                # Each condition follows each other one equally often.
+                # Every other round runs backwards, which cancels a steady drift in the machine's speed.
                 for name, request in conditions if number % 2 else reversed(conditions):
                     from_s = time.monotonic()
                     for second in range(1, slice_s + 1):
