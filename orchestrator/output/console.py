@@ -47,8 +47,8 @@ def render_table(rows: Sequence[Sequence[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in columns]
     numeric = [_is_numeric(column) for column in columns]
     if sys.stdout.isatty() and 0 < len(rows) <= _RICH_ROWS_MAX:
-        room = shutil.get_terminal_size().columns - sum(width + _GAP for width in widths[:-1]) - _GAP
-        if room >= min(widths[-1], _LAST_COLUMN_MIN):
+        remaining = shutil.get_terminal_size().columns - sum(width + _GAP for width in widths[:-1]) - _GAP
+        if remaining >= min(widths[-1], _LAST_COLUMN_MIN):
             return fit_terminal(_render_with_rich(rows, numeric))
     aligned = [
         [cell.rjust(width) if is_numeric else cell.ljust(width) for cell in column]
