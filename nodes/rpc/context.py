@@ -39,7 +39,7 @@ class Caller(NamedTuple):
         """The fields that identify this caller in the audit log."""
         fields = {"certificate": peer_name(self.identity), "thumbprint": self.thumbprint}
         if self.principal is not None:
-            fields |= {"user": self.principal.user, "login": self.principal.token_id}
+            fields |= {"user": self.principal.user, "session": self.principal.token_id}
         return fields
 
 

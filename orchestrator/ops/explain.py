@@ -165,7 +165,7 @@ def audit_log_events(logs: Path, payment_id: str) -> dict[str, list[TimelineEven
 
     @cache
     def describe_session(token_id: str) -> str:
-        for line in _search(files, f'"login":"{token_id}"'):
+        for line in _search(files, f'"session":"{token_id}"'):
             if line["action"] in ("login", "change-password"):
                 return f"who logged in at {line['at']} from {line['host']}"
         return "whose session is in no audit.log here"
@@ -180,7 +180,7 @@ def audit_log_events(logs: Path, payment_id: str) -> dict[str, list[TimelineEven
     for user, lines in requests.items():
         for number, line in enumerate(lines):
             certificate = line["certificate"].partition("/")[2]
-            text = f"requested by {user} with the certificate {certificate}, {describe_session(line['login'])}"
+            text = f"requested by {user} with the certificate {certificate}, {describe_session(line['session'])}"
             if number == _REQUESTS_AT_EACH_END and counts[user] > len(lines):
                 text += f" (after {counts[user] - len(lines):,} more that are not shown)"
             events[user].append(TimelineEvent(_microseconds(line["at"]), GATEWAY, text))

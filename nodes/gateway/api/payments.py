@@ -218,7 +218,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         caller = current_caller()
         result = await self._sessions.log_in(request.user, request.password, caller, request.new_password)
         action = "change-password" if request.new_password else "login"
-        self._audit.record(caller, action, user=result.user, login=result.token_id, host=peer_host(context))
+        self._audit.record(caller, action, user=result.user, session=result.token_id, host=peer_host(context))
         failpoint("gateway.login.before-response")
         return pb.LoginResponse(
             token=result.token,

@@ -117,8 +117,10 @@ def test_logins_logouts_and_registrations_are_logged(target):
     target.call("PaymentService/Logout", metadata=[("authorization", f"Bearer {token}")])
     found = read(target, "audit.log")
     assert {line["host"] for line in found if line["action"] == "login"} <= {"127.0.0.1", "::1"}
-    [*_, ended] = [line["login"] for line in found if line["action"] == "logout" and line["user"] == "charlie"]
-    assert [line["user"] for line in found if line["action"] == "login" and line["login"] == ended] == ["charlie"]
+    [*_, ended] = [line["session"] for line in found if line["action"] == "logout" and line["user"] == "charlie"]
+    assert [line["user"] for line in found if line["action"] == "login" and line["session"] == ended] == [
+        "charlie"
+    ]
     registered = {line["certificate"]: line["address"] for line in found if line["action"] == "register"}
     addresses = {f"payments.test/bank/{bank}": target.nodes.addresses[bank] for bank in ("HDFC", "ICICI", "SBI")}
     assert registered == addresses

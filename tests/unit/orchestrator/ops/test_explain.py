@@ -192,9 +192,9 @@ def test_a_bank_cannot_control_the_terminal_through_an_explanation():
     assert "".join(shown).count("\\x1b") == 2
 
 
-def audit_line(second, action="pay", user="alice", login="7", payment_id=ID, **fields):
+def audit_line(second, action="pay", user="alice", session="7", payment_id=ID, **fields):
     at = f"1970-01-01T00:{second // 60:02}:{second % 60:02}Z"
-    fields |= {"certificate": "shop/client/till", "user": user, "login": login, "payment_id": payment_id}
+    fields |= {"certificate": "shop/client/till", "user": user, "session": session, "payment_id": payment_id}
     return json.dumps({"at": at, "action": action, **fields}, separators=(",", ":")) + "\n"
 
 
@@ -204,7 +204,7 @@ def test_the_session_of_a_request_is_found_even_in_a_rotated_audit_log(tmp_path)
     os.utime(rotated, (1, 1))
     others = [audit_line(2, payment_id="another"), audit_line(3, "denied", "eve")]
     torn = [f'{{"payment_id":"{ID}\n', audit_line(6).rstrip()]
-    (tmp_path / "audit.log").write_text("".join([*others, audit_line(4), audit_line(5, login="8"), *torn]))
+    (tmp_path / "audit.log").write_text("".join([*others, audit_line(4), audit_line(5, session="8"), *torn]))
     [(user, events)] = audit_log_events(tmp_path, ID).items()
     assert user == "alice"
     assert [event.text for event in events] == [
@@ -214,7 +214,7 @@ def test_the_session_of_a_request_is_found_even_in_a_rotated_audit_log(tmp_path)
 
 
 def test_thousands_of_repeats_by_another_user_are_abridged_and_hide_nothing(tmp_path):
-    repeats = [audit_line(second, user="bob", login="9") for second in range(2000)]
+    repeats = [audit_line(second, user="bob", session="9") for second in range(2000)]
     (tmp_path / "audit.log").write_text("".join([*repeats[:1000], audit_line(7), *repeats[1000:]]))
     events = audit_log_events(tmp_path, ID)
     assert len(events["alice"]) == 1
