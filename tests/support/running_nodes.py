@@ -1,4 +1,4 @@
-"""A gateway and banks as real processes, started by their flags alone, with their own ports and folder."""
+"""A gateway and banks as real processes, without a supervisor, on free ports and in their own folder."""
 
 import json
 import os
@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, Self
 from uuid import uuid4
@@ -34,6 +35,8 @@ BANKS = {
 }
 USERS = {"alice": "customer", "bob": "customer", "charlie": "customer", "dave": "operator", "eve": "auditor"}
 
+_cached_password_hash = cache(hash_password)
+
 
 def read_lines(log: Path) -> list[dict[str, Any]]:
     """Return the lines of a node's log, without an unfinished last one."""
@@ -52,7 +55,7 @@ class RunningNodes:
         self.revoked.write_text('{"revoked": []}')
         self.token_key = make_token_key(folder / "certs" / "token.key")
         users = [
-            {"name": name, "role": role, "password_hash": hash_password(f"{name}123"), "accounts": {}}
+            {"name": name, "role": role, "password_hash": _cached_password_hash(f"{name}123"), "accounts": {}}
             for name, role in USERS.items()
         ]
         (folder / "users.json").write_text(json.dumps({"users": users}))
@@ -81,26 +84,25 @@ class RunningNodes:
         for name in names or ("gateway", *BANKS):
             self.wait_ready(name)
 
-    def spawn(self, name: str, *more: str) -> subprocess.Popen[bytes]:
+    def spawn(self, name: str, *extra_options: str) -> subprocess.Popen[bytes]:
         """Start one node's process without waiting."""
         program = "nodes.gateway" if name == "gateway" else "nodes.bank"
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}"}
-        command = [sys.executable, "-m", program, *self.flags(name), *more]
+        command = [sys.executable, "-m", program, *self._options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
             process = subprocess.Popen(command, env=environment, stderr=stderr)
         self.processes[name] = process
         return process
 
-    def expect(self, *banks: str) -> str:
-        """Write the list of all banks that exist, with their addresses; return the gateway's flag for it."""
+    def bank_list_option(self, *banks: str) -> str:
+        """Write a bank list with these banks, and return the gateway's option for it."""
         path = self.folder / "banks.json"
         path.write_text(json.dumps({bank: self.addresses.get(bank, "localhost:1") for bank in banks}))
         return f"--banks={path}"
 
-    def flags(self, name: str) -> list[str]:
-        """Return the flags that a node is started with."""
+    def _options(self, name: str) -> list[str]:
         leaf = self.leafs[name]
-        flags = {
+        options = {
             "listen": self.addresses[name],
             "database": self.folder / f"{name}.db",
             "ca": leaf.ca,
@@ -112,12 +114,12 @@ class RunningNodes:
             "instance": uuid4().hex,
         }
         if name == "gateway":
-            flags |= {"users": self.folder / "users.json", "token-key": self.token_key}
-            flags |= {"transactions": self.folder / "transactions.json"}
+            options |= {"users": self.folder / "users.json", "token-key": self.token_key}
+            options |= {"transactions": self.folder / "transactions.json"}
         else:
-            flags |= {"name": name, "gateway": self.addresses["gateway"]}
-            flags |= {"accounts": self.folder / f"{name}.accounts.json"}
-        return [f"--{key}={value}" for key, value in flags.items()]
+            options |= {"name": name, "gateway": self.addresses["gateway"]}
+            options |= {"accounts": self.folder / f"{name}.accounts.json"}
+        return [f"--{key}={value}" for key, value in options.items()]
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Send a signal. After SIGKILL the process is gone and reaped when this returns."""
@@ -127,7 +129,7 @@ class RunningNodes:
             process.wait(DEADLINE_S)
 
     def stop(self) -> None:
-        """End every process that was started here."""
+        """Kill every process that was started here."""
         for process in self.processes.values():
             process.kill()
             process.wait(DEADLINE_S)
@@ -147,18 +149,18 @@ class RunningNodes:
             yield channel
 
     def status(self, name: str) -> operator_pb2.GetStatusResponse:
-        """Return a node's status as soon as it answers, which can take a while on a busy machine."""
-        answers: list[operator_pb2.GetStatusResponse | None] = []
+        """Return a node's status as soon as it responds, which can take a while on a busy machine."""
+        responses: list[operator_pb2.GetStatusResponse | None] = []
 
         def is_responding() -> bool:
-            answers.append(self._ask_status(name))
-            return answers[-1] is not None
+            responses.append(self._try_status(name))
+            return responses[-1] is not None
 
-        wait_until(is_responding, f"an answer of {name}")
-        assert answers[-1] is not None
-        return answers[-1]
+        wait_until(is_responding, f"a response from {name}")
+        assert responses[-1] is not None
+        return responses[-1]
 
-    def _ask_status(self, name: str) -> operator_pb2.GetStatusResponse | None:
+    def _try_status(self, name: str) -> operator_pb2.GetStatusResponse | None:
         with self.channel(name, self.operator_files, PeerKind.OPERATOR) as channel:
             try:
                 stub = operator_pb2_grpc.NodeServiceStub(channel)
@@ -171,35 +173,35 @@ class RunningNodes:
 
         def is_ready() -> bool:
             process = self.processes[name]
-            assert process.poll() is None, f"{name} ended with {process.returncode}: {self.stderr(name)}"
-            status = self._ask_status(name)
+            assert process.poll() is None, f"{name} exited with {process.returncode}: {self.stderr(name)}"
+            status = self._try_status(name)
             return status is not None and status.is_ready
 
         wait_until(is_ready, f"{name} ready")
 
     @contextmanager
-    def client(self, user: str = "alice") -> Iterator["Caller"]:
+    def client(self, user: str = "alice") -> Iterator["UserClient"]:
         """Log a user in."""
         with self.channel("gateway", self.client_files, PeerKind.CLIENT) as channel:
-            yield Caller(channel, user)
+            yield UserClient(channel, user)
 
     def totals(self) -> operator_pb2.CollectTotalsResponse:
-        """Return the totals of all books."""
+        """Return the totals of all ledgers."""
         with self.channel("gateway", self.operator_files, PeerKind.OPERATOR) as channel:
             stub = operator_pb2_grpc.OperatorServiceStub(channel)
             return stub.CollectTotals(operator_pb2.CollectTotalsRequest(), timeout=20)
 
     def audit(self) -> AuditReport:
-        """Compare the books of all nodes at one cut."""
+        """Audit all nodes at one snapshot."""
         tls = load_tls(self.operator_files, kind=PeerKind.OPERATOR)
-        with ExitStack() as lines:
-            gateway = lines.enter_context(AdminClient(self.addresses["gateway"], tls))
-            banks = {name: lines.enter_context(AdminClient(self.addresses[name], tls, name)) for name in BANKS}
-            with read_snapshot(gateway, banks) as books:
-                return audit(*books)
+        with ExitStack() as stack:
+            gateway = stack.enter_context(AdminClient(self.addresses["gateway"], tls))
+            banks = {name: stack.enter_context(AdminClient(self.addresses[name], tls, name)) for name in BANKS}
+            with read_snapshot(gateway, banks) as records:
+                return audit(*records)
 
 
-class Caller:
+class UserClient:
     """A logged-in user on a channel, with the plain stubs of the .proto files."""
 
     def __init__(self, channel: grpc.Channel, user: str) -> None:

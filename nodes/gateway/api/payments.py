@@ -49,6 +49,7 @@ from nodes.rpc.errors import (
 from nodes.storage.sqlite.gateway import GatewayStore
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
+"""The size limit alone would admit 65,000 empty requests, each of which needs an error."""
 STREAM_WINDOW = 4096
 """The limit on payments in flight for each user, and on those in flight or with unread results for each stream."""
 _RESULTS_PER_MESSAGE_MAX = 512

@@ -14,10 +14,13 @@ from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import PermissionDenied, ResourceExhausted, invalid_fields
+from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import rows_to_proto
 
+_INQUIRIES_MAX = 16
+"""Concurrent inquiries per bank. A bank needs one, or two when an operator requests another."""
 _ADDRESS_CHANGE_BURST = 10
 _ADDRESS_CHANGE_INTERVAL_S = 2.0
 _BANKS_MAX = 1000
@@ -31,6 +34,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self._store = store
         self._audit = audit
         self._banks = banks
+        self._inquiries = ConcurrencyLimit("inquiries", per_identity=_INQUIRIES_MAX)
         self._address_changes = LeakyBuckets(
             time.monotonic, leak_rate=1 / _ADDRESS_CHANGE_INTERVAL_S, max_keys=_BANKS_MAX
         )
@@ -55,9 +59,10 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         bank = self._calling_bank()
         if len(request.transactions) > INQUIRY_MAX:
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
-        transactions = keys_from_request(request.transactions)
-        self._require_participant(bank, transactions)
-        decisions = await self._engine.inquire(bank, transactions)
+        with self._inquiries.hold(bank):
+            transactions = keys_from_request(request.transactions)
+            self._require_participant(bank, transactions)
+            decisions = await self._engine.inquire(bank, transactions)
         return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decisions))
 
     def _calling_bank(self) -> str:

@@ -38,7 +38,7 @@ _OpenedStream = tuple[BankStream, pb.TransactResponse]
 _UNREACHABLE = (grpc.aio.AioRpcError, TimeoutError, ConnectionError)
 _FAILED = (*_UNREACHABLE, ProtocolError)
 _DIAL_BACKOFF = wait_random_exponential(multiplier=0.1, max=10)
-"""For a bank that is unreachable. A registration cuts the wait short."""
+"""For a bank that is unreachable. A registration ends the wait early."""
 _DIAL_INTERVAL_MIN_S = 0.05
 _FLAPPING_BACKOFF = wait_exponential(multiplier=0.1, max=2)
 """For a bank whose streams fail at once. A registration does not shorten it: opening messages are expensive."""
@@ -165,7 +165,7 @@ class BankConnection:
 
     @asynccontextmanager
     async def _query(self) -> "AsyncIterator[bank_pb2_grpc.BankServiceAsyncStub]":
-        """Flush the stream and provide a stub. Turn every failure, and an invalid response, to ConnectionError."""
+        """Flush the stream and provide a stub. Any failure or invalid response raises ConnectionError."""
         if self._stream is None:
             raise ConnectionError(f"{self.name} is unavailable")
         try:

@@ -59,7 +59,7 @@ class Batch(NamedTuple):
 class InFlightWindow:
     """Numbers the requests of a stream, and matches responses to those that are not yet acknowledged.
 
-    A response may not contain more items than its requests did: a message has room for a million votes, with which
+    A response may not contain more items than its requests did: a message can hold a million votes, with which
     a compromised bank could occupy the gateway. Nor may it skip a snapshot barrier, which would delay the
     inquiries of all other banks.
     """
@@ -209,7 +209,7 @@ class BankStream:
         await asyncio.sleep(_DRAIN_TIMEOUT_S)
 
     def _dequeue(self) -> list[pb.TransactRequest]:
-        """Turn the whole queue into requests, and add them to the window."""
+        """Pack the whole queue into requests, and add them to the window."""
         requests = coalesce(self._queue)
         for request in requests:
             self._window.add(request)

@@ -1,4 +1,4 @@
-"""Running nodes: one set for each file, and one for each test that does not leave them as it found them."""
+"""Running nodes: `nodes` is shared by the tests of a file, and `fresh_nodes` is for a test that damages them."""
 
 import pytest
 
@@ -11,7 +11,7 @@ def nodes(tmp_path_factory):
 
 
 @pytest.fixture
-def doomed_nodes(tmp_path):
+def fresh_nodes(tmp_path):
     yield from _start_in(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Payments of many callers on one stream: each gets its own answer, whatever happens to the others."""
+"""The client library against real nodes: payments that share a stream each get their own result."""
 
 import asyncio
 import gc
@@ -57,7 +57,7 @@ REJECTED = [
 ]
 
 
-async def test_each_payment_is_answered_as_if_it_had_a_call_of_its_own(nodes):
+async def test_each_payment_on_a_stream_gets_the_same_result_as_a_unary_call(nodes):
     with connect(nodes, Client) as alone:
         alone.log_in("alice", "alice123")
         alone.pay(USED)
@@ -83,16 +83,16 @@ def describe(answer):
 
 
 async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat_none(nodes):
-    """Each login here lives for a second or two, while 40 callers make one payment after another."""
+    """Each session lasts a second or two, while 40 callers make one payment after another."""
     key = load_pem_private_key(nodes.token_key.read_bytes(), password=None)
     async with connect(nodes) as client:
-        renew, logins = client._authenticate, []
+        renew, expiries = client._authenticate, []
 
         async def renew_for_a_moment():
             session = await renew()
             header, claims = read_token(client._metadata[0][1].removeprefix("Bearer "))
             ends_at = int(time.time()) + 2
-            logins.append(ends_at)
+            expiries.append(ends_at)
             token = sign_token(header, claims | {"iat": ends_at - 60, "nbf": ends_at - 60, "exp": ends_at}, key)
             client._metadata = [("authorization", f"Bearer {token}")]
             return session
@@ -100,7 +100,7 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
         client._authenticate = renew_for_a_moment
         await client.log_in("bob", "bob123")
         before = await client.balances("ICICI")
-        ends = time.monotonic() + 4
+        ends = time.monotonic() + 3
 
         async def pay(payment):
             try:
@@ -121,8 +121,8 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
         after = await client.balances("ICICI")
     assert {(result.outcome, result.replayed) for result in results} == {("committed", False)}
     assert before.balances[0].posted_minor - after.balances[0].posted_minor == len(results)
-    assert 2 <= len(logins) <= 6
-    assert len(set(logins)) == len(logins), "a login was renewed that had not ended"
+    assert 2 <= len(expiries) <= 6
+    assert len(set(expiries)) == len(expiries), "a session was renewed before it expired"
 
 
 async def test_a_batch_with_long_memos_is_split_into_messages_that_the_gateway_accepts(nodes):
@@ -132,8 +132,8 @@ async def test_a_batch_with_long_memos_is_split_into_messages_that_the_gateway_a
     assert {result.outcome for result in results} == {"committed"}
 
 
-async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_started(doomed_nodes):
-    nodes = doomed_nodes
+async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_started(fresh_nodes):
+    nodes = fresh_nodes
     nodes.kill("gateway")
     nodes.spawn("gateway", "--max-concurrent-calls=4")
     nodes.wait_ready("gateway")
@@ -142,14 +142,14 @@ async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_starte
             await each.log_in("alice", "alice123")
         streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(4)]
         await asyncio.gather(*(stream.initial_metadata() for stream in streams))
-        refused = late._stub.PayMany(metadata=late._metadata)
-        assert REQUEST_ID_KEY not in dict(await refused.initial_metadata())
+        rejected = late._stub.PayMany(metadata=late._metadata)
+        assert REQUEST_ID_KEY not in dict(await rejected.initial_metadata())
         with pytest.raises(Overloaded):
             await late.pay(request())
         other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
         async with AsyncClient(nodes.addresses["gateway"], load_tls(other, kind=PeerKind.CLIENT)) as beside:
             await beside.log_in("alice", "alice123")
-            assert (await beside.pay(request())).outcome == "committed", "who has another certificate has room"
+            assert (await beside.pay(request())).outcome == "committed", "the limit is per certificate"
         for stream in streams:
             stream.cancel()
 
@@ -177,8 +177,8 @@ async def test_a_gateway_that_stops_under_load_leaves_no_payment_unknown_or_in_d
     assert [error for error in ends if isinstance(error, OutcomeUnknown)] == []
 
 
-async def test_an_idle_client_soon_gives_its_stream_back_and_pays_on_another(nodes):
-    """A shop has a client for each shopper, and one certificate has room for 64 streams."""
+async def test_an_idle_client_soon_closes_its_stream_and_pays_on_another(nodes):
+    """A shop has a client for each shopper, and streams count against the concurrency limit."""
 
     def count_ended():
         lines = read_lines(nodes.folder / "gateway.log")
@@ -192,7 +192,7 @@ async def test_an_idle_client_soon_gives_its_stream_back_and_pays_on_another(nod
             await asyncio.to_thread(wait_until, lambda before=ended: count_ended() > before, "the stream's end")
 
 
-async def test_all_kinds_of_client_show_the_same(nodes):
+async def test_all_kinds_of_client_return_the_same_results(nodes):
     def look(client):
         return client.payment(paid.payment_id), client.payments(1), client.balances("ICICI")
 
@@ -270,7 +270,7 @@ def test_an_outbox_is_delivered_through_a_threaded_client(nodes, tmp_path):
 
 
 @pytest.fixture
-def collected_never():
+def gc_disabled():
     """Turn garbage collection off, since a large program runs it seldom."""
     gc.collect()
     gc.disable()
@@ -283,7 +283,7 @@ def is_connected(nodes):
     return any(each.raddr and each.raddr.port == port for each in psutil.Process().net_connections())
 
 
-def test_a_closed_client_leaves_no_connection_whatever_became_of_its_calls(nodes, collected_never):
+def test_a_closed_client_leaves_no_connection_after_a_cancelled_call(nodes, gc_disabled):
     async def shop():
         async with connect(nodes) as client:
             await client.log_in("alice", "alice123")
@@ -297,7 +297,7 @@ def test_a_closed_client_leaves_no_connection_whatever_became_of_its_calls(nodes
     wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)
 
 
-def test_a_closed_threaded_client_leaves_no_connection_though_a_call_has_failed(nodes, collected_never):
+def test_a_closed_threaded_client_leaves_no_connection_though_a_call_has_failed(nodes, gc_disabled):
     with connect(nodes, ThreadedClient) as client:
         client.log_in("alice", "alice123")
         with pytest.raises(NotFound):

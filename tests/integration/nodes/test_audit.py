@@ -94,63 +94,63 @@ def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_pay
     assert paid_meanwhile > 0
 
 
-def test_tampering_on_disk_is_detected_while_the_nodes_run(doomed_nodes):
+def test_tampering_on_disk_is_detected_while_the_nodes_run(fresh_nodes):
     payment_id, altered = uuid4(), ("gateway", "HDFC")
-    with doomed_nodes.client("alice") as alice:
+    with fresh_nodes.client("alice") as alice:
         alice.pay("bob@HDFC", 500, payment_id=str(payment_id))
-    assert doomed_nodes.audit().findings == []  # by now every bank has posted it
+    assert fresh_nodes.audit().findings == []  # by now every bank has posted it
     for name in altered:  # so that everything is in the file, and nothing in the WAL
-        doomed_nodes.kill(name, signal.SIGTERM)
-        assert doomed_nodes.processes[name].wait(DEADLINE_S) == 0
-    doomed_nodes.start(*altered)
+        fresh_nodes.kill(name, signal.SIGTERM)
+        assert fresh_nodes.processes[name].wait(DEADLINE_S) == 0
+    fresh_nodes.start(*altered)
     for name in altered:
-        with (doomed_nodes.folder / f"{name}.db").open("r+b") as file:
+        with (fresh_nodes.folder / f"{name}.db").open("r+b") as file:
             content = file.read().replace(payment_id.bytes, uuid4().bytes)
             file.seek(0)
             file.write(content)
-    found = [str(each) for each in doomed_nodes.audit().findings]
+    found = [str(each) for each in fresh_nodes.audit().findings]
     for name in altered:
         assert any(message.startswith(f"chain: {name}: records") for message in found), found
 
 
-def test_a_bank_whose_ledger_was_replaced_is_refused(doomed_nodes):
+def test_a_bank_whose_ledger_was_replaced_is_refused(fresh_nodes):
     """Its database is intact, but the gateway has checkpoints of another chain."""
-    with doomed_nodes.client("alice") as alice:
+    with fresh_nodes.client("alice") as alice:
         alice.pay("bob@HDFC", 500)
         alice.pay("bob@HDFC", 500)
-        doomed_nodes.kill("HDFC")
-        for path in doomed_nodes.folder.glob("HDFC.db*"):
+        fresh_nodes.kill("HDFC")
+        for path in fresh_nodes.folder.glob("HDFC.db*"):
             path.unlink()
-        doomed_nodes.spawn("HDFC")
-        log = doomed_nodes.folder / "gateway.log"
+        fresh_nodes.spawn("HDFC")
+        log = fresh_nodes.folder / "gateway.log"
         wait_until(lambda: "HDFC's database is stale" in log.read_text(), "the gateway noticed")
         with pytest.raises(grpc.RpcError) as refused:
             alice.pay("bob@HDFC", 500)
         assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
         assert alice.pay("charlie@SBI", 500).outcome == pb.OUTCOME_COMMITTED
-        status = doomed_nodes.status("HDFC")
+        status = fresh_nodes.status("HDFC")
         assert status is not None
         assert not status.is_ready
 
 
-def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_snapshot(doomed_nodes):
+def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_snapshot(fresh_nodes):
     def snapshot():
-        with doomed_nodes.channel("gateway", doomed_nodes.operator_files, PeerKind.OPERATOR) as channel:
+        with fresh_nodes.channel("gateway", fresh_nodes.operator_files, PeerKind.OPERATOR) as channel:
             return operator_pb2_grpc.OperatorServiceStub(channel).CreateSnapshot(
                 operator_pb2.CreateSnapshotRequest(), timeout=20
             )
 
-    with doomed_nodes.client("alice") as alice:
+    with fresh_nodes.client("alice") as alice:
         alice.pay("bob@HDFC", 5)
-    doomed_nodes.kill("SBI")
+    fresh_nodes.kill("SBI")
     with pytest.raises(grpc.RpcError, match="SBI is unavailable"):
         snapshot()
-    doomed_nodes.kill("gateway")
-    doomed_nodes.spawn("gateway", doomed_nodes.expect("HDFC", "ICICI"))
-    doomed_nodes.wait_ready("gateway")
+    fresh_nodes.kill("gateway")
+    fresh_nodes.spawn("gateway", fresh_nodes.expect("HDFC", "ICICI"))
+    fresh_nodes.wait_ready("gateway")
     assert snapshot().snapshot_number
-    with doomed_nodes.channel("gateway", doomed_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
-        request = registry_pb2.RegisterBankRequest(name="SBI", address=doomed_nodes.addresses["SBI"])
+    with fresh_nodes.channel("gateway", fresh_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
+        request = registry_pb2.RegisterBankRequest(name="SBI", address=fresh_nodes.addresses["SBI"])
         with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):
             registry_pb2_grpc.RegistryServiceStub(as_bank).RegisterBank(request, timeout=5)
         with pytest.raises(grpc.RpcError, match="SBI is not among the banks of this cluster"):

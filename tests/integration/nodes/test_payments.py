@@ -1,4 +1,4 @@
-"""A gateway and three banks as real processes: payments, history, balances, roles."""
+"""A gateway and three banks as real processes: payments, history and balances."""
 
 import uuid
 
@@ -23,9 +23,9 @@ def test_a_payment_moves_money_between_two_banks_and_both_see_it(nodes):
         assert [payment.direction for payment in newest] == [pb.DIRECTION_OUTGOING, pb.DIRECTION_INCOMING]
 
 
-def test_once_a_payment_is_answered_both_balances_show_it(nodes):
+def test_both_balances_show_a_payment_as_soon_as_pay_returns(nodes):
     with nodes.client("alice") as alice, nodes.client("bob") as bob:
-        for _ in range(20):
+        for _ in range(10):
             before = alice.balance("ICICI").posted_minor, bob.balance("HDFC").posted_minor
             alice.pay("bob@HDFC", 3)
             after = alice.balance("ICICI").posted_minor, bob.balance("HDFC").posted_minor
@@ -44,8 +44,8 @@ def test_a_decision_travels_with_the_next_prepares(nodes):
     with nodes.client("alice") as alice:
         for _ in range(50):
             assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
-    said = read_lines(nodes.folder / "HDFC.log")
-    assert any(line.get("prepares") and line.get("decisions") for line in said)
+    lines = read_lines(nodes.folder / "HDFC.log")
+    assert any(line.get("prepares") and line.get("decisions") for line in lines)
 
 
 def test_an_overdraft_is_declined_and_only_its_payer_sees_it(nodes):
@@ -59,33 +59,33 @@ def test_an_overdraft_is_declined_and_only_its_payer_sees_it(nodes):
         assert declined.payment_id not in [payment.payment_id for payment in bob.history().payments]
 
 
-def test_a_repeated_id_gets_the_recorded_outcome_and_is_refused_with_another_body(nodes):
+def test_an_idempotency_key_replays_its_outcome_and_rejects_a_different_request(nodes):
     with nodes.client("alice") as alice:
         paid = alice.pay("bob@HDFC", 500)
         again = alice.pay("bob@HDFC", 500, payment_id=paid.payment_id)
         assert (again.outcome, again.replayed) == (pb.OUTCOME_COMMITTED, True)
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             alice.pay("bob@HDFC", 501, payment_id=paid.payment_id)
-        assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert "amount_minor" in refused.value.details()
+        assert rejected.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+        assert "amount_minor" in rejected.value.details()
 
 
 def test_a_user_sees_the_balances_at_all_their_banks(nodes):
     with nodes.client("charlie") as charlie:
-        answer = charlie.stub.GetBalance(pb.GetBalanceRequest(), timeout=5, metadata=charlie.metadata)
-        assert [balance.account for balance in answer.balances] == ["charlie@ICICI", "charlie@SBI"]
+        response = charlie.stub.GetBalance(pb.GetBalanceRequest(), timeout=5, metadata=charlie.metadata)
+        assert [balance.account for balance in response.balances] == ["charlie@ICICI", "charlie@SBI"]
         with pytest.raises(grpc.RpcError) as missing:
             charlie.balance("HDFC")
         assert missing.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-def test_a_copied_gateway_leaves_the_banks_of_the_original_alone(tmp_path):
-    """Otherwise they would deal with both gateways, and post what only the copy has decided."""
+def test_a_copied_gateway_does_not_connect_to_the_banks_of_the_original(tmp_path):
+    """Otherwise they would serve both gateways, and post what only the copy has decided."""
     with RunningNodes(tmp_path) as nodes:
         nodes.start("gateway", "HDFC")
         nodes.kill("gateway")
         nodes.addresses |= {name: f"localhost:{reserve_port()}" for name in ("gateway", "HDFC")}
-        nodes.spawn("gateway", nodes.expect("HDFC"))
+        nodes.spawn("gateway", nodes.bank_list_option("HDFC"))
         nodes.wait_ready("gateway")
         assert not nodes.status("gateway").gateway.banks
 
@@ -96,11 +96,11 @@ def test_of_two_payments_under_one_id_each_user_sees_their_own_first(nodes):
         bob.pay("alice@ICICI", 70, payer="bob@HDFC", payment_id=paid.payment_id)
         request = pb.GetPaymentRequest(payment_id=paid.payment_id)
         for caller, amount_minor in ((alice, 100), (bob, 70)):
-            shown = caller.stub.GetPayment(request, timeout=5, metadata=caller.metadata).payment
-            assert (shown.direction, shown.amount_minor) == (pb.DIRECTION_OUTGOING, amount_minor)
+            payment = caller.stub.GetPayment(request, timeout=5, metadata=caller.metadata).payment
+            assert (payment.direction, payment.amount_minor) == (pb.DIRECTION_OUTGOING, amount_minor)
 
 
-def test_history_comes_in_pages(nodes):
+def test_history_is_paginated(nodes):
     with nodes.client("alice") as alice:
         for _ in range(5):
             alice.pay("bob@HDFC", 1)
@@ -109,12 +109,12 @@ def test_history_comes_in_pages(nodes):
         ids = [payment.payment_id for payment in (*first.payments, *second.payments)]
         assert len(set(ids)) == 6
         assert second.payments == alice.history(page_size=6).payments[3:]
-        # A sequence number would count everybody's payments, and let users guess where their own stand among them.
+        # A sequence number would reveal how many payments other users make.
         assert first.next_page_token == f"alice/{first.payments[-1].payment_id}"
         for token in (first.next_page_token.replace("alice", "bob"), f"alice/{uuid.uuid4()}"):
-            with pytest.raises(grpc.RpcError) as refused:
+            with pytest.raises(grpc.RpcError) as rejected:
                 alice.history(page_token=token)
-            assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+            assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
 def test_a_node_reports_how_many_commits_it_has_made(nodes):

@@ -24,7 +24,7 @@ from interbank.tls import load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from tests.support.authority import swap_in
-from tests.support.running_nodes import Caller
+from tests.support.running_nodes import UserClient
 from tests.support.watching import until, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -101,7 +101,7 @@ def test_a_revoked_client_is_disconnected_on_a_live_channel_and_in_mid_stream(no
             alice.pay("bob@HDFC", 1)
         assert rejected.value.code() is CODE.PERMISSION_DENIED
         # Other clients are not affected.
-        assert Caller(channel, "bob").pay("alice@ICICI", 1, payer="bob@HDFC").outcome == pb.OUTCOME_COMMITTED
+        assert UserClient(channel, "bob").pay("alice@ICICI", 1, payer="bob@HDFC").outcome == pb.OUTCOME_COMMITTED
 
 
 def test_a_revoked_bank_is_disconnected_both_ways_and_its_new_certificate_is_accepted(nodes):

@@ -12,7 +12,7 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import RetiredKey, encode_retired_keys, load_token_key, retired_keys_path
 from tests.support.authority import make_token_key, swap_in
-from tests.support.running_nodes import Caller
+from tests.support.running_nodes import UserClient
 from tests.support.watching import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -51,7 +51,7 @@ def can_log_in(nodes, user):
     files = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, f"probe-{secrets.token_hex(4)}"))
     try:
         with nodes.channel("gateway", files, PeerKind.CLIENT) as channel:
-            return is_logged_in(Caller(channel, user))
+            return is_logged_in(UserClient(channel, user))
     except grpc.RpcError:
         return False
 

@@ -28,7 +28,7 @@ async def test_a_payment_has_a_line_with_the_caller_and_the_request(audit, tmp_p
         "certificate": "payments.test/client/shell",
         "thumbprint": "thumbprint",
         "user": "alice",
-        "session": "login-1",
+        "session": "session-1",
         "action": "pay",
         "payment_id": "00010203-0405-0607-0809-0a0b0c0d0e0f",
         "payer": "alice@ICICI",

@@ -377,7 +377,7 @@ Global___PayResponse: _TypeAlias = PayResponse  # noqa: Y015
 @_typing.final
 class PayManyRequest(_message.Message):
     """At most 128 KiB, which holds 1,024 payments of 128 bytes each. A larger message ends the stream
-    at once with RESOURCE_EXHAUSTED, without RetryInfo.
+    at once with RESOURCE_EXHAUSTED, without RetryInfo. So does one with more than 4,096 payments.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

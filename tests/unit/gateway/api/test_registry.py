@@ -1,5 +1,6 @@
 """The banks' service: a bank acts only under its own name, and learns only of its own transactions."""
 
+import asyncio
 from unittest.mock import Mock
 
 import pytest
@@ -68,6 +69,14 @@ async def test_address_changes_are_rate_limited_but_repeated_registrations_are_n
         await register(service, "HDFC", "HDFC", "localhost:1")
     with pytest.raises(ResourceExhausted):
         _ = [await register(service, "HDFC", "HDFC", f"localhost:{port}") for port in range(2, 1000)]
+
+
+async def test_concurrent_inquiries_are_limited_for_each_bank(service):
+    *own, other = await asyncio.gather(
+        *(inquire(service, bank) for bank in ["HDFC"] * 17 + ["SBI"]), return_exceptions=True
+    )
+    assert [type(result) for result in own] == [list] * 16 + [ResourceExhausted]
+    assert other == await inquire(service, "HDFC") == [False]
 
 
 async def test_an_unlisted_bank_and_an_invalid_key_are_rejected(service):

@@ -1,0 +1,60 @@
+"""The gateway's status reports what an operator has to fix."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from interbank.v1 import operator_pb2 as pb
+from nodes.core.coordinator import Coordinator
+from nodes.gateway.balance_monitor import BalanceCheck
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.status import GatewayStatusReporter
+from tests.support.memory_stores import make_gateway_store
+
+
+@pytest.fixture
+def reporter():
+    store = make_gateway_store()
+    engine = PaymentEngine(Coordinator(epoch=1, last_sequence=0, timeout_ms=1), store, record=list, report=print)
+    state = {"is_connected": True, "has_stale_stream": False, "divergence": "", "last_error": ""}
+    engine.add_bank(SimpleNamespace(name="HDFC", address="localhost:1", **state))
+    monitor = SimpleNamespace(latest=None, error="")
+    no_accounts = SimpleNamespace(check_banks=lambda _: [])
+    return GatewayStatusReporter(engine, store, monitor, SimpleNamespace(key_id="key"), no_accounts, is_ready=True)
+
+
+def describe(reporter):
+    status = pb.GetStatusResponse()
+    reporter.describe(status)
+    return status
+
+
+def test_a_healthy_gateway_has_no_warnings(reporter):
+    status = describe(reporter)
+    assert (status.is_ready, status.warnings, [bank.name for bank in status.gateway.banks]) == (True, [], ["HDFC"])
+
+
+def test_the_latest_balance_check_is_reported_with_the_reason_why_it_was_not_repeated(reporter):
+    reporter.balance_monitor.latest = BalanceCheck("OK 1.00 INR", has_failed=False, at_s=0)
+    reporter.balance_monitor.error = "HDFC is unavailable"
+    gateway = describe(reporter).gateway
+    assert (gateway.balance_check, gateway.balance_check_error) == ("OK 1.00 INR", "HDFC is unavailable")
+
+
+@pytest.mark.parametrize(
+    ("state", "warning"),
+    [
+        ({"divergence": "HDFC's database is stale"}, "HDFC's database is stale"),
+        ({"has_stale_stream": True, "last_error": "reset"}, "HDFC accepts no new connection (reset)"),
+    ],
+)
+def test_a_problem_with_a_connection_is_a_warning(reporter, state, warning):
+    vars(reporter.engine.connections["HDFC"]).update(state)
+    [shown] = describe(reporter).warnings
+    assert shown.startswith(warning)
+
+
+def test_payments_that_a_bank_contradicts_are_a_warning(reporter):
+    reporter.engine.coordinator.contradicted[bytes(16), "alice"] = "HDFC"
+    [shown] = describe(reporter).warnings
+    assert shown.startswith("HDFC reports committed payments on which the gateway has no decision (1)")
