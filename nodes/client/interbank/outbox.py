@@ -257,7 +257,7 @@ class Outbox:
                 yield connection
         except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
             raise OutboxError(
-                f"the outbox {self.path} is damaged: move it away, and check the history before you pay again"
+                f"the outbox {self.path} is corrupt: move it away, and check the history before you pay again"
             ) from error
         except apsw.Error as error:
             # The error may have come after the commit.
