@@ -146,7 +146,7 @@ def test_a_removed_bank_that_never_paid_is_not_admitted_and_blocks_no_snapshot(f
     with pytest.raises(grpc.RpcError, match="SBI is unavailable"):
         snapshot()
     fresh_nodes.kill("gateway")
-    fresh_nodes.spawn("gateway", fresh_nodes.expect("HDFC", "ICICI"))
+    fresh_nodes.spawn("gateway", fresh_nodes.bank_list_option("HDFC", "ICICI"))
     fresh_nodes.wait_ready("gateway")
     assert snapshot().snapshot_number
     with fresh_nodes.channel("gateway", fresh_nodes.leafs["SBI"], PeerKind.BANK) as as_bank:
