@@ -21,7 +21,7 @@ outbox ls | send | cancel ID                 payments made on this machine
 watch [--for 10s]                            show new payments as they arrive
 balance, history, statement ... of USER      of another user, for auditors
 password                                     change it; ends your other sessions
-logins                                       your active sessions
+sessions                                     your active sessions
 logout [everywhere]                          end this session, or all of yours
 menu                                         the menu; its numbers work, too
 help, quit"""
@@ -298,7 +298,7 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
 }
 _SIMPLE = {
     "password": Simple.CHANGE_PASSWORD,
-    "logins": Simple.LIST_SESSIONS,
+    "sessions": Simple.LIST_SESSIONS,
     "menu": Simple.SHOW_MENU,
     "help": Simple.HELP,
     "?": Simple.HELP,

@@ -75,7 +75,7 @@ def render_password_change(user: str) -> Output:
 
 
 def render_sessions(sessions: Sequence[ActiveSession]) -> Output:
-    """Render `logins`."""
+    """Render `sessions`."""
     rows = [
         (_local(each.created_at), _local(each.expires_at), each.certificate, "this one" if each.is_current else "")
         for each in sessions

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import interbank
-from orchestrator.chaos.harness.cluster import TempCluster
 from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
 
@@ -32,21 +31,6 @@ def test_the_client_librarys_first_example_pays_as_written(cluster):
     program = f"password, save = 'alice123', print\n{example}\nprint(result.outcome)"
     done = run(cluster.folder, sys.executable, "-c", program)
     assert done.stdout.splitlines()[-1:] == ["committed"], done.stderr
-
-
-def test_the_readmes_example_of_a_test_passes_as_written_and_leaves_nothing(tmp_path):
-    [example] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    (tmp_path / "test_checkout.py").write_text(example)
-    command = sys.executable, "-m", "pytest", "-q", "--basetemp", str(tmp_path / "made"), "test_checkout.py"
-    done = run(tmp_path, *command)
-    assert "1 passed" in done.stdout, done.stdout + done.stderr
-    assert not list((tmp_path / "made").glob("cluster-*"))
-
-
-def test_a_temporary_cluster_has_every_attribute_that_the_readme_names():
-    named = set(re.findall(r"`payments\.(\w+)", (ROOT / "README.md").read_text()))
-    assert named == {"address", "load_tls"}
-    assert named <= set(dir(TempCluster))
 
 
 @pytest.fixture(scope="module")

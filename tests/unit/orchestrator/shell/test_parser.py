@@ -25,7 +25,7 @@ ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
         ("logout", parser.Simple.LOG_OUT),
         ("logout everywhere", parser.Simple.LOG_OUT_EVERYWHERE),
         ("password", parser.Simple.CHANGE_PASSWORD),
-        ("logins", parser.Simple.LIST_SESSIONS),
+        ("sessions", parser.Simple.LIST_SESSIONS),
         ("balance", parser.ShowBalance("")),
         ("balance hdfc", parser.ShowBalance("HDFC")),
         ("pay bob@hdfc 1,000.50 from icici", parser.Pay("bob@HDFC", "1,000.50", "ICICI", "")),

@@ -447,10 +447,10 @@ def test_a_password_can_only_be_changed_interactively(alice):
 
 def test_users_see_their_sessions_and_end_one_or_all(shell):
     shell.do("login alice")
-    head, own = shell.text("logins").splitlines()
+    head, own = shell.text("sessions").splitlines()
     assert head.split() == ["SINCE", "UNTIL", "CERTIFICATE"]
     assert own.endswith("client/shell  this one")
-    assert shell.do("logins").fields["sessions"][0]["certificate"] == "client/shell"
+    assert shell.do("sessions").fields["sessions"][0]["certificate"] == "client/shell"
     shell.do("logout everywhere")
     shell.do("login alice")
     shell.do("logout")

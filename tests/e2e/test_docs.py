@@ -1,0 +1,137 @@
+"""The documents work as written.
+
+The code blocks of a page run in order, in a new cluster folder with free ports:
+
+    console   each ``$`` line runs in bash and must succeed, unless it ends with ``# exits N``
+    session   the lines after a prompt are typed into ``cluster shell``
+    python    runs as a program, or with pytest if it defines a test
+    yaml      is appended to cluster.yaml, if its first line is ``# cluster.yaml``
+    sh        needs another host, root or much time: only its ``cluster`` options and ``make`` targets are checked
+
+Every line of output that a page shows must appear, in that order. Numbers and ids may differ, except amounts of
+money, and ``...`` stands for any text.
+"""
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+
+from orchestrator.cli.main import cluster as cluster_command
+from tests.support.running_cluster import RunningCluster, environment
+
+ROOT = Path(__file__).parents[2]
+PAGES = sorted(
+    [*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*/README.md")]
+)
+PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
+VARIABLE = re.compile(
+    r"(?P<amount>\d[\d,]*\.\d\d\b(?! s))|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d+([,.]\d+)*"
+)
+
+
+def code_blocks(page):
+    return re.findall(r"^```(\w+)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+
+
+def pages_with(*languages):
+    pages = [page for page in PAGES if any(language in languages for language, _ in code_blocks(page))]
+    return pytest.mark.parametrize("page", pages, ids=lambda page: str(page.relative_to(ROOT)))
+
+
+def normalize(line):
+    return " ".join(VARIABLE.sub(lambda match: match["amount"] or "N", line).split())
+
+
+def assert_shows(expected, output):
+    remaining = map(normalize, output.splitlines())
+    for line in filter(None, map(normalize, expected.splitlines())):
+        pattern = ".*".join(re.escape(part.strip()) for part in line.split("..."))
+        assert line == "..." or any(re.fullmatch(pattern, actual) for actual in remaining), f"{line}\n\n{output}"
+
+
+class Reader:
+    """Follows one page in a cluster folder, where ``./cluster`` is the code under test."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        launcher = cluster.folder / "cluster"
+        launcher.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m orchestrator "$@"\n')
+        launcher.chmod(0o700)
+
+    def run(self, *command, expect=0, stdin="", password=""):
+        # Background jobs keep a pipe open, so the output goes to a file.
+        with (self.cluster.folder.parent / "output").open("w+") as output:
+            status = subprocess.run(
+                command, cwd=self.cluster.folder, env=environment(password), input=stdin, text=True,
+                stdout=output, stderr=subprocess.STDOUT, timeout=100, check=False,
+            ).returncode  # fmt: skip
+            output.seek(0)
+            text = output.read()
+        assert expect in (None, status), f"{command} exited with {status}:\n{text}"
+        return text
+
+    def console(self, block):
+        for command, expected in re.findall(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
+            status = re.search(r"# exits (\d+)", command)
+            output = self.run("bash", "-o", "pipefail", "-c", command, expect=int(status[1]) if status else 0)
+            assert_shows(expected, output)
+
+    def session(self, block):
+        prompt = re.compile(r"^\w+> (.*\n)", re.MULTILINE)
+        typed, user = "".join(prompt.findall(block)), re.search(r"login (\w+)", block)[1]
+        output = self.run("./cluster", "shell", "--keep-going", expect=None, stdin=typed, password=f"{user}123")
+        assert_shows(prompt.sub("", block), output)
+
+    def python(self, block):
+        program = self.cluster.folder / "test_example.py"
+        program.write_text(block.replace("50052", str(self.cluster.gateway_port)))
+        self.run(sys.executable, *(["-m", "pytest", "-q"] if "def test_" in block else []), program)
+
+    def yaml(self, block):
+        if block.startswith("# cluster.yaml\n"):
+            with (self.cluster.folder / "cluster.yaml").open("a") as config:
+                config.write(block)
+
+
+@pytest.mark.cluster
+@pytest.mark.timeout(300)
+@pages_with("console", "session", "python")
+def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
+    (tmp_path / "payments").mkdir()
+    with RunningCluster(tmp_path / "payments") as cluster:
+        reader = Reader(cluster)
+        for language, block in code_blocks(page):
+            if language in ("console", "session", "python", "yaml"):
+                getattr(reader, language)(block)
+
+
+@pages_with("sh")
+def test_commands_that_cannot_run_here_exist_with_their_options(page):
+    script = "".join(block for language, block in code_blocks(page) if language == "sh")
+    for target in re.findall(r"^make ([a-z-]+)", script, re.MULTILINE):
+        assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+    for line in re.findall(r"/cluster ([^;&|#\n]*)", script):
+        command, words = cluster_command, line.split()
+        while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+            command = command.get_command(click.Context(command), words.pop(0))
+            assert command, line
+        options = {name for option in command.params for name in option.opts + option.secondary_opts}
+        assert {word for word in words if word.startswith("-")} <= options, line
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_every_link_and_source_path_exists(page):
+    text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
+    for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", text):
+        target = page.parent / path if path else page
+        assert target.exists(), path
+        if anchor:
+            headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE)
+            assert anchor in [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in headings]
+    for path in re.findall(r"`((?:nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text):
+        assert (ROOT / path).exists(), path
