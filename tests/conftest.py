@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support.clock import Clock
+from tests.support.timing import Clock
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell that runs tests in the background makes them ignore SIGINT. The processes that tests start would

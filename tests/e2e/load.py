@@ -10,7 +10,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.shell.session import connect
 from tests.support.load import ROUTES
 from tests.support.running_cluster import DEADLINE_S
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 _PAYMENTS_PER_CONNECTION = 20
 

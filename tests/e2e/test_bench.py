@@ -9,7 +9,7 @@ from nodes.core.ledger import Entry, LedgerChanges
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.support.watching import processes_of
+from tests.support.processes import processes_of
 
 pytestmark = pytest.mark.cluster
 

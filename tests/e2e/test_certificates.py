@@ -14,7 +14,7 @@ from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import issue_leaf, list_leaves
 from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

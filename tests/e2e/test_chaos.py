@@ -11,7 +11,7 @@ from orchestrator.chaos.nemesis import FaultStep, Schedule
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

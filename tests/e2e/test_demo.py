@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

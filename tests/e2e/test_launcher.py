@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.powers import WITHOUT_POWERS
+from tests.support.processes import DROP_CAPABILITIES
 
 ROOT = Path(__file__).parents[2]
 PYTHON = Path(sys.base_prefix) / "bin" / "python3"
@@ -129,7 +129,7 @@ def test_a_working_environment_is_updated_in_place(checkout):
 def test_a_user_who_may_not_write_to_the_checkout_gets_a_clear_error(installed, tmp_path):
     theirs = Path(shutil.copytree(installed, tmp_path / "theirs", ignore=shutil.ignore_patterns(".venv*")))
     theirs.chmod(0o555)
-    command = [*WITHOUT_POWERS, theirs / "cluster", "up"]
+    command = [*DROP_CAPABILITIES, theirs / "cluster", "up"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout) == (1, "")
     assert "have its owner run this once" in done.stderr

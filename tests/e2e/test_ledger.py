@@ -9,7 +9,7 @@ import pytest
 from interbank import PaymentRequest, Unavailable, new_payment_id
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
-from tests.support.tampering import alter
+from tests.support.databases import alter
 
 pytestmark = pytest.mark.cluster
 

@@ -10,8 +10,9 @@ import psutil
 import pytest
 
 from orchestrator.config.ports import reserve_port
+from tests.support.processes import is_alive
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster
-from tests.support.watching import is_alive, wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -9,7 +9,7 @@ from interbank import AsyncClient, Overloaded, PaymentRequest, new_payment_id
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from tests.support.running_cluster import RunningCluster
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

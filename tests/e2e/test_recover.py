@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 
-from tests.support.tampering import alter
-from tests.support.watching import wait_until
+from tests.support.databases import alter
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

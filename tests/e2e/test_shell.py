@@ -17,7 +17,7 @@ from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import DEADLINE_S
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

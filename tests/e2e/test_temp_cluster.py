@@ -7,8 +7,9 @@ import psutil
 import pytest
 
 from orchestrator.supervisor.lock import owner_pid
+from tests.support.processes import command_line, is_alive, processes_of
 from tests.support.running_cluster import DEADLINE_S, begin
-from tests.support.watching import is_alive, processes_of, wait_until, words_of
+from tests.support.timing import wait_until
 
 GENERATOR = "--multiprocessing-fork"
 
@@ -38,7 +39,7 @@ def test_no_process_outlives_the_command(tmp_path, args, child, stop_signal):
 
     def has_child():
         assert command.poll() is None, log.read_text()
-        return any(child in words_of(each) for each in psutil.Process(command.pid).children())
+        return any(child in command_line(each) for each in psutil.Process(command.pid).children())
 
     try:
         wait_until(has_child, f"{child} runs")

@@ -16,7 +16,7 @@ from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.lock import owner_pid
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 HERE = Path(__file__).parent
 TIMEOUT_S = 60.0

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 
 from interbank import ClientError
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 ROUTES = (
     ("alice", "alice@ICICI", "bob@HDFC"),

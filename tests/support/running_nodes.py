@@ -23,8 +23,8 @@ from nodes.audit.remote import read_snapshot
 from nodes.security.passwords import hash_password
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import AdminClient
-from tests.support.authority import Authority, make_token_key
-from tests.support.watching import wait_until
+from tests.support.credentials import Authority, make_token_key
+from tests.support.timing import wait_until
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 20.0

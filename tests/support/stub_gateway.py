@@ -4,6 +4,8 @@ import asyncio
 import json
 import socket
 import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import grpc
 import pytest
@@ -16,7 +18,7 @@ from nodes.rpc.errors import Unauthenticated
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
-from tests.support.authority import Authority
+from tests.support.credentials import Authority
 from tests.support.raw_http2 import RawConnection
 
 CODE = grpc.StatusCode
@@ -131,3 +133,43 @@ async def exchange(stream, payments=1):
     """Send one message of so many payments, and return the response."""
     await stream.write(payment_pb2.PayManyRequest(payments=[payment_pb2.PayRequest()] * payments))
     return await stream.read()
+
+
+class TcpProxy:
+    """Forwards to ``port`` on this machine. Each chunk is delayed by ``delay_s``."""
+
+    def __init__(self, port: int, delay_s: float) -> None:
+        self.port = 0
+        self._delay_s = delay_s
+        self._target_port = port
+        self._writers: set[asyncio.StreamWriter] = set()
+
+    def blackhole(self) -> None:
+        """Drop everything on the connections that are open now. New ones work."""
+        self._writers.clear()
+
+    async def handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward data in both directions until both sides have hung up."""
+        upstream_reader, upstream_writer = await asyncio.open_connection("localhost", self._target_port)
+        self._writers |= {writer, upstream_writer}
+        await asyncio.gather(self._forward(reader, upstream_writer), self._forward(upstream_reader, writer))
+
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while content := await reader.read(65_536):
+                await asyncio.sleep(self._delay_s)
+                if writer in self._writers:
+                    writer.write(content)
+        except ConnectionError:
+            pass
+        finally:
+            writer.close()
+
+
+@asynccontextmanager
+async def tcp_proxy(port: int, *, delay_s: float = 0.0) -> AsyncIterator[TcpProxy]:
+    """Run a proxy to a port for as long as the context lasts."""
+    proxy = TcpProxy(port, delay_s)
+    async with await asyncio.start_server(proxy.handle, "127.0.0.1", 0) as server:
+        proxy.port = server.sockets[0].getsockname()[1]
+        yield proxy

@@ -14,7 +14,7 @@ from cryptography import x509
 
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles
-from tests.support.authority import Authority
+from tests.support.credentials import Authority
 
 _THREADS = 4
 _TIMEOUT_S = 20.0

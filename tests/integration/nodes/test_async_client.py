@@ -30,9 +30,9 @@ from interbank import (
 from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import load_tls
-from tests.support.forged_tokens import read_token, sign_token
+from tests.support.credentials import read_token, sign_token
 from tests.support.running_nodes import read_lines
-from tests.support.watching import until, wait_until
+from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
 

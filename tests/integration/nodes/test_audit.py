@@ -14,10 +14,10 @@ import pytest
 from interbank.names import PeerKind
 from interbank.v1 import operator_pb2, operator_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
+from tests.support.databases import alter
 from tests.support.load import ROUTES
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
-from tests.support.tampering import alter
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -15,7 +15,7 @@ from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import payment_pb2 as pb
 from tests.support.running_nodes import BANKS, RunningNodes
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 PAID_IN_MINOR = 3_800_000

@@ -18,7 +18,7 @@ from interbank.names import PeerKind
 from nodes.telemetry.logs import open_event_log
 from nodes.rpc.server import NodeServer
 from interbank.tls import dial
-from tests.support.authority import Authority
+from tests.support.credentials import Authority
 
 async def main():
     authority = Authority(Path("certs"))

@@ -13,10 +13,10 @@ from interbank.tls import load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from tests.integration.handshakes.stress import handshake
-from tests.support.authority import Authority, swap_in
+from tests.support.credentials import Authority, swap_in
 from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, RunningNodes, read_lines
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 NODES = ("gateway", *BANKS)

@@ -23,9 +23,9 @@ from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from tests.support.authority import swap_in
+from tests.support.credentials import swap_in
 from tests.support.running_nodes import UserClient
-from tests.support.watching import until, wait_until
+from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
 WITHIN_S = 2.0

@@ -11,9 +11,9 @@ from interbank.names import PeerKind
 from interbank.v1 import payment_pb2 as pb
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import RetiredKey, encode_retired_keys, load_token_key, retired_keys_path
-from tests.support.authority import make_token_key, swap_in
+from tests.support.credentials import make_token_key, swap_in
 from tests.support.running_nodes import UserClient
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 CODE = grpc.StatusCode

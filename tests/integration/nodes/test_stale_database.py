@@ -5,7 +5,7 @@ import pytest
 from nodes.storage.sqlite.chain_table import ChainTable
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.running_nodes import RunningNodes, read_lines
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -6,8 +6,8 @@ from interbank.v1 import payment_pb2
 from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
+from tests.support.databases import alter
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
-from tests.support.tampering import alter
 
 pytestmark = pytest.mark.cluster
 

@@ -72,7 +72,7 @@ class AttackTarget:
         return self._leaves[key]
 
     def custom_leaf(self, identity: Identity | None = None, **wrong: Any) -> TlsFiles:
-        """Make a leaf certificate that is wrong in the given ways (`tests.support.authority.Authority.leaf`)."""
+        """Make a leaf certificate that is wrong in the given ways (`tests.support.credentials.Authority.leaf`)."""
         self._count += 1
         identity = identity or self.authority.identity(PeerKind.CLIENT, "shell")
         return self.authority.leaf(identity, file_name=f"odd-{self._count}", **wrong)

@@ -38,8 +38,7 @@ from tests.integration.security.target import (
     transact_request,
     votes_from_proto,
 )
-from tests.support.authority import CLUSTER, Authority
-from tests.support.forged_tokens import encode_part, read_token, sign_token
+from tests.support.credentials import CLUSTER, Authority, encode_part, read_token, sign_token
 from tests.support.raw_http2 import (
     END_HEADERS,
     END_STREAM,
@@ -49,7 +48,7 @@ from tests.support.raw_http2 import (
     frame,
 )
 from tests.support.running_nodes import ROOT, read_lines
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,7 +7,7 @@ import pytest
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2
 from tests.integration.security.target import CODE, transact_request
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

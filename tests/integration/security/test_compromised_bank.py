@@ -13,7 +13,7 @@ from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, reg
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
 from tests.support.running_nodes import read_lines
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 BANK = "AXIS"

@@ -8,8 +8,8 @@ from nodes.core.ledger import Hold
 from nodes.core.models import Outcome
 from nodes.core.records import RECORDS_PAGE, ClientReceipt
 from nodes.storage.sqlite.gateway import GatewayStore
+from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
-from tests.support.tampering import alter, flip_bit, rehash_chain
 
 PAID_IN = OPENING_MINOR * 2 * len(BANKS)
 

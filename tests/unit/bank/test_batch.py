@@ -7,7 +7,7 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Ledger
 from nodes.core.models import DecisionMessage, Prepare, Reason, VoteKind
 from nodes.core.participant import Participant
-from tests.support.memory_stores import make_bank_store
+from tests.support.databases import make_bank_store
 
 FIRST, SECOND = bytes([1]) * 16, bytes([2]) * 16
 PREPARES = [Prepare(each, "alice", 1, "HDFC", "bob", "ICICI", 30, "INR") for each in (FIRST, SECOND)]

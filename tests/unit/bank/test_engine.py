@@ -16,7 +16,7 @@ from nodes.gateway.codec import prepares_to_proto, votes_from_proto
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role
-from tests.support.memory_stores import make_bank_store
+from tests.support.databases import make_bank_store
 
 CLUSTER = "payments.test"
 ISSUER = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)

@@ -16,8 +16,8 @@ from nodes.bank.gateway_client import GatewayClient
 from nodes.common.tasks import cancel_all
 from nodes.core.ledger import Hold
 from nodes.core.validation import ProtocolError
-from tests.support.silent_log import SILENT
-from tests.support.watching import until
+from tests.support.logs import SILENT
+from tests.support.timing import until
 
 
 def hold(payer, age_s=3600):

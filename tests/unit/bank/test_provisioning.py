@@ -7,7 +7,7 @@ import pytest
 from nodes.bank import provisioning
 from nodes.bank.provisioning import AccountsMismatch, Provisioner, load_accounts, parse_chunk, read_chunks
 from nodes.common.errors import ConfigError
-from tests.support.memory_stores import make_bank_store
+from tests.support.databases import make_bank_store
 
 MANY = {f"user-{number}": number % 3 for number in range(1_000)}
 

@@ -15,7 +15,7 @@ from nodes.bank.service import BankService, merge_responses
 from nodes.common.tasks import cancel_all
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.errors import InvalidArgument, Unavailable
-from tests.support.memory_stores import make_bank_store
+from tests.support.databases import make_bank_store
 
 
 @pytest.fixture

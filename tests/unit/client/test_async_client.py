@@ -26,8 +26,8 @@ from interbank.connection import REQUEST_ID_KEY
 from interbank.errors import ClientClosed, NotStarted, Overloaded
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
-from tests.support.authority import Authority
-from tests.support.watching import until, wait_until
+from tests.support.credentials import Authority
+from tests.support.timing import until, wait_until
 
 WITHIN_S = 30.0
 IDENTITY, FILES = Identity("test.local", PeerKind.CLIENT), SimpleNamespace(revoked=None)

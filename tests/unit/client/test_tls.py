@@ -10,7 +10,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import PeerKind
 from interbank.tls import CertificateError, dial, load_tls
-from tests.support.authority import Authority
+from tests.support.credentials import Authority
 
 ON_A_CURVE_OF_112_BITS = (
     "ME4CAQAwEAYHKoZIzj0CAQYFK4EEAAYENzA1AgEBBA4HdnRuITB8yHRHBo7Pt6EgAx4ABL49QCwHrsfVaqtvlblwNchxBzPtKz1oNxzvnUE="

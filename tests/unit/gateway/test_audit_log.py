@@ -6,7 +6,7 @@ import pytest
 
 from nodes.core.models import Payment
 from nodes.gateway.audit_log import PaymentAuditLog
-from tests.support.audit_lines import DENIAL, read_lines
+from tests.support.logs import DENIAL, read_lines
 from tests.unit.gateway.callers import ALICE
 
 PAYMENT = Payment(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "a secret memo")

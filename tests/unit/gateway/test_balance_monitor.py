@@ -11,7 +11,7 @@ from nodes.core.hash_chain import genesis_head
 from nodes.gateway import balance_monitor
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.snapshots import Snapshot, SnapshotUnavailable
-from tests.support.silent_log import SILENT
+from tests.support.logs import SILENT
 
 UNAVAILABLE = SnapshotUnavailable("HDFC is unavailable")
 

@@ -6,7 +6,7 @@ from nodes.core.coordinator import Coordinator
 from nodes.core.heuristic import Resolution, TransactionState
 from nodes.core.models import LOST_MEMO, Contradiction, Decision, Outcome, Payment, Reason, Vote, VoteKind
 from nodes.gateway.batch import Begin, Connected, Now, Resolve, Voted, process_batch
-from tests.support.memory_stores import make_gateway_store
+from tests.support.databases import make_gateway_store
 
 PAYMENT = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 YES = Vote(*PAYMENT.key, 1, VoteKind.YES, Reason.NONE)

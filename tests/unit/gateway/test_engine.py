@@ -22,7 +22,7 @@ from nodes.gateway.batch import Begin
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import set_caller
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, rows_to_proto
-from tests.support.memory_stores import make_gateway_store
+from tests.support.databases import make_gateway_store
 from tests.unit.gateway.callers import ALICE
 
 AUTHORIZATION = PayerAuthorization("a token", 0, 0)

@@ -9,8 +9,8 @@ from nodes.core.coordinator import Coordinator
 from nodes.gateway import snapshots
 from nodes.gateway.banks.stream import Barrier
 from nodes.gateway.snapshots import SnapshotManager, SnapshotUnavailable
-from tests.support.memory_stores import make_gateway_store
-from tests.support.watching import run_ready_tasks, until
+from tests.support.databases import make_gateway_store
+from tests.support.timing import run_ready_tasks, until
 
 BANKS = ("HDFC", "SBI")
 

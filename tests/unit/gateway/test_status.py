@@ -9,7 +9,7 @@ from nodes.core.coordinator import Coordinator
 from nodes.gateway.balance_monitor import BalanceCheck
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
-from tests.support.memory_stores import make_gateway_store
+from tests.support.databases import make_gateway_store
 
 
 @pytest.fixture

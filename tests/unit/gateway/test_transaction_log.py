@@ -10,7 +10,7 @@ from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.gateway import transaction_log
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.support.file_size import file_size_limit
+from tests.support.processes import file_size_limit
 
 
 @pytest.fixture

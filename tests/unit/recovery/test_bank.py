@@ -23,8 +23,8 @@ from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.wire.codec import head_to_proto, key_to_proto
+from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
-from tests.support.tampering import alter, rehash_chain
 
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
 

@@ -20,8 +20,8 @@ from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError, TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import PasswordOverride, Session
+from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster
-from tests.support.tampering import alter, rehash_chain
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from nodes.recovery.__main__ import main
+from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
-from tests.support.tampering import alter
 
 
 @pytest.fixture

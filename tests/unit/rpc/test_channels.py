@@ -12,7 +12,7 @@ from interbank.tls import dial_blocking
 from interbank.v1 import payment_pb2
 from nodes.rpc.channels import ClientLoggingInterceptor, guard_channel
 from nodes.telemetry.logs import open_event_log
-from tests.support.authority import CLUSTER
+from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import eventually, login, pay
 
 

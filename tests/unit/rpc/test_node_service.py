@@ -11,7 +11,7 @@ from interbank.names import PeerKind
 from interbank.tls import load_tls
 from nodes.common.file_watch import FileWatch
 from nodes.rpc.node_service import NodeService
-from tests.support.authority import Authority
+from tests.support.credentials import Authority
 
 
 async def get_warnings(tls, role="bank"):

@@ -12,9 +12,8 @@ from nodes.common.errors import TransientError
 from nodes.rpc import server
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
-from tests.support.dead_line import way_to
 from tests.support.raw_http2 import END_HEADERS, END_STREAM, HEADERS, ZERO_WINDOW, call_headers, frame, message
-from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream
+from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream, tcp_proxy
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
@@ -94,7 +93,7 @@ async def test_a_proxy_in_the_environment_is_not_used(gateway, monkeypatch):
 async def test_a_handshake_over_a_slow_network_is_given_time(gateway):
     shell = gateway.authority.tls(PeerKind.CLIENT, "shell")
     async with (
-        way_to(gateway.server.port, delay_s=0.1) as way,
-        dial(f"127.0.0.1:{way.port}", shell, gateway.identity) as channel,
+        tcp_proxy(gateway.server.port, delay_s=0.1) as proxy,
+        dial(f"127.0.0.1:{proxy.port}", shell, gateway.identity) as channel,
     ):
         await login(channel)

@@ -7,7 +7,7 @@ import pytest
 from interbank.names import PeerKind
 from nodes.common.errors import ConfigError, TransientError
 from nodes.security.tls import load_server_tls, read_peer
-from tests.support.authority import Authority
+from tests.support.credentials import Authority
 
 
 @pytest.fixture

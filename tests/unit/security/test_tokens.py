@@ -13,10 +13,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodes.security.signing_keys import RetiredKey, TokenKeys
 from nodes.security.tokens import AccessToken, TokenError, TokenIssuer
-from tests.support.clock import Clock
-from tests.support.forged_tokens import encode_part as encode
-from tests.support.forged_tokens import read_token as read
-from tests.support.forged_tokens import sign_token
+from tests.support.credentials import encode_part as encode
+from tests.support.credentials import read_token as read
+from tests.support.credentials import sign_token
+from tests.support.timing import Clock
 
 NOW = 1_800_000_000.0
 SHELL, OTHER = "thumbprint-of-shell", "thumbprint-of-another"

@@ -9,8 +9,7 @@ from nodes.core.models import Outcome, Reason
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, TamperDetected
-from tests.support.query_plans import find_scans
-from tests.support.tampering import alter, flip_bit
+from tests.support.databases import alter, flip_bit, full_table_scans
 
 ID = bytes(range(16))
 HOLD = Hold(ID, "alice", 3, "alice", "@ICICI/INR", 400, "INR", 7)
@@ -91,7 +90,7 @@ def test_no_query_of_a_batch_scans_a_table(store):
         BankStore(store._connection)
 
     at_start = ["SELECT name FROM bank", "SELECT payment_id, payer, number FROM hold"]
-    assert find_scans(store._connection, work) == at_start
+    assert full_table_scans(store._connection, work) == at_start
 
 
 def test_opening_an_account_again_keeps_its_balance(store):

@@ -22,7 +22,7 @@ from nodes.storage.sqlite.database import (
     resume_checkpoints,
     select_in,
 )
-from tests.support.powers import WITHOUT_POWERS
+from tests.support.processes import DROP_CAPABILITIES
 
 SCHEMA = "CREATE TABLE item (number INTEGER) STRICT"
 
@@ -191,7 +191,7 @@ def test_a_file_that_belongs_to_another_user_is_reported_as_such(tmp_path):
     (tmp_path / "x.db").chmod(0)
     code = "import sys, pathlib; from nodes.storage.sqlite.database import open_database as open_it; "
     code += "open_it(pathlib.Path(sys.argv[1]), '', 1)"
-    command = [*WITHOUT_POWERS, sys.executable, "-c", code, str(tmp_path / "x.db")]
+    command = [*DROP_CAPABILITIES, sys.executable, "-c", code, str(tmp_path / "x.db")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert f"user {os.geteuid()} may not read and write it: chown or chmod it" in done.stderr
 

@@ -12,8 +12,7 @@ from nodes.core.records import RebuiltRecords, Recovery
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.support.query_plans import find_scans
-from tests.support.tampering import alter, flip_bit
+from tests.support.databases import alter, flip_bit, full_table_scans
 
 
 @pytest.fixture
@@ -85,7 +84,7 @@ def test_no_query_for_a_payment_or_its_user_scans_a_table(store):
         assert store.last_sequence() == 9
         GatewayStore(store._connection)
 
-    assert find_scans(store._connection, work) == [
+    assert full_table_scans(store._connection, work) == [
         "UPDATE counters SET committed = committed + ?, declined = declined + ?"
     ]
 

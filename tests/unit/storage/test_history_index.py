@@ -7,7 +7,7 @@ import pytest
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.history_index import HistoryIndex
-from tests.support.memory_stores import make_gateway_store
+from tests.support.databases import make_gateway_store
 
 USERS = [f"user{n}" for n in range(30)]
 

@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError
+from tests.support.databases import alter, overwrite_page
 from tests.support.in_process_cluster import InProcessCluster
-from tests.support.tampering import alter, overwrite_page
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from nodes.core.ledger import Account, LedgerChanges
 from nodes.storage.sqlite import snapshot as snapshot_module
 from nodes.storage.sqlite.database import SnapshotExpired
 from nodes.storage.sqlite.snapshot import AccountsSnapshot
-from tests.support.memory_stores import make_bank_store
+from tests.support.databases import make_bank_store
 
 USERS = [f"user{number}" for number in range(10)]
 

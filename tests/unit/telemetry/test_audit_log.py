@@ -6,7 +6,7 @@ from interbank.names import Identity, PeerKind
 from nodes.rpc.context import Caller
 from nodes.telemetry import audit_log
 from nodes.telemetry.audit_log import AuditLog
-from tests.support.audit_lines import DENIAL, read_lines
+from tests.support.logs import DENIAL, read_lines
 
 BANK = Caller(Identity("payments.test", PeerKind.BANK, "HDFC"), "thumbprint-2", None)
 

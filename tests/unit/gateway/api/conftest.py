@@ -11,7 +11,7 @@ from nodes.core.coordinator import Coordinator
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.engine import PaymentEngine
-from tests.support.memory_stores import make_gateway_store
+from tests.support.databases import make_gateway_store
 
 
 class FakeConnection:

@@ -15,7 +15,7 @@ from nodes.gateway.batch import Begin
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from nodes.wire.codec import key_to_proto, rows_to_proto
-from tests.support.watching import run_ready_tasks
+from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.callers import ALICE
 
 PAYMENT = Payment(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")

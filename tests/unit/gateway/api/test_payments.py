@@ -26,7 +26,7 @@ from nodes.rpc.errors import (
     Unauthenticated,
     Unavailable,
 )
-from tests.support.watching import run_ready_tasks
+from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.callers import ALICE
 
 WINDOW = 8

@@ -24,7 +24,7 @@ from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role, User
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
-from tests.support.clock import Clock
+from tests.support.timing import Clock
 
 ENDED = "this session has ended: log in again"
 SHELL, OTHER = "thumbprint-of-shell", "thumbprint-of-another"

@@ -17,9 +17,9 @@ from nodes.gateway.banks import connection as connection_module
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
-from tests.support.memory_stores import make_gateway_store
-from tests.support.silent_log import SILENT
-from tests.support.watching import run_ready_tasks, until
+from tests.support.databases import make_gateway_store
+from tests.support.logs import SILENT
+from tests.support.timing import run_ready_tasks, until
 from tests.unit.gateway.banks.fake_bank import FakeChannel
 
 EMPTY = Batch([], [], genesis_head("gateway"))

@@ -9,7 +9,7 @@ from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.wire.codec import head_to_proto, key_to_proto
-from tests.support.memory_stores import make_gateway_store
+from tests.support.databases import make_gateway_store
 
 HEAD = ChainHead(3, 30, b"h" * 32)
 COMMITTED = bytes(16), "alice", 1

@@ -12,7 +12,7 @@ from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import stream as stream_module
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, BankStream, Barrier, Batch, InFlightWindow, coalesce
-from tests.support.watching import run_ready_tasks, until
+from tests.support.timing import run_ready_tasks, until
 from tests.unit.gateway.banks.fake_bank import FakeChannel
 
 

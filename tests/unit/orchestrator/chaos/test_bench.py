@@ -9,7 +9,7 @@ import pytest
 from orchestrator.chaos import bench
 from orchestrator.chaos.bench import BenchResult, ProcessCost, make_loads, summary_rows
 from orchestrator.chaos.harness.generator import Window
-from tests.support.pages import ReportPage
+from tests.unit.orchestrator.chaos.report_page import ReportPage
 
 MB = 2**20
 

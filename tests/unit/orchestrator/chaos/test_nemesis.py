@@ -14,7 +14,7 @@ from orchestrator.chaos import nemesis
 from orchestrator.chaos.harness.workload import History
 from orchestrator.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
 from orchestrator.output.errors import CommandError
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 BANKS = ("HDFC", "SBI")
 

@@ -11,7 +11,7 @@ from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
 from orchestrator.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedule
 from orchestrator.chaos.run import RecoveryTime, RunResult, compute_stats
-from tests.support.pages import ReportPage
+from tests.unit.orchestrator.chaos.report_page import ReportPage
 
 GOOD = Verdict("holds", "nothing is held or in doubt", 12, ())
 BAD = Verdict("money", "no money was created or lost", 1, ("INR: 5 was lost <script>alert(1)</script>",))

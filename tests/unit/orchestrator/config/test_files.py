@@ -4,7 +4,7 @@ import pytest
 
 from orchestrator.config import files
 from orchestrator.config.files import atomic_write
-from tests.support.file_size import file_size_limit
+from tests.support.processes import file_size_limit
 
 
 def test_a_failed_write_names_the_file_and_leaves_it_unchanged(tmp_path):

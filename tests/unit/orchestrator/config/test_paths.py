@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.paths import find_config
-from tests.support.powers import WITHOUT_POWERS
+from tests.support.processes import DROP_CAPABILITIES
 
 ROOT = Path(__file__).parents[4]
 
@@ -43,7 +43,7 @@ def test_in_an_unreadable_folder_the_checkouts_cluster_is_used(tmp_path):
     below = tmp_path / "closed" / "below"
     below.mkdir(parents=True)
     code = "from orchestrator.config.paths import find_config; print(find_config())"
-    command = ["sh", "-c", 'chmod 0 .. && exec "$@"', "sh", *WITHOUT_POWERS, sys.executable, "-P", "-c", code]
+    command = ["sh", "-c", 'chmod 0 .. && exec "$@"', "sh", *DROP_CAPABILITIES, sys.executable, "-P", "-c", code]
     environment = {**os.environ, "CLUSTER_HOME": str(ROOT)}
     try:
         found = subprocess.run(command, cwd=below, env=environment, capture_output=True, text=True, check=False)

@@ -7,7 +7,7 @@ import socket
 import psutil
 
 from orchestrator.config.ports import bind_error, reserve_port
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 
 def test_a_free_address_passes():

@@ -13,7 +13,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops import audit
 from orchestrator.supervisor.lock import is_held
 from tests.support.in_process_cluster import BANKS, InProcessCluster
-from tests.support.powers import WITHOUT_POWERS
+from tests.support.processes import DROP_CAPABILITIES
 
 WAITING_ID = new_payment_id()
 
@@ -76,7 +76,7 @@ def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config,
 
     def run(*words):
         command = [sys.executable, "-P", "-m", "orchestrator", *words, "--file", config.folder.config]
-        return subprocess.run([*WITHOUT_POWERS, *command], capture_output=True, text=True, check=False)
+        return subprocess.run([*DROP_CAPABILITIES, *command], capture_output=True, text=True, check=False)
 
     state.chmod(0o500)
     try:

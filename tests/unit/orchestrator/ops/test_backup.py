@@ -29,8 +29,8 @@ from orchestrator.ops.restore import recover_node, restore_backup
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.lock import file_lock
 from orchestrator.supervisor.preflight import require_databases
+from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
-from tests.support.tampering import alter
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from orchestrator.output.console import Progress, render_table
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 HEADER = ("PAYEE", "AMOUNT", "MEMO")
 

@@ -8,7 +8,7 @@ import pytest
 from orchestrator.config.ports import reserve_port
 from orchestrator.proxy.addresses import Link
 from orchestrator.proxy.relay import Relay
-from tests.support.watching import until
+from tests.support.timing import until
 from tests.unit.orchestrator.proxy.test_faults import fault
 
 DEADLINE_S = 10.0

@@ -19,7 +19,7 @@ from orchestrator.shell import commands, session
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.repl import prompt_user, run_repl
 from orchestrator.shell.session import Passwords, ShellSession
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
 
 

@@ -29,7 +29,7 @@ from orchestrator.shell.commands import execute
 from orchestrator.shell.parser import parse
 from orchestrator.shell.rendering import describe_item, render_balances
 from orchestrator.shell.session import Passwords, ShellSession
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
 
 DEADLINE_S = 10.0

@@ -16,7 +16,8 @@ from orchestrator.supervisor import daemon
 from orchestrator.supervisor.control import stream_command
 from orchestrator.supervisor.lock import is_held
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
-from tests.support.watching import is_alive, until, wait_until, words_of
+from tests.support.processes import command_line, is_alive
+from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -159,7 +160,7 @@ def test_a_hung_health_checker_is_replaced_and_no_node_is_killed(make_cluster):
     cluster.up()
     pids = cluster.pids()
     children = cluster.daemon().children()
-    next(child for child in children if "fake_health_check" in " ".join(words_of(child))).suspend()
+    next(child for child in children if "fake_health_check" in " ".join(command_line(child))).suspend()
     wait_until(lambda: cluster.events("health-checker-exited"), "the health checker is killed")
     assert "its state is unknown: see " in cluster.events("not-ready")[-1][2]
     cluster.wait(lambda nodes: all(node["is_ready"] for node in nodes.values()))

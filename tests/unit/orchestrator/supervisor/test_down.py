@@ -11,7 +11,8 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor import down
 from orchestrator.supervisor.down import stop_cluster, wipe_cluster
 from orchestrator.supervisor.lock import cluster_lock, file_lock, is_held
-from tests.support.watching import is_alive, wait_until
+from tests.support.processes import is_alive
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -12,7 +12,8 @@ from orchestrator.supervisor.fault_leases import FaultLeases
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import proxy_command
 from orchestrator.supervisor.restart_policy import RestartPolicy
-from tests.support.watching import is_alive, wait_until, words_of
+from tests.support.processes import command_line, is_alive
+from tests.support.timing import wait_until
 
 CUT = {"kind": "cut", "source": "HDFC", "target": "gateway", "left_s": 60.0, "owner": "a test"}
 
@@ -88,7 +89,7 @@ def test_a_fault_survives_the_proxy_but_not_its_client_and_the_proxy_not_the_dae
             return False
 
     def proxy():
-        return next(child for child in cluster.daemon().children() if "--link" in words_of(child))
+        return next(child for child in cluster.daemon().children() if "--link" in command_line(child))
 
     cluster.up()
     wait_until(lambda: is_open("HDFC->gateway"), "the proxy listens")

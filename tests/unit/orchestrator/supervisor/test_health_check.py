@@ -10,7 +10,7 @@ import pytest
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles
 from interbank.v1 import operator_pb2 as pb
-from tests.support.authority import Authority, swap_in
+from tests.support.credentials import Authority, swap_in
 
 pytestmark = pytest.mark.cluster
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from orchestrator.supervisor.lock import LockHeld, file_lock, is_held, owner_pid
-from tests.support.watching import count_open
+from tests.support.processes import count_open_fds
 
 OWNER = """
 import sys
@@ -28,11 +28,11 @@ def path(tmp_path):
 
 def test_a_second_lock_names_the_owner_and_leaks_no_descriptor(path):
     with file_lock(path):
-        descriptors = count_open()
+        descriptors = count_open_fds()
         message = f"supervisor.lock is held by process {os.getpid()}, .*: wait for it, or stop it"
         with pytest.raises(LockHeld, match=message), file_lock(path, timeout_s=0.05):
             pass
-        assert (is_held(path), count_open()) == (True, descriptors)
+        assert (is_held(path), count_open_fds()) == (True, descriptors)
     assert not is_held(path)
 
 

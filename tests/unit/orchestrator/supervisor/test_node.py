@@ -14,7 +14,7 @@ from orchestrator.supervisor.node import HealthMonitor, ManagedNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import ProcessUsage
 from orchestrator.supervisor.restart_policy import RestartPolicy
-from tests.support.watching import until
+from tests.support.timing import until
 
 SPEC = NodeSpec("HDFC", "bank", "localhost:1", ["node"])
 POLICY = RestartPolicy(backoff_s=0.001, max_backoff_s=0.001, start_limit=3)

@@ -11,7 +11,8 @@ import psutil
 import pytest
 
 from orchestrator.supervisor.process import OUTPUT_MAX_BYTES, ChildProcess, HelperProcess, Lifeline, trim_output
-from tests.support.watching import count_open, is_alive, until, wait_until
+from tests.support.processes import count_open_fds, is_alive
+from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -44,10 +45,10 @@ async def exit_code(process):
 
 
 async def test_the_exit_code_is_reported_and_no_zombie_or_descriptor_remains(spawn):
-    descriptors = count_open()
+    descriptors = count_open_fds()
     process = spawn(python("raise SystemExit(78)"))
     assert await exit_code(process) == 78
-    assert (psutil.pid_exists(process.pid), count_open(), process.usage()) == (False, descriptors, (0.0, 0))
+    assert (psutil.pid_exists(process.pid), count_open_fds(), process.usage()) == (False, descriptors, (0.0, 0))
 
 
 async def test_a_paused_process_can_be_terminated(spawn):

@@ -19,7 +19,7 @@ from orchestrator.supervisor.control import PROGRAM_CHANGED, SupervisorNotRunnin
 from orchestrator.supervisor.lock import file_lock, is_held
 from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
 from tests.support.fake_cluster import TIMEOUT_S
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 from tests.unit.orchestrator.described import node
 
 pytestmark = pytest.mark.cluster

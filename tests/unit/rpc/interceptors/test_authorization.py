@@ -12,7 +12,7 @@ from nodes.common.errors import ConfigError
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.interceptors.authorization import AuthorizationInterceptor
-from tests.support.authority import CLUSTER
+from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import BEARER, CODE, StubGateway, exchange, fails, open_stream, pay
 
 

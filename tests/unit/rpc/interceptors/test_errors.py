@@ -8,7 +8,7 @@ from google.rpc.status_pb2 import Status
 from interbank.v1 import access_pb2
 from nodes.rpc.errors import InvalidArgument
 from nodes.rpc.interceptors import errors
-from tests.support.authority import CLUSTER
+from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import BEARER, CODE, exchange, fails, login, open_stream, pay
 
 

@@ -12,7 +12,7 @@ from interbank.names import Identity, PeerKind
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import ResourceExhausted
 from nodes.rpc.interceptors.limits import ConcurrencyLimit, Limits, LimitsInterceptor
-from tests.support.authority import CLUSTER
+from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream
 
 

@@ -8,7 +8,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from interbank.connection import REQUEST_ID_KEY
 from interbank.v1 import payment_pb2, payment_pb2_grpc
 from nodes.telemetry import log_file
-from tests.support.authority import CLUSTER
+from tests.support.credentials import CLUSTER
 from tests.support.raw_http2 import END_HEADERS, HEADERS, call_headers, frame
 from tests.support.stub_gateway import BEARER, eventually, exchange, fails, login, open_stream, pay
 

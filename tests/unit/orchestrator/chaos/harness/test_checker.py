@@ -15,8 +15,8 @@ from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.outbox_client import attempt_from_item
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
 from orchestrator.output.errors import CommandError
+from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
-from tests.support.tampering import alter
 
 NO_FUNDS = "insufficient_funds"
 

@@ -5,7 +5,8 @@ import psutil
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.outbox_client import OutboxClients
 from orchestrator.config.paths import ClusterFolder
-from tests.support.watching import is_alive, processes_of, wait_until
+from tests.support.processes import is_alive, processes_of
+from tests.support.timing import wait_until
 
 
 def test_a_client_that_exits_by_itself_is_reported(tmp_path):

@@ -29,7 +29,7 @@ from orchestrator.chaos.harness.workload import (
     new_request,
 )
 from orchestrator.output.errors import CommandError
-from tests.support.watching import wait_until
+from tests.support.timing import wait_until
 
 OPENING = 1000
 LATE = OutcomeUnknown("late")

@@ -1,10 +1,15 @@
-"""Certificates for tests: a CA in a folder, and leaf certificates that can be invalid on purpose."""
+"""Credentials that can be invalid on purpose: a CA in a folder, its certificates, and forged tokens."""
 
+import json
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
+import jwt
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -124,3 +129,22 @@ def _encode_der(tag: int, content: bytes) -> bytes:
     size = len(content)
     length = bytes([size]) if size < 0x80 else bytes([0x82]) + size.to_bytes(2)
     return bytes([tag]) + length + content
+
+
+def read_token(token: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the header and the claims."""
+    header, claims, _ = (urlsafe_b64decode(part + "==") for part in token.split("."))
+    return json.loads(header), json.loads(claims)
+
+
+def encode_part(part: Any) -> str:
+    """Encode one part of a token: bytes as they are, anything else as JSON."""
+    text = part if isinstance(part, bytes) else json.dumps(part).encode()
+    return urlsafe_b64encode(text).decode().rstrip("=")
+
+
+def sign_token(header: Any, claims: Any, key: ec.EllipticCurvePrivateKey) -> str:
+    """Sign any header and claims with ES256, whatever the header says."""
+    signed = f"{encode_part(header)}.{encode_part(claims)}"
+    signature = jwt.get_algorithm_by_name("ES256").sign(signed.encode(), key)
+    return f"{signed}.{encode_part(signature)}"

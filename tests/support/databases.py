@@ -1,10 +1,59 @@
-"""Tampers with a node's database file in ways that its triggers forbid."""
+"""The nodes' databases in tests: in-memory stores, query plans, and tampering that the triggers forbid."""
 
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import apsw
 
+from nodes.storage.sqlite import bank, gateway
+from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.chain_table import ChainTable
+from nodes.storage.sqlite.gateway import GatewayStore
+
+
+def make_gateway_store() -> GatewayStore:
+    """Return the store of a gateway that has never served."""
+    return GatewayStore(_connect(gateway.SCHEMA))
+
+
+def make_bank_store(**accounts: int) -> BankStore:
+    """Return the store of a bank where these accounts have been opened."""
+    store = BankStore(_connect(bank.SCHEMA))
+    store.open_accounts(accounts, "INR", now_us=0)
+    return store
+
+
+def _connect(schema: str) -> apsw.Connection:
+    connection = apsw.Connection(":memory:")
+    connection.execute(schema)
+    return connection
+
+
+_NO_TABLES = "CONSTANT ROW", "CONSTANT ROWS", "VALUES CLAUSE"
+
+
+def full_table_scans(connection: apsw.Connection, work: Callable[[], object]) -> list[str]:
+    """Call ``work``, and return those of its statements that scan or sort a whole table."""
+    statements: dict[str, Any] = {}
+
+    def record(_: object, statement: str, bindings: Any) -> bool:
+        statements[statement] = bindings
+        return True
+
+    connection.exec_trace = record
+    try:
+        work()
+    finally:
+        connection.exec_trace = None
+    return [statement for statement, bindings in statements.items() if _scans(connection, statement, bindings)]
+
+
+def _scans(connection: apsw.Connection, statement: str, bindings: Any) -> bool:
+    plan = [row[3] for row in connection.execute(f"EXPLAIN QUERY PLAN {statement}", bindings)]
+    walks = any(step.startswith("SCAN") and not step.endswith(_NO_TABLES) for step in plan)
+    sorts = any("TEMP B-TREE" in step for step in plan)
+    return sorts or (walks and not statement.endswith("LIMIT 1"))
 
 
 def alter(path: Path, *statements: str) -> None:

@@ -1,0 +1,38 @@
+"""A fake clock, and polling for events that send no signal of their own."""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+_TIMEOUT_S = 60.0
+
+
+def wait_until(condition: Callable[[], object], what: str, within_s: float = _TIMEOUT_S) -> None:
+    """Poll until ``condition``; fail with ``what`` if it takes too long."""
+    deadline_s = time.monotonic() + within_s
+    while not condition():
+        assert time.monotonic() < deadline_s, f"timed out after {within_s} s waiting for: {what}"
+        time.sleep(0.01)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Let the event loop run until ``condition``; fail if it takes too long."""
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline_s, f"timed out after {_TIMEOUT_S} s"
+        await asyncio.sleep(0.001)
+
+
+async def run_ready_tasks(rounds: int = 20) -> None:
+    """Let tasks that wait for no timer and no IO run until they block."""
+    for _ in range(rounds):
+        await asyncio.sleep(0)
+
+
+class Clock:
+    """Returns ``now_s`` when called."""
+
+    now_s = 1_800_000_000.0
+
+    def __call__(self) -> float:
+        return self.now_s
