@@ -226,7 +226,7 @@ class Nemesis:
             case kind:
                 source, target = step.target.split("->")
                 fault = {"kind": kind, "source": source, "target": target, **_LINK_PARAMETERS.get(kind, {})}
-                self._lease(do="inject", owner="chaos run", left_s=step.lasts_s, **fault)
+                self._lease(do="inject", fault={**fault, "owner": "chaos run"}, for_s=step.lasts_s)
 
     def _running_nodes(self) -> dict[str, int]:
         pids = {name: node["pid"] for name, node in self._cluster.nodes().items() if node.get("pid")}

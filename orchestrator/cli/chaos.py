@@ -169,15 +169,14 @@ def _add_link_command(kind: FaultKind, summary: str, example: str, *options: cli
     def inject(
         *, direction: tuple[str, str], for_s: float, output: str, folder: ClusterFolder, **amounts: float
     ) -> None:
-        def announce(response: dict[str, Any]) -> None:
-            fault = response["fault"]
+        def announce(fault: dict[str, Any]) -> None:
             message = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"
             print_result(output, message, fault=fault, done="injected")
 
         source, target = direction
         owner = f"chaos {kind}, process {os.getpid()}"
-        request = {"kind": kind, "source": source, "target": target, "left_s": for_s, "owner": owner, **amounts}
-        fault = _hold_lease(folder, {"do": "inject", **request}, announce)["fault"]
+        fields = {"kind": kind, "source": source, "target": target, "owner": owner, **amounts}
+        fault = _hold_lease(folder, {"do": "inject", "fault": fields, "for_s": for_s}, announce)
         print_result(output, f"healed: {fault['text']}", fault=fault, done="healed")
 
 

@@ -37,7 +37,7 @@ _INFO_WIDTH = 42
 _STATE_COLORS = {
     **dict.fromkeys(("RUNNING", "SERVING"), "green"),
     **dict.fromkeys(("STARTING", "STOPPING"), "cyan"),
-    **dict.fromkeys(("NOT_SERVING", "BACKOFF", "EXITED"), "yellow"),
+    **dict.fromkeys(("NOT_SERVING", "BACKOFF"), "yellow"),
     **dict.fromkeys(("FATAL", "DOWN"), "red"),
 }
 _STATE = re.compile(rf"(?<=  )(?:{'|'.join(_STATE_COLORS)})\b")

@@ -14,19 +14,15 @@ arrive in order once the fault heals.
     reset          half of the next packet passes, then both ends see a connection reset
     =============  =====================================================================
 
-A fault is leased: it ends when it expires, when it is healed or when its owner exits, whichever comes first.
-
 Source: tc-netem(8) for the kinds; RFC 6298 for the retransmission timeout.
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Self
 
 ANY = "*"
-_MAX_DURATION_S = 24 * 3600.0
 _RETRANSMIT_TIMEOUT_S = 0.2
 _MAX_RETRANSMITS = 6
 
@@ -44,13 +40,12 @@ class FaultKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault from ``source`` to ``target``; either may be `ANY`. ``ends_at_s`` is on a monotonic clock."""
+    """A fault from ``source`` to ``target``; either may be `ANY`. ``owner`` names the command that holds it."""
 
     id: str
     kind: FaultKind
     source: str
     target: str
-    ends_at_s: float
     owner: str = ""
     delay_s: float = 0.0
     jitter_s: float = 0.0
@@ -61,7 +56,7 @@ class Fault:
         """Return whether the fault applies to what ``source`` sends to ``target``."""
         is_forward = self.source in (ANY, source) and self.target in (ANY, target)
         is_reverse = self.source in (ANY, target) and self.target in (ANY, source)
-        return is_forward or (self.kind is FaultKind.PARTITION and is_reverse)
+        return is_forward or (self.kind == FaultKind.PARTITION and is_reverse)
 
     def __str__(self) -> str:
         jitter = f" and up to {self.jitter_s * 1000:.0f} ms more" if self.jitter_s else ""
@@ -71,35 +66,6 @@ class Fault:
             FaultKind.LIMIT: f" to {self.bytes_per_s / 1024:.0f} KiB/s",
         }
         return f"{self.kind} {self.source}->{self.target}{amounts.get(self.kind, '')}"
-
-    def to_json(self, now_s: float) -> dict[str, Any]:
-        """Return the fields for another process, with the remaining seconds in place of ``ends_at_s``."""
-        fields = asdict(self)
-        fields["left_s"] = round(max(0.0, fields.pop("ends_at_s") - now_s), 3)
-        return {**fields, "text": str(self)}
-
-    @classmethod
-    def from_json(cls, fields: Mapping[str, Any], now_s: float) -> Self:
-        """Return the fault that `to_json` encoded. Raises ValueError."""
-        known = {name: value for name, value in fields.items() if name not in ("left_s", "text")}
-        try:
-            known["kind"] = FaultKind(known["kind"])
-            return cls(**known, ends_at_s=now_s + float(fields["left_s"]))
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"invalid fault: {error}") from error
-
-
-def parse_fault(fields: Mapping[str, Any], fault_id: str, now_s: float) -> Fault:
-    """Validate a request for a fault, which has the fields of `Fault.to_json` but the id. Raises ValueError."""
-    fault = Fault.from_json({**fields, "id": fault_id}, now_s)
-    if not 0 < fault.ends_at_s - now_s <= _MAX_DURATION_S:
-        raise ValueError(f"a fault can last for more than 0 and at most {_MAX_DURATION_S / 3600:g} h")
-    amounts = (fault.delay_s, fault.jitter_s, fault.bytes_per_s, fault.loss)
-    has_names = all(isinstance(name, str) for name in (fault.source, fault.target, fault.owner))
-    has_amounts = all(isinstance(amount, int | float) and 0 <= amount < math.inf for amount in amounts)
-    if not (has_names and has_amounts and fault.loss <= 1):
-        raise ValueError(f"invalid fault: {dict(fields)}")
-    return fault
 
 
 @dataclass(frozen=True, slots=True)

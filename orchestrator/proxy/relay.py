@@ -4,9 +4,8 @@ Each direction of a connection forwards bytes at once while no fault affects it.
 order, each until it is due. The end of the stream is queued behind them, so that a partitioned peer does not
 learn that the other side has died. TLS runs between the two ends; the proxy has no key.
 
-The process is a child of the supervisor, and the two exchange JSON lines. It prints ``{"listening": true}`` once.
-Each line of its input lists all active faults, ``{"faults": [...]}``, so it can be restarted at any time. It exits
-at the end of its input.
+The process is a child of the supervisor. Each line of its input lists all active faults, ``{"faults": [...]}``, so
+it can be restarted at any time. It exits at the end of its input.
 """
 
 import asyncio
@@ -192,7 +191,6 @@ class Relay:
         self.connections: set[_Connection] = set()
         self._faults: list[Fault] = []
         self._servers: list[asyncio.Server] = []
-        self._expiry: asyncio.TimerHandle | None = None
 
     async def listen(self, link: Link) -> None:
         """Accept connections for a link. Raises OSError if its address is taken."""
@@ -200,15 +198,8 @@ class Relay:
         self._servers.append(await loop.create_server(partial(self._accept, link), *split_address(link.address)))
 
     def set_faults(self, faults: Iterable[Fault]) -> None:
-        """Replace all faults. Each one expires at its ``ends_at_s`` on the event loop's clock."""
-        loop = asyncio.get_running_loop()
-        self._faults = [fault for fault in faults if fault.ends_at_s > loop.time()]
-        if self._expiry is not None:
-            self._expiry.cancel()
-        if self._faults:
-            self._expiry = loop.call_at(
-                min(each.ends_at_s for each in self._faults), self.set_faults, self._faults
-            )
+        """Replace all faults."""
+        self._faults = list(faults)
         for connection in list(self.connections):
             connection.set_faults(self._faults)
 
@@ -230,12 +221,11 @@ async def _serve(links: Iterable[Link]) -> None:
     relay = Relay()
     for link in links:
         await relay.listen(link)
-    click.echo(json.dumps({"listening": True}))
     loop = asyncio.get_running_loop()
     stdin = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
     while line := await stdin.readline():
-        relay.set_faults(Fault.from_json(fault, loop.time()) for fault in json.loads(line)["faults"])
+        relay.set_faults(Fault(**fields) for fields in json.loads(line)["faults"])
     relay.close()
 
 

@@ -16,9 +16,6 @@ from orchestrator.supervisor.control import Message, peer_credentials, short_soc
 
 Responses = AsyncGenerator[Message, None]
 
-_REQUEST_MAX_BYTES = 64 * 1024
-_DRAIN_TIMEOUT_S = 1.0
-
 
 async def serve_control_socket(path: Path, handle: Callable[[Message], Responses]) -> asyncio.Server:
     """Listen at ``path``, replacing any socket there. The caller must hold the supervisor lock.
@@ -30,8 +27,12 @@ async def serve_control_socket(path: Path, handle: Callable[[Message], Responses
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError):
             try:
-                if await _authorize(reader, writer):
-                    await _respond(reader, writer, handle(parse_request(await reader.readline())))
+                # Read first: a client that is disconnected while it sends would conclude that no daemon runs.
+                line = await reader.readline()
+                _, uid = peer_credentials(writer.get_extra_info("socket"))
+                if uid != os.getuid():
+                    raise CommandError(f"user {uid} may not control this cluster")
+                await _respond(reader, writer, handle(json.loads(line)))
             except (CommandError, ValueError) as error:
                 await _send(writer, {"error": str(error)})
             finally:
@@ -42,27 +43,7 @@ async def serve_control_socket(path: Path, handle: Callable[[Message], Responses
     with short_socket_path(path) as address:
         listener.bind(address)
     path.chmod(0o600)  # noqa: ASYNC240 - nobody can connect before listen(2)
-    return await asyncio.start_server(on_connection, sock=listener, limit=_REQUEST_MAX_BYTES)
-
-
-def parse_request(line: bytes) -> Message:
-    """Return the request in a line. Raises ValueError."""
-    with suppress(ValueError, RecursionError):
-        request = json.loads(line)
-        if isinstance(request, dict) and isinstance(request.get("do"), str):
-            return request
-    raise ValueError("a request is one line of JSON with a key 'do'")
-
-
-async def _authorize(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-    _, uid = peer_credentials(writer.get_extra_info("socket"))
-    if uid == os.getuid():
-        return True
-    await _send(writer, {"error": f"user {uid} may not control this cluster"})
-    # A client that is disconnected while it sends would conclude that no daemon runs.
-    with suppress(TimeoutError):
-        await asyncio.wait_for(reader.read(_REQUEST_MAX_BYTES), _DRAIN_TIMEOUT_S)
-    return False
+    return await asyncio.start_server(on_connection, sock=listener)
 
 
 async def _respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Responses) -> None:

@@ -17,7 +17,7 @@ restart node, add spec, kill node          once
 pause node [hold]                          once
 pause node for_s                           every second, until the time is up or the client disconnects
 resume node                                once: whether the node was paused
-inject, with the fields of a fault         the fault every second, until it ends or the client disconnects
+inject fault for_s                         the fault every second, until it ends or the client disconnects
 heal id (``*``: all faults and pauses)     once: what was healed
 =========================================  =============================================================
 """
@@ -28,8 +28,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, aclosing, suppress
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
 
 import click
 
@@ -41,19 +41,15 @@ from orchestrator.supervisor.control import Message, program_fingerprint
 from orchestrator.supervisor.control_server import Responses, serve_control_socket
 from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
 from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
-from orchestrator.supervisor.lock import LockHeld, file_lock
+from orchestrator.supervisor.lock import file_lock
 from orchestrator.supervisor.node import HealthMonitor, ManagedNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import Lifeline, child_environment, trim_output
 
 _LOCK_TIMEOUT_S = 0.5
-_HOUSEKEEPING_INTERVAL_S = 2.0
-_TASK_RESTART_DELAY_S = 1.0
-_PAUSE_MAX_S = 3600.0
+_SAMPLE_INTERVAL_S = 2.0
 _RENEWAL_INTERVAL_S = 12 * 3600.0
-_RENEWAL_TIMEOUT_S = 120.0
 _CLOCK_CHECK_INTERVAL_S = 5.0
-_CLOCK_JUMP_S = 60.0
 _DONE: Message = {"done": True}
 
 EventListener = Callable[[SupervisorEvent], None]
@@ -75,12 +71,11 @@ class Supervisor:
         self._changed = asyncio.Event()
         """Set and replaced at each event."""
         self._stopping = asyncio.Event()
-        self._recreated_locks = ExitStack()
 
     async def run(self, lifeline_fd: int | None) -> None:
         """Run the nodes until a ``stop`` request, a signal or the end of ``lifeline_fd``; then stop them."""
         failpoint("supervisor.start.before-listen")
-        self._server = await serve_control_socket(self._folder.control_socket, self._handle)
+        server = await serve_control_socket(self._folder.control_socket, self._handle)
         failpoint("supervisor.start.listening")
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -88,12 +83,24 @@ class Supervisor:
                 loop.add_signal_handler(number, self._stopping.set)
         if lifeline_fd is not None:
             loop.add_reader(lifeline_fd, self._on_lifeline_readable, lifeline_fd)
-        jobs = self._monitor.run, self._faults.run, self._do_housekeeping, self._renew_certificates
-        tasks = [loop.create_task(restart_on_error(job, self._record)) for job in jobs]
+        # If a job fails, the daemon exits: it must not keep nodes that nobody checks.
+        async with asyncio.TaskGroup() as group:
+            renewal = renew_periodically(self._plan.renewal_command, self._record)
+            jobs = self._monitor.run(), self._faults.run(), self._sample_nodes(), renewal
+            tasks = [group.create_task(job) for job in jobs]
+            await self._run_nodes()
+            await cancel_all(*tasks)
+        server.close()
+        self._folder.control_socket.unlink(missing_ok=True)
+        failpoint("supervisor.down.socket-closed")
+        self._record("", "supervisor-stopped", "all nodes are stopped")
+        self._lifeline.close()
+        self._events.close()
+
+    async def _run_nodes(self) -> None:
         self._record("", "supervisor-started", f"process {os.getpid()}, {len(self._plan.nodes)} nodes")
         for spec in self._plan.nodes:
             self._add_node(spec)
-
         await self._stopping.wait()
         failpoint("supervisor.down.requested")
         # The gateway first, so that payments in flight can finish while the banks still respond.
@@ -101,14 +108,6 @@ class Supervisor:
         failpoint("supervisor.down.gateway-stopped")
         await self._stop_nodes("bank")
         failpoint("supervisor.down.nodes-stopped")
-        await cancel_all(*tasks)
-        self._server.close()
-        self._folder.control_socket.unlink(missing_ok=True)
-        failpoint("supervisor.down.socket-closed")
-        self._record("", "supervisor-stopped", "all nodes are stopped")
-        self._lifeline.close()
-        self._events.close()
-        self._recreated_locks.close()
 
     @property
     def _managed(self) -> list[ManagedNode]:
@@ -146,33 +145,12 @@ class Supervisor:
             self._record("", "parent-exited", "the process that owns this cluster has exited; stopping all nodes")
             self._stopping.set()
 
-    async def _renew_certificates(self) -> None:
-        await renew_periodically(self._plan.renewal_command, self._record)
-
-    async def _do_housekeeping(self) -> None:
+    async def _sample_nodes(self) -> None:
         while True:
-            await asyncio.sleep(_HOUSEKEEPING_INTERVAL_S)
-            with suppress(LockHeld, OSError):  # a full disk, for example: try again next time
-                await self._recreate_deleted_files()
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
             trim_output(self._monitor.checker.output)
-            if self._monitor.restart_if_hung(_HOUSEKEEPING_INTERVAL_S):
-                for node in self._nodes.values():
-                    node.mark_unreachable(f"its state is unknown: see {self._monitor.checker.output}")
-            for managed in self._managed:
-                managed.sample()
-
-    async def _recreate_deleted_files(self) -> None:
-        """Recreate the lock and the control socket, without which the cluster would look stopped."""
-        lock, socket = self._folder.supervisor_lock, self._folder.control_socket
-        if not self._folder.root.exists():
-            return  # the whole folder was moved, and both still work there
-        if not lock.exists():
-            self._recreated_locks.enter_context(file_lock(lock))
-            self._record("", "file-recreated", f"{lock} had been deleted")
-        if not socket.exists():
-            self._server.close()
-            self._server = await serve_control_socket(socket, self._handle)
-            self._record("", "file-recreated", f"{socket} had been deleted")
+            for node in self._managed:
+                node.sample()
 
     # -- requests on the control socket -----------------------------------------
 
@@ -184,11 +162,13 @@ class Supervisor:
                 self._stopping.set()
                 responses = self._watch(until_down=True)
             case "events":
-                responses = self._list_events(request.get("count", HISTORY_MAX), bool(request.get("follow")))
+                responses = self._events.read(
+                    request.get("count", HISTORY_MAX), follow=bool(request.get("follow"))
+                )
             case "pause" if "for_s" in request:
                 responses = self._pause_for(self._require_node(request), request["for_s"])
             case "inject":
-                responses = self._inject({key: value for key, value in request.items() if key != "do"})
+                responses = self._faults.inject(request["fault"], request["for_s"])
             case _:
                 yield self._handle_unary(request)
                 return
@@ -256,18 +236,7 @@ class Supervisor:
                 await asyncio.wait_for(changed.wait(), HEARTBEAT_S)
         yield self._describe()
 
-    async def _list_events(self, count: int, follow: bool) -> Responses:
-        if follow:
-            async with aclosing(self._events.follow(count)) as events:
-                async for event in events:
-                    yield event
-        else:
-            for event in self._events.recent(count):
-                yield event
-
     async def _pause_for(self, node: ManagedNode, duration_s: float) -> Responses:
-        if not 0 < duration_s <= _PAUSE_MAX_S:
-            raise CommandError(f"a node can be paused for more than 0 and at most {_PAUSE_MAX_S:g} s")
         if node.is_paused:
             raise CommandError(f"{node.spec.name} is already paused")
         node.pause(is_held=True)
@@ -279,42 +248,17 @@ class Supervisor:
         finally:
             node.resume()
 
-    async def _inject(self, fields: Message) -> Responses:
-        async with aclosing(self._faults.inject(fields)) as heartbeats:
-            async for fault in heartbeats:
-                yield {"fault": fault}
 
+async def renew_periodically(command: Sequence[str], record: RecordEvent) -> None:
+    """Run ``command``, which renews certificates, after every interval and when the clock is set back.
 
-async def restart_on_error(job: Callable[[], Awaitable[None]], record: RecordEvent) -> None:
-    """Run a background job to its end. Without this a bug could stop the health checks, and nobody would know."""
-    while True:
-        try:
-            return await job()
-        except Exception as error:
-            record("", "internal-error", f"{job.__qualname__} failed with {error!r}; please report this bug")
-        await asyncio.sleep(_TASK_RESTART_DELAY_S)
-
-
-async def renew_periodically(
-    command: Sequence[str],
-    record: RecordEvent,
-    *,
-    interval_s: float = _RENEWAL_INTERVAL_S,
-    clock_check_interval_s: float = _CLOCK_CHECK_INTERVAL_S,
-    wall_clock: Callable[[], float] = time.time,
-) -> None:
-    """Run ``command``, which renews expiring certificates, after every interval and after every clock jump.
-
-    Certificates expire by the wall clock, so they may be invalid after a suspend or a change of the time.
+    Certificates are valid by the wall clock, so the interval includes the time in which the machine is suspended.
     """
-    offset_s = wall_clock() - time.monotonic()
-    due_s = time.monotonic() + interval_s
+    renewed_s = time.time()
     while True:
-        await asyncio.sleep(clock_check_interval_s)
-        # Measured before the renewal, so that a jump during it triggers another.
-        new_offset_s = wall_clock() - time.monotonic()
-        if time.monotonic() >= due_s or abs(new_offset_s - offset_s) > _CLOCK_JUMP_S:
-            offset_s, due_s = new_offset_s, time.monotonic() + interval_s
+        await asyncio.sleep(_CLOCK_CHECK_INTERVAL_S)
+        if not 0 <= time.time() - renewed_s < _RENEWAL_INTERVAL_S:
+            renewed_s = time.time()
             for line in await _run_renewal(command):
                 record("", "certificate-renewal", line)
 
@@ -333,9 +277,7 @@ async def _run_renewal(command: Sequence[str]) -> list[str]:
     except OSError as error:
         return [f"certificates were not renewed: {error}"]
     try:
-        output, _ = await asyncio.wait_for(process.communicate(), _RENEWAL_TIMEOUT_S)
-    except TimeoutError:
-        return [f"certificates were not renewed: timed out after {_RENEWAL_TIMEOUT_S:g} s"]
+        output, _ = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
@@ -363,11 +305,7 @@ def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd:
 @click.option("--lifeline-fd", type=int, help="Stop the cluster when this pipe is closed.")
 def main(lifeline_fd: int | None) -> None:
     """Run the plan on standard input."""
-    try:
-        supervise(Plan.from_json(sys.stdin.buffer.read()), lifeline_fd=lifeline_fd)
-    except LockHeld as error:
-        click.echo(error, err=True)
-        sys.exit(os.EX_TEMPFAIL)
+    supervise(Plan.from_json(sys.stdin.buffer.read()), lifeline_fd=lifeline_fd)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lamb
     while not _request_stop(folder, watch):
         if not is_held(lock):
             return was_up
-        # The daemon is starting, exiting, or about to recreate its socket.
+        # The daemon is starting or exiting, or its socket was deleted.
         was_up = True
         if time.monotonic() >= deadline_s:
             _kill_owner(lock)

@@ -7,7 +7,7 @@ event                                           meaning
 ==============================================  ==========================================================
 started, terminated                             a node's process was spawned, or is gone
 running, stopping, stopped                      a node entered that state
-backoff, exited, fatal                          the same, after an exit that nobody requested
+backoff, fatal                                  the same, after an exit that nobody requested
 ready, not-ready                                a node began or ceased to serve payments
 killed                                          a node hung, or ignored SIGTERM
 chaos, fault-injected, fault-healed             a fault in a process, or in the network
@@ -15,8 +15,6 @@ supervisor-started, supervisor-stopped          the daemon's first and last even
 parent-exited                                   the command that owns a temporary cluster is gone
 health-checker-exited, proxy-exited             a helper process exited, and is restarted
 certificate-renewal                             one line of the output of a periodic renewal
-file-recreated                                  the lock or the control socket had been deleted
-internal-error                                  a task of the daemon failed, and is restarted
 ==============================================  ==========================================================
 """
 
@@ -39,7 +37,6 @@ RecordEvent = Callable[[str, str, str], object]
 
 HISTORY_MAX = 1000
 _FILE_MAX_BYTES = 4 * 1024 * 1024
-_QUEUE_MAX = 4000
 
 
 class EventRecorder:
@@ -52,28 +49,23 @@ class EventRecorder:
         self._followers: set[asyncio.Queue[SupervisorEvent]] = set()
 
     def write(self, node: str, event: str, text: str) -> SupervisorEvent:
-        """Record an event and return it. A follower that lags too far behind loses it."""
+        """Record an event and return it."""
         entry = {"time": format_time(time.time()), "node": node, "event": event, "text": text}
         self._history.append(entry)
         failpoint("supervisor.event.before-write")
         self._file.emit(logging.makeLogRecord({"msg": json.dumps(entry, ensure_ascii=False)}))
         for queue in self._followers:
-            with suppress(asyncio.QueueFull):
-                queue.put_nowait(entry)
+            queue.put_nowait(entry)
         return entry
 
-    def recent(self, count: int) -> list[SupervisorEvent]:
-        """Return the latest ``count`` events, oldest first."""
-        return list(self._history)[-count:] if count > 0 else []
-
-    async def follow(self, count: int) -> AsyncGenerator[SupervisorEvent, None]:
-        """Yield the latest ``count`` events, then every new one."""
-        queue: asyncio.Queue[SupervisorEvent] = asyncio.Queue(_QUEUE_MAX)
+    async def read(self, count: int, *, follow: bool) -> AsyncGenerator[SupervisorEvent, None]:
+        """Yield the latest ``count`` events, oldest first; with ``follow``, then every new one."""
+        queue: asyncio.Queue[SupervisorEvent] = asyncio.Queue()
         self._followers.add(queue)
         try:
-            for entry in self.recent(count):
+            for entry in list(self._history)[-count:] if count > 0 else ():
                 yield entry
-            while True:
+            while follow:
                 yield await queue.get()
         finally:
             self._followers.discard(queue)

@@ -5,10 +5,13 @@ command that injected it, and none is lost when the proxy or a node restarts.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from dataclasses import asdict
+from typing import NamedTuple
 
-from orchestrator.proxy.faults import ANY, Fault, parse_fault
+from orchestrator.proxy.faults import ANY, Fault
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
@@ -18,18 +21,25 @@ HEARTBEAT_S = 1.0
 """A stream of status sends something at least this often, so that its client can detect a hung daemon."""
 
 
+class _Lease(NamedTuple):
+    fault: Fault
+    ends_at_s: float
+    healed: asyncio.Event
+
+    def describe(self) -> Message:
+        left_s = round(max(0.0, self.ends_at_s - time.monotonic()), 3)
+        return {**asdict(self.fault), "left_s": left_s, "text": str(self.fault)}
+
+
 class FaultLeases:
     """The active faults, and the proxy that applies them. Call every method on the daemon's event loop."""
 
     def __init__(self, plan: Plan, record: RecordEvent) -> None:
         self._links = plan.links
         self._record = record
-        self._faults: dict[str, Fault] = {}
-        self._healed: dict[str, asyncio.Event] = {}
+        self._leases: dict[str, _Lease] = {}
         self._last_id = 0
-        self._proxy = HelperProcess(
-            "proxy", plan.proxy_command, plan.folder.logs, lambda: [{"faults": self.describe()}]
-        )
+        self._proxy = HelperProcess("proxy", plan.proxy_command, plan.folder.logs, lambda: [self._proxy_message()])
 
     async def run(self) -> None:
         """Keep a proxy running until cancelled. Returns at once unless this is a test cluster."""
@@ -38,43 +48,44 @@ class FaultLeases:
 
     def describe(self) -> list[Message]:
         """Return the active faults as JSON objects."""
-        now_s = _now_s()
-        return [fault.to_json(now_s) for fault in self._faults.values() if now_s < fault.ends_at_s]
+        return [lease.describe() for lease in self._leases.values()]
 
-    async def inject(self, fields: Message) -> AsyncGenerator[Message, None]:
-        """Inject a fault, and yield it at every heartbeat while it lasts. Closing the generator heals it.
+    async def inject(self, fields: Message, for_s: float) -> AsyncGenerator[Message, None]:
+        """Inject the `Fault` with these fields, and yield it at every heartbeat. Closing the generator heals it.
 
-        Raises ValueError if the fault is invalid.
+        Raises ValueError if there is no such link.
         """
-        self._require_link(str(fields.get("source")), str(fields.get("target")))
-        fault = parse_fault(fields, f"f{self._last_id + 1}", _now_s())
+        self._require_link(fields["source"], fields["target"])
         self._last_id += 1
-        self._faults[fault.id] = fault
-        healed = self._healed[fault.id] = asyncio.Event()
-        self._publish(fault, "fault-injected", f"{fault}, for at most {fault.ends_at_s - _now_s():.0f} s")
-        cause = "its command has exited"
+        fault = Fault(f"f{self._last_id}", **fields)
+        lease = self._leases[fault.id] = _Lease(fault, time.monotonic() + for_s, asyncio.Event())
+        self._publish(fault, "fault-injected", f"{fault}, for at most {for_s:.0f} s")
+        # A timer, because a suspended client that reads no heartbeats would block this generator.
+        expiry = asyncio.get_running_loop().call_later(for_s, self.heal, fault.id, "its lease has expired")
         try:
-            while not healed.is_set() and _now_s() < fault.ends_at_s:
-                yield fault.to_json(_now_s())
+            while not lease.healed.is_set():
+                yield lease.describe()
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(healed.wait(), min(HEARTBEAT_S, fault.ends_at_s - _now_s()))
-            cause = "its lease has expired"
+                    await asyncio.wait_for(lease.healed.wait(), HEARTBEAT_S)
         finally:
-            self.heal(fault.id, cause)
+            expiry.cancel()
+            self.heal(fault.id, "its command has exited")
 
     def heal(self, fault_id: str, cause: str = "healed") -> list[Fault]:
         """End one fault, or all for `ANY`, and return those that were active."""
-        faults = [fault for fault in self._faults.values() if fault_id in (ANY, fault.id)]
+        faults = [lease.fault for lease in self._leases.values() if fault_id in (ANY, lease.fault.id)]
         for fault in faults:
-            del self._faults[fault.id]
-            self._healed.pop(fault.id).set()
+            self._leases.pop(fault.id).healed.set()
             self._publish(fault, "fault-healed", f"{fault}: {cause}")
         return faults
+
+    def _proxy_message(self) -> Message:
+        return {"faults": [asdict(lease.fault) for lease in self._leases.values()]}
 
     def _publish(self, fault: Fault, event: str, text: str) -> None:
         node = fault.target if fault.source in (ANY, "client", "gateway") else fault.source
         self._record("" if node == ANY else node, event, f"{fault.id} {text}")
-        self._proxy.send({"faults": self.describe()})
+        self._proxy.send(self._proxy_message())
 
     def _require_link(self, source: str, target: str) -> None:
         if not self._links:
@@ -87,7 +98,3 @@ class FaultLeases:
         if not any(source in (ANY, one) and target in (ANY, other) for one, other in pairs):
             peers = ", ".join(sorted({one for one, _ in pairs} - {"gateway"}))
             raise ValueError(f"there is no connection {source}->{target}; the gateway's peers are: {peers}")
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()

@@ -8,7 +8,6 @@ Call every method on the daemon's event loop.
 """
 
 import asyncio
-import errno
 import random
 import signal
 import time
@@ -43,11 +42,6 @@ from orchestrator.supervisor.restart_policy import (
 _LAST_LINES = 10
 _BUSY_CPU_SHARE = 0.05
 """A process that uses more of one core is busy. A hung one uses about 0.01, however often it is called."""
-_CHECKER_TIMEOUT_FACTOR = 6
-"""A health checker that reports nothing for this many times ``hung_after_s`` is hung itself."""
-_RESOURCE_ERRORS = frozenset(
-    {errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS}
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,12 +87,10 @@ class HealthMonitor:
         self._on_result = on_result
         self._record = record
         self._watched: dict[str, Message] = {}
-        self._idle_s = 0.0
-        self._timeout_s = _CHECKER_TIMEOUT_FACTOR * plan.policy.hung_after_s
 
     async def run(self) -> None:
         """Keep a health checker running until cancelled."""
-        await self.checker.run(self._receive, self._record)
+        await self.checker.run(self._on_result, self._record)
 
     def watch(self, spec: NodeSpec, instance: str) -> None:
         """Start checking this instance of a node."""
@@ -110,22 +102,6 @@ class HealthMonitor:
         """Stop checking a node."""
         del self._watched[name]
         self.checker.send({"node": name, "target": None})
-
-    def restart_if_hung(self, elapsed_s: float) -> bool:
-        """Kill a health checker that has reported nothing for too long, and return whether that was the case.
-
-        Call this every ``elapsed_s``. It counts calls and reads no clock, so a suspended machine is not a timeout.
-        """
-        self._idle_s = self._idle_s + elapsed_s if self._watched else 0.0
-        if self._idle_s <= self._timeout_s:
-            return False
-        self._idle_s = 0.0
-        self.checker.kill()
-        return True
-
-    def _receive(self, result: Message) -> None:
-        self._idle_s = 0.0
-        self._on_result(result)
 
     def _targets(self) -> Iterable[Message]:
         failpoint("supervisor.health-check.spawned")
@@ -147,23 +123,17 @@ class RemoteNode:
 
     def on_health_check(self, result: Message) -> None:
         """Handle a result of the health checker."""
+        was_ready = self._health.is_ready
         if "error" in result:
-            self.mark_unreachable(f"no response: {result['error']}")
+            self._health = Health(reason=f"no response: {result['error']}")
         else:
-            self._set_health(Health(is_responding=True, **result["health"]))
-
-    def mark_unreachable(self, reason: str) -> None:
-        """Discard the last health check, because the node does not respond or cannot be checked."""
-        self._set_health(Health(reason=reason))
+            self._health = Health(is_responding=True, **result["health"])
+        if self._health.is_ready != was_ready:
+            _record_readiness(self._record, self.spec.name, self._health.is_ready, self._health.reason)
 
     def describe(self) -> Message:
         """Return the node's status, without what only its own host knows."""
         return {**self._health.describe(self.spec), "state": "REMOTE"}
-
-    def _set_health(self, health: Health) -> None:
-        was_ready, self._health = self._health.is_ready, health
-        if health.is_ready != was_ready:
-            _record_readiness(self._record, self.spec.name, health.is_ready, health.reason)
 
 
 class ManagedNode:
@@ -181,7 +151,6 @@ class ManagedNode:
         self._node = NodeState()
         self._timer: asyncio.TimerHandle | None = None
         self._starts = 0
-        self._last_code: int | None = None
         self._last_lines: list[str] = []
         # The rest describes the current process.
         self._process: ChildProcess | None = None
@@ -247,10 +216,10 @@ class ManagedNode:
         if self._process is None or result["instance"] != self._instance:
             return
         if "error" in result:
-            self.mark_unreachable(f"no response: {result['error']}")
+            self._mark_unreachable(f"no response: {result['error']}")
             self._apply(CheckFailed(result["waited_s"], self._is_busy(self._process)))
         elif result["responder"] != self._instance:
-            self.mark_unreachable(f"another process responds at {self.spec.address}")
+            self._mark_unreachable(f"another process responds at {self.spec.address}")
             self._apply(CheckFailed())
         else:
             was_ready = self.is_ready
@@ -261,8 +230,7 @@ class ManagedNode:
                 self.sample()
                 _record_readiness(self._record, self.spec.name, self.is_ready, self._health.reason)
 
-    def mark_unreachable(self, reason: str) -> None:
-        """Discard the last health check, because the node does not respond or cannot be checked."""
+    def _mark_unreachable(self, reason: str) -> None:
         if self.is_ready:
             _record_readiness(self._record, self.spec.name, False, reason)
         self._health = Health(reason=reason, counters=self._health.counters)
@@ -283,14 +251,12 @@ class ManagedNode:
             "is_ready": self.is_ready,
             "reason": self._reason(),
             "pid": process.pid if process else None,
-            "create_time_s": process.create_time_s if process else None,
             "started_at": started_at if process else None,
             "starts": self._starts,
             "restarts": node.restarts,
             "next_start_in_s": None if node.next_start_s is None else max(0.0, node.next_start_s - _now_s()),
             "cpu_percent": self._usage.cpu_percent,
             "rss_bytes": self._usage.rss_bytes,
-            "last_code": self._last_code,
             "last_lines": self._last_lines if node.state in (ProcessState.FATAL, ProcessState.BACKOFF) else [],
         }
 
@@ -351,7 +317,7 @@ class ManagedNode:
             self._process = ChildProcess(command, output=self._output, lifeline_fd=self._lifeline_fd)
         except OSError as error:
             message = f"{error.strerror}: {error.filename or command[0]}"
-            self._apply(Exited(None, message, is_out_of_resources=error.errno in _RESOURCE_ERRORS))
+            self._apply(Exited(None, message))
             return
         self._started_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         failpoint("supervisor.spawn.before-watch")
@@ -362,7 +328,6 @@ class ManagedNode:
 
     def _on_exit(self, code: int) -> None:
         self._monitor.unwatch(self.spec.name)
-        self._last_code = code
         self._last_lines = self._require_process().last_lines(_LAST_LINES)
         message = self._last_lines[-1].strip() if self._last_lines and code > 0 else ""
         event = Exited(code, message, self._is_killed_by_chaos)

@@ -107,8 +107,6 @@ def restrict_access(config: ClusterConfig) -> Iterator[str]:
         yield from _clear_mode_bits(config.users, stat.S_IROTH | stat.S_IWOTH, "readable")
     folder.logs.mkdir(mode=0o700, exist_ok=True)
     for directory in filter(Path.is_dir, (folder.certs, folder.logs, folder.state)):
-        if directory.stat().st_uid != os.geteuid() and not has_content(directory):
-            _take_ownership(directory)
         if directory.stat().st_mode & 0o077:
             directory.chmod(0o700)
             if has_content(directory):  # git creates the empty ones world-readable, which exposes nothing
@@ -121,14 +119,3 @@ def _clear_mode_bits(path: Path, bits: int, access: str) -> Iterator[str]:
     if status.st_mode & bits and not status.st_mode & stat.S_ISVTX and status.st_uid == os.geteuid():
         path.chmod(stat.S_IMODE(status.st_mode) & ~bits)
         yield f"{path}: was world-{access}; access removed"
-
-
-def _take_ownership(directory: Path) -> None:
-    """Take over an unused folder of a checkout that another user has cloned. Only root can."""
-    try:
-        os.chown(directory, os.geteuid(), -1, follow_symlinks=False)
-    except PermissionError:
-        raise CommandError(
-            f"{directory} belongs to another user: have it given to you with `chown`, or create a cluster in a"
-            " folder of your own with `cluster init`"
-        ) from None

@@ -14,7 +14,6 @@ when the spawning thread ends.
 import asyncio
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -34,7 +33,6 @@ from orchestrator.supervisor.restart_policy import RestartPolicy
 OUTPUT_MAX_BYTES = 256 * 1024
 _OUTPUT_KEPT_BYTES = 64 * 1024
 _TAIL_BYTES = 8 * 1024
-_DISK_FULL_BYTES = 4096
 _HELPER_STABLE_S = 10.0
 """A helper that ran this long is restarted with the shortest backoff."""
 _HELPER_LINE_MAX_BYTES = 16 * 1024 * 1024
@@ -120,7 +118,6 @@ class ChildProcess:
         self._pidfd = os.pidfd_open(self.pid)
         self._stats = psutil.Process(self.pid)
         self._stats.cpu_percent()  # the first call only starts the measurement
-        self.create_time_s = self._stats.create_time()
 
     def watch(self, on_exit: Callable[[int], None]) -> None:
         """Reap the child when it exits, then call ``on_exit`` with its exit code (negative for a signal)."""
@@ -153,16 +150,12 @@ class ChildProcess:
         return float(times.user + times.system)
 
     def last_lines(self, count: int) -> list[str]:
-        """Return the last lines that this run printed, or a note if the disk could not take any."""
+        """Return the last lines that this run printed."""
         with suppress(OSError), self._output.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             start = self._output_offset if self._output_offset <= size else 0  # else it was trimmed
             file.seek(max(start, size - _TAIL_BYTES))
-            if lines := file.read().decode(errors="replace").splitlines():
-                return lines[-count:]
-            logs = self._output.parent
-            if os.statvfs(logs).f_flag & os.ST_RDONLY or shutil.disk_usage(logs).free < _DISK_FULL_BYTES:
-                return [f"(no output: the disk of {logs} is full or read-only)"]
+            return file.read().decode(errors="replace").splitlines()[-count:]
         return []
 
     def _reap(self, on_exit: Callable[[int], None]) -> None:
@@ -194,11 +187,6 @@ class HelperProcess:
         """Send a message. It is dropped between two processes, since the next one receives the current state."""
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.write(json.dumps(message).encode() + b"\n")
-
-    def kill(self) -> None:
-        """Kill the current process; `run` starts another."""
-        if self._process is not None and self._process.returncode is None:
-            self._process.kill()
 
     async def run(self, on_message: Callable[[Message], None], record: RecordEvent) -> None:
         """Keep a process running until cancelled, and pass its messages to ``on_message``."""
@@ -234,6 +222,7 @@ class HelperProcess:
                 on_message(json.loads(line))
             return await process.wait()
         finally:
-            self.kill()
+            if process.returncode is None:
+                process.kill()
             self._process = None
             await process.wait()

@@ -3,8 +3,7 @@
 An event (row) in a state (column) gives the next state and the action on the process. A dot means no change.
 
     =============  ========  ===========  ===========  ============  ==========  ========
-    event          STOPPED   STARTING     RUNNING      BACKOFF,      STOPPING    FATAL
-                                                       EXITED
+    event          STOPPED   STARTING     RUNNING      BACKOFF       STOPPING    FATAL
     =============  ========  ===========  ===========  ============  ==========  ========
     Start          STARTING  .            .            STARTING      start after STARTING
                    SPAWN                               SPAWN         the exit    SPAWN
@@ -13,9 +12,9 @@ An event (row) in a state (column) gives the next state and the action on the pr
     CheckPassed    .         RUNNING      RUNNING      .             .           .
     CheckFailed    .         KILL after   KILL when    .             .           .
                              the timeout  hung
-    Exited         .         BACKOFF,     BACKOFF,     .             STOPPED, or .
-                             EXITED or    EXITED or                  STARTING
-                             FATAL        FATAL                      SPAWN
+    Exited         .         BACKOFF or   BACKOFF or   .             STOPPED, or .
+                             FATAL        FATAL                      STARTING
+                                                                     SPAWN
     TimerExpired   .         .            .            STARTING      KILL after  .
                                                        SPAWN         the grace
     =============  ========  ===========  ===========  ============  ==========  ========
@@ -28,9 +27,8 @@ Invariants:
   every client, and would let anyone who can overload a node also kill it.
 - Exit code 78 is fatal at once: the configuration is wrong, and a restart will not help.
 - External causes never count towards the start limit: exit code 75 (a full disk, a port in use, a certificate
-  that is not valid now), a spawn that fails for lack of resources, and a SIGKILL from elsewhere, usually the
+  that is not valid now), a spawn that fails, and a SIGKILL from elsewhere, usually the
   OOM killer. The node is restarted with exponential backoff until the cause is gone.
-- EXITED is the BACKOFF of a node that exited with code 0 without a `Stop`.
 
 Sources: supervisord.org/subprocess.html (the states), systemd.service(5) (the start limit), and "Timeouts,
 retries and backoff with jitter" in aws.amazon.com/builders-library.
@@ -54,7 +52,6 @@ class ProcessState(StrEnum):
     RUNNING = "RUNNING"
     BACKOFF = "BACKOFF"
     STOPPING = "STOPPING"
-    EXITED = "EXITED"
     FATAL = "FATAL"
 
 
@@ -100,8 +97,6 @@ class Exited:
     code: int | None
     message: str = ""
     is_chaos: bool = False
-    is_out_of_resources: bool = False
-    """The spawn failed for lack of memory, processes or a working disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +239,7 @@ def _exited(node: NodeState, event: Exited, policy: RestartPolicy, now_s: float,
         return node, ProcessAction.NOTHING
     was_stable = node.state is ProcessState.RUNNING and now_s - node.running_since_s >= policy.start_limit_window_s
     was_killed = event.code == -signal.SIGKILL and not node.kill_reason
-    is_external = event.is_chaos or event.is_out_of_resources or was_killed or event.code == os.EX_TEMPFAIL
+    is_external = event.is_chaos or was_killed or event.code in (None, os.EX_TEMPFAIL)
     node = replace(
         node,
         is_held=False,
@@ -271,8 +266,7 @@ def _schedule_restart(
     if starts >= policy.start_limit:
         reason = f"gave up after {starts} starts in {policy.start_limit_window_s:g} s: {node.reason}"
         return replace(node, state=ProcessState.FATAL, should_run=False, reason=reason)
-    state = ProcessState.EXITED if event.code == 0 else ProcessState.BACKOFF
-    return replace(node, state=state, next_start_s=now_s + policy.delay_s(node.failures, jitter))
+    return replace(node, state=ProcessState.BACKOFF, next_start_s=now_s + policy.delay_s(node.failures, jitter))
 
 
 def _describe_exit(event: Exited) -> str:

@@ -29,7 +29,6 @@ from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Node,
     Nodes,
-    SupervisorNotRunning,
     all_ready,
     fetch_nodes,
     has_program_changed,
@@ -58,15 +57,9 @@ def bring_up(config: ClusterConfig, timeout_s: float, lifeline_fd: int | None = 
     Returns the nodes, and whether this call started the daemon. Raises `CommandError` and `ConfigError`.
     """
     folder = config.folder
-    while not (
-        is_new := join_or_start(
-            folder, lambda: prepare(config, _notify), timeout_s=timeout_s, lifeline_fd=lifeline_fd
-        )
-    ):
-        # A `down` may have come in between. Then start again, as if this call had come after it.
-        with suppress(SupervisorNotRunning):
-            _update_running_cluster(config)
-            break
+    is_new = join_or_start(folder, lambda: prepare(config, _notify), timeout_s=timeout_s, lifeline_fd=lifeline_fd)
+    if not is_new:
+        _update_running_cluster(config)
     try:
         return _wait_with_progress(folder, is_settled, timeout_s), is_new
     except KeyboardInterrupt:
@@ -149,18 +142,13 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
 def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
     """Update the files that running nodes reload, and yield ``(node, description)`` for each change.
 
-    These are the accounts, the bank list, the token key and the certificates. A broken certificate authority
+    These are the accounts, the token key and the certificates. A broken certificate authority
     is only reported, because its repair needs every node stopped.
     """
     folder = config.folder
     for bank in ensure_accounts(config):
         effect = export_hint(bank) if bank in config.remote_banks else "new accounts will be opened"
         yield bank, f"accounts: updated the list for {bank}; {effect}"
-    try:
-        json.loads(folder.bank_list.read_bytes())
-    except (OSError, ValueError):
-        _write_bank_list(config)
-        yield GATEWAY, f"{folder.bank_list.name}: missing or corrupt; replaced"
     for change in ensure_token_key(folder):
         yield GATEWAY, f"certificates: {change}"
     if fault := diagnose_authority(config):

@@ -37,8 +37,8 @@ from orchestrator.output.errors import CommandError
 
 _MAX_FINDINGS = 20
 _SNAPSHOT_TIMEOUT_S = 15.0
-_EXIT_EVENTS = ("backoff", "exited", "fatal", "proxy-exited", "internal-error")
-"""The supervisor's events about a process, or a part of itself, that ended without a request to."""
+_EXIT_EVENTS = ("backoff", "fatal", "proxy-exited")
+"""The supervisor's events about a process that ended without a request to."""
 _INJECTED_EXIT = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
 
 

@@ -125,7 +125,7 @@ def test_every_step_is_injected_and_none_before_its_time(cluster):
         (FaultStep(0.0, "pause", "HDFC", 3600), {"do": "pause", "node": "HDFC", "for_s": 3600}),
         (
             FaultStep(0.0, "drop", "gateway->SBI", 3600),
-            {"do": "inject", "target": "SBI", "left_s": 3600, "loss": 0.3},
+            {"do": "inject", "for_s": 3600},
         ),
     ],
 )

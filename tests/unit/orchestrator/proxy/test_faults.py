@@ -1,18 +1,14 @@
-"""Faults as rules: which direction each one affects, how they combine, and that each one ends."""
+"""Faults as rules: which direction each one affects, and how they combine."""
 
 import pytest
 
-from orchestrator.proxy.faults import HEALTHY, Fault, FaultKind, Impairment, combine, parse_fault
+from orchestrator.proxy.faults import HEALTHY, Fault, FaultKind, Impairment, combine
 
 
-def fault(text, ends_at_s=10.0, **amounts):
+def fault(text, **amounts):
     """Return the fault of a text such as ``cut HDFC->gateway``."""
     kind, direction = text.split()
-    return Fault("f1", FaultKind(kind), *direction.split("->"), ends_at_s, **amounts)
-
-
-def request(kind="cut", for_s=5.0, **more):
-    return {"kind": kind, "source": "HDFC", "target": "gateway", "left_s": for_s, "owner": "a test", **more}
+    return Fault("f1", FaultKind(kind), *direction.split("->"), **amounts)
 
 
 @pytest.mark.parametrize(
@@ -64,33 +60,3 @@ def test_faults_in_one_direction_are_combined():
 )
 def test_each_retransmission_of_a_lost_packet_waits_longer(impairment, fractions, transit_s):
     assert impairment.transit_s(iter(fractions).__next__) == pytest.approx(transit_s)
-
-
-def test_a_fault_is_reported_with_its_remaining_time():
-    encoded = parse_fault(request("delay", delay_s=0.25, jitter_s=0.05), "f1", 100.0).to_json(103.0)
-    assert encoded["left_s"] == 2.0
-    assert encoded["text"] == "delay HDFC->gateway by 250 ms and up to 50 ms more"
-    # Another process has another clock.
-    assert Fault.from_json(encoded, 7.0).ends_at_s == 9.0
-
-
-@pytest.mark.parametrize(
-    "fields",
-    [
-        request("burn"),
-        request(for_s=0),
-        request(for_s=-1),
-        request(for_s=float("nan")),
-        request(for_s=90_000),
-        request(loss=2),
-        request(delay_s=-1),
-        request(delay_s="much"),
-        request(colour="red"),
-        request(source=7),
-        {"kind": "cut"},
-        {},
-    ],
-)
-def test_an_invalid_fault_is_rejected(fields):
-    with pytest.raises(ValueError, match=r".+"):
-        parse_fault(fields, "f1", 0.0)

@@ -40,8 +40,8 @@ class ProxiedLink:
         return await self.connect(), await self.accept()
 
     def inject(self, text, **amounts):
-        """Replace all faults with one that does not end."""
-        self.relay.set_faults([fault(text, NEVER_S, **amounts)])
+        """Replace all faults with one."""
+        self.relay.set_faults([fault(text, **amounts)])
 
     def heal(self):
         self.relay.set_faults([])
@@ -134,14 +134,6 @@ async def test_a_cut_holds_back_one_direction_and_loses_nothing(link):
     assert await gateway.receives(b"vote")
 
 
-async def test_each_fault_ends_at_its_own_time(link):
-    bank, gateway = await link.open()
-    soon_s = asyncio.get_running_loop().time() + 0.1
-    link.relay.set_faults([fault("cut HDFC->gateway", soon_s), fault("delay gateway->HDFC", NEVER_S)])
-    bank.send(b"vote")
-    assert await gateway.receives(b"vote")
-
-
 async def test_delayed_bytes_pass_as_soon_as_the_fault_is_healed(link):
     bank, gateway = await link.open()
     link.inject("delay HDFC->gateway", delay_s=NEVER_S)
@@ -208,10 +200,10 @@ async def test_a_limit_caps_the_rate(link):
     assert clock() - started_s >= 0.09
 
 
-@pytest.mark.parametrize("kept", [(), (fault("delay HDFC->gateway", NEVER_S, delay_s=0.01),)])
+@pytest.mark.parametrize("kept", [(), (fault("delay HDFC->gateway", delay_s=0.01),)])
 async def test_a_healed_limit_delays_neither_what_it_held_back_nor_anything_later(link, kept):
     bank, gateway = await link.open()
-    link.relay.set_faults([fault("limit HDFC->gateway", NEVER_S, bytes_per_s=1), *kept])
+    link.relay.set_faults([fault("limit HDFC->gateway", bytes_per_s=1), *kept])
     bank.send(b"a vote that takes minutes")
     assert await gateway.receives_nothing()
     link.relay.set_faults(kept)

@@ -69,17 +69,6 @@ async def test_another_user_is_rejected_even_if_the_socket_can_be_opened(server,
     assert not server.requests
 
 
-@pytest.mark.parametrize(
-    "line",
-    [b"\n", b"stop\n", b"\xff\xfe\n", b"[]\n", b'{"do": 7}\n', b"[" * 60_000 + b"\n", b"x" * 200_000],
-    ids=lambda line: repr(line[:10]),
-)
-async def test_a_malformed_request_is_rejected_and_the_server_continues(server, path, line):
-    assert all("error" in response for response in await exchange(path, line))
-    assert not server.requests
-    assert await exchange(path, b'{"do": "status"}\n') == [{"done": True}]
-
-
 async def test_a_request_is_cancelled_as_soon_as_its_client_disconnects(server, path):
     reader, writer = await asyncio.open_unix_connection(path)
     writer.write(b'{"do": "wait"}\n')

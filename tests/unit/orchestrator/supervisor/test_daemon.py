@@ -1,22 +1,19 @@
 """The daemon with real processes: fake nodes that misbehave on request."""
 
 import asyncio
-import os
-import shutil
-import signal
 import subprocess
 import sys
-import time
 from dataclasses import asdict, replace
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor import daemon
 from orchestrator.supervisor.control import stream_command
-from orchestrator.supervisor.lock import is_held
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
-from tests.support.processes import command_line, is_alive
+from tests.support.processes import is_alive
 from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -42,17 +39,6 @@ def test_the_daemon_loads_no_grpc():
     code = "import sys, orchestrator.supervisor.daemon; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"grpc", "cryptography", "pydantic", "yaml"} & set(modules)
-
-
-def test_a_deleted_lock_and_socket_are_recreated(make_cluster):
-    cluster = make_cluster()
-    cluster.up()
-    pids, lock = cluster.pids(), cluster.folder.supervisor_lock
-    shutil.rmtree(cluster.folder.state)
-    wait_until(lambda: len(cluster.events("file-recreated")) == 2, "both are recreated")
-    assert (cluster.pids(), is_held(lock)) == (pids, True)
-    cluster.down()
-    assert not is_held(lock)
 
 
 def test_nodes_are_added_while_the_others_keep_running(make_cluster):
@@ -150,32 +136,9 @@ def test_a_second_daemon_exits_and_names_the_first(make_cluster):
     cluster = make_cluster()
     cluster.up()
     second = cluster.start()
-    assert second.wait(TIMEOUT_S) == os.EX_TEMPFAIL
+    assert second.wait(TIMEOUT_S) == 1
     assert f"supervisor.lock is held by process {cluster.daemons[0].pid}" in second.stderr.read().decode()
     assert len(cluster.events("started")) == 2
-
-
-def test_a_hung_health_checker_is_replaced_and_no_node_is_killed(make_cluster):
-    cluster = make_cluster(policy=IMPATIENT)
-    cluster.up()
-    pids = cluster.pids()
-    children = cluster.daemon().children()
-    next(child for child in children if "fake_health_check" in " ".join(command_line(child))).suspend()
-    wait_until(lambda: cluster.events("health-checker-exited"), "the health checker is killed")
-    assert "its state is unknown: see " in cluster.events("not-ready")[-1][2]
-    cluster.wait(lambda nodes: all(node["is_ready"] for node in nodes.values()))
-    assert cluster.pids() == pids
-
-
-def test_a_daemon_started_by_nohup_ignores_sighup(make_cluster):
-    cluster = make_cluster()
-    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    try:
-        cluster.up()
-    finally:
-        signal.signal(signal.SIGHUP, previous)
-    cluster.daemon().send_signal(signal.SIGHUP)
-    assert not cluster.send("status")["supervisor"]["is_stopping"]
 
 
 def test_an_invalid_request_is_rejected_with_the_reason(make_cluster):
@@ -185,62 +148,26 @@ def test_an_invalid_request_is_rejected_with_the_reason(make_cluster):
         ({"do": "dance"}, "unknown request 'dance'"),
         ({"do": "restart", "node": "NOBANK"}, "there is no node 'NOBANK'; known nodes: gateway, HDFC"),
         ({"do": "kill"}, "there is no node"),
-        ({"do": "pause", "node": "HDFC", "for_s": 0}, "more than 0"),
-        ({"do": "inject", "source": "HDFC", "target": "gateway"}, "need a test cluster"),
+        ({"do": "inject", "fault": {"source": "*", "target": "*"}, "for_s": 1}, "need a test cluster"),
     ]:
         with pytest.raises(CommandError, match=message):
             cluster.send(**request)
 
 
-async def test_a_job_that_fails_is_reported_and_restarted(monkeypatch):
-    monkeypatch.setattr(daemon, "_TASK_RESTART_DELAY_S", 0.0)
-    errors, events = [ZeroDivisionError("first"), KeyError("second")], []
-
-    async def job():
-        if errors:
-            raise errors.pop(0)
-
-    await daemon.restart_on_error(job, lambda _, event, text: events.append((event, text)))
-    assert [event for event, _ in events] == ["internal-error"] * 2
-    assert "ZeroDivisionError('first')" in events[0][1]
-
-
-async def renewal_output(command, count, **options):
-    """Return the first ``count`` lines that periodic renewals record."""
-    lines = []
-    job = daemon.renew_periodically(
-        command, lambda *event: lines.append(event[2]), clock_check_interval_s=0.01, **options
-    )
-    task = asyncio.create_task(job)
-    await until(lambda: len(lines) >= count)
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
-    return lines[:count]
-
-
 @pytest.mark.parametrize(
-    ("command", "expected"),
+    ("step_s", "command", "expected"),
     [
-        (["echo", "HDFC: renewed"], "HDFC: renewed"),
-        (["sh", "-c", "echo 'error: no CA' >&2; exit 1"], "error: no CA"),
-        (["/nowhere/cluster"], "certificates were not renewed: [Errno 2]"),
+        (86_400, ["echo", "HDFC: renewed"], "HDFC: renewed"),
+        (-60, ["sh", "-c", "echo 'error: no CA' >&2; exit 1"], "error: no CA"),
+        (86_400, ["/nowhere/cluster"], "certificates were not renewed: [Errno 2]"),
     ],
 )
-async def test_every_renewal_is_recorded_and_a_failed_one_is_retried(command, expected):
-    assert all(line.startswith(expected) for line in await renewal_output(command, 2, interval_s=0.01))
-
-
-async def test_a_renewal_that_hangs_times_out(monkeypatch):
-    monkeypatch.setattr(daemon, "_RENEWAL_TIMEOUT_S", 0.05)
-    assert "timed out" in (await renewal_output(["sleep", "600"], 1, interval_s=0.01))[0]
-
-
-@pytest.mark.parametrize("jump_s", [400 * 86_400, -7_200])
-async def test_a_clock_jump_triggers_a_renewal_even_during_another(jump_s, tmp_path):
-    renewed, offsets = tmp_path / "renewed", iter([0])
-
-    def wall_clock():
-        return time.time() + next(offsets, jump_s) + jump_s * renewed.exists()
-
-    command = ["sh", "-c", f"touch {renewed}; echo renewed"]
-    assert await renewal_output(command, 2, wall_clock=wall_clock) == ["renewed"] * 2
+async def test_renewals_follow_the_wall_clock_and_continue_after_a_failure(monkeypatch, step_s, command, expected):
+    monkeypatch.setattr(daemon, "_CLOCK_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(daemon, "time", SimpleNamespace(time=count(0, step_s).__next__))
+    lines = []
+    task = asyncio.create_task(daemon.renew_periodically(command, lambda *event: lines.append(event[2])))
+    await until(lambda: len(lines) >= 2)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    assert all(line.startswith(expected) for line in lines)

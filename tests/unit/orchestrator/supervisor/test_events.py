@@ -3,23 +3,21 @@
 from contextlib import aclosing, closing
 from pathlib import Path
 
-from orchestrator.supervisor import events
 from orchestrator.supervisor.events import EventRecorder
 
 
-def test_a_full_disk_loses_only_the_lines_of_the_file():
+async def test_a_full_disk_loses_only_the_lines_of_the_file():
     with closing(EventRecorder(Path("/dev/full"))) as recorder:
         recorder.write("HDFC", "started", "process 7")
-        assert [entry["event"] for entry in recorder.recent(10)] == ["started"]
+        assert [entry["event"] async for entry in recorder.read(10, follow=False)] == ["started"]
 
 
-async def test_a_follower_misses_nothing_during_the_history_but_its_backlog_is_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(events, "_QUEUE_MAX", 2)
+async def test_a_follower_misses_nothing_during_the_history(tmp_path):
     with closing(EventRecorder(tmp_path / "supervisor.log")) as recorder:
         recorder.write("HDFC", "started", "history")
-        async with aclosing(recorder.follow(10)) as follower:
+        async with aclosing(recorder.read(10, follow=True)) as follower:
             texts = [(await anext(follower))["text"]]
-            for text in ("first", "second", "dropped"):
+            for text in ("first", "second"):
                 recorder.write("HDFC", "started", text)
             texts += [(await anext(follower))["text"] for _ in range(2)]
             recorder.write("HDFC", "started", "later")

@@ -15,7 +15,7 @@ from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.processes import command_line, is_alive
 from tests.support.timing import wait_until
 
-CUT = {"kind": "cut", "source": "HDFC", "target": "gateway", "left_s": 60.0, "owner": "a test"}
+CUT = {"kind": "cut", "source": "HDFC", "target": "gateway", "owner": "a test"}
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def leases(events, tmp_path):
 
 
 async def test_a_fault_lasts_as_long_as_its_client_listens(leases, events):
-    async with aclosing(leases.inject(CUT)) as heartbeats:
+    async with aclosing(leases.inject(CUT, 60)) as heartbeats:
         await anext(heartbeats)
         assert [fault["text"] for fault in leases.describe()] == ["cut HDFC->gateway"]
     assert leases.describe() == []
@@ -42,14 +42,14 @@ async def test_a_fault_lasts_as_long_as_its_client_listens(leases, events):
 
 
 async def test_a_lease_expires_while_its_client_listens(leases, events):
-    async for _ in leases.inject({**CUT, "left_s": 0.05}):
+    async for _ in leases.inject(CUT, 0.05):
         pass
     assert events[1:] == ["HDFC fault-healed f1 cut HDFC->gateway: its lease has expired"]
 
 
 async def test_healing_by_id_or_all_at_once_ends_the_clients_streams(leases):
     async with AsyncExitStack() as stack:
-        streams = [await stack.enter_async_context(aclosing(leases.inject(CUT))) for _ in range(4)]
+        streams = [await stack.enter_async_context(aclosing(leases.inject(CUT, 60))) for _ in range(4)]
         for stream in streams[:3]:
             await anext(stream)
         healed = [[fault.id for fault in leases.heal(fault_id)] for fault_id in ("f2", "f2", "*")]
@@ -63,13 +63,11 @@ async def test_healing_by_id_or_all_at_once_ends_the_clients_streams(leases):
     [
         ({"target": "SBI"}, "there is no connection HDFC->SBI; the gateway's peers are: HDFC, client"),
         ({"source": "*", "target": "SBI"}, "there is no connection"),
-        ({"left_s": 0}, "24 h"),
-        ({"kind": "burn"}, "burn"),
     ],
 )
 async def test_an_invalid_fault_is_rejected(leases, events, fields, message):
     with pytest.raises(ValueError, match=message):
-        await anext(leases.inject({**CUT, **fields}))
+        await anext(leases.inject({**CUT, **fields}, 60))
     assert (leases.describe(), events) == ([], [])
 
 
@@ -93,7 +91,7 @@ def test_a_fault_survives_the_proxy_but_not_its_client_and_the_proxy_not_the_dae
 
     cluster.up()
     wait_until(lambda: is_open("HDFC->gateway"), "the proxy listens")
-    client = stream_command(cluster.socket, {"do": "inject", **CUT})
+    client = stream_command(cluster.socket, {"do": "inject", "fault": CUT, "for_s": 60})
     next(client)
     assert [fault["id"] for fault in cluster.nodes()["HDFC"]["faults"]] == ["f1"]
     proxy().kill()

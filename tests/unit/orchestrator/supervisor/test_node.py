@@ -10,7 +10,7 @@ from datetime import datetime
 import pytest
 
 from orchestrator.supervisor import node as node_module
-from orchestrator.supervisor.node import HealthMonitor, ManagedNode, RemoteNode
+from orchestrator.supervisor.node import ManagedNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import ProcessUsage
 from orchestrator.supervisor.restart_policy import RestartPolicy
@@ -21,7 +21,7 @@ POLICY = RestartPolicy(backoff_s=0.001, max_backoff_s=0.001, start_limit=3)
 
 
 class FakeProcess:
-    pid, create_time_s, cpu_s = 7, 1.0, 0.0
+    pid, cpu_s = 7, 0.0
 
     def __init__(self):
         self.signals = []
@@ -186,10 +186,3 @@ def test_a_remote_node_is_recorded_only_when_its_readiness_changes():
     for result in (passed, passed, failed, failed, passed):
         node.on_health_check(result)
     assert events == ["ready", "not-ready", "ready"]
-
-
-def test_a_health_checker_with_no_node_to_check_is_not_hung(tmp_path):
-    monitor = HealthMonitor(Plan(str(tmp_path), [], POLICY, [], []), lambda _: None, lambda *_: None)
-    assert not monitor.restart_if_hung(3600)
-    monitor.watch(SPEC, "instance")
-    assert [monitor.restart_if_hung(20) for _ in range(3)] == [False, True, False]

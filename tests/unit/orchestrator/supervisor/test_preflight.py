@@ -1,7 +1,5 @@
 """No node starts if accounts would be opened a second time, and other users get no access to the files."""
 
-import os
-
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
@@ -125,11 +123,3 @@ def test_a_used_folder_that_others_can_enter_is_made_private_and_reported(folder
     (folder.logs / "gateway.log").touch()
     changes = list(restrict_access(configure(folder, "HDFC")))
     assert (changes, mode(folder.logs)) == ([f"{folder.logs}: was accessible to others; access removed"], 0o700)
-
-
-@pytest.mark.skipif(os.getuid() != 0, reason="only root can change a folder's owner")
-def test_root_takes_over_the_unused_folders_of_another_users_checkout(folder):
-    folder.certs.mkdir()
-    os.chown(folder.certs, 65534, -1)
-    list(restrict_access(configure(folder, "HDFC")))
-    assert folder.certs.stat().st_uid == 0

@@ -2,10 +2,8 @@
 
 import asyncio
 import os
-import shutil
 import signal
 import sys
-from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -100,14 +98,6 @@ async def test_the_last_lines_are_those_of_this_run(spawn, output):
     await exit_code(process)
     assert (process.last_lines(2), process.last_lines(9)) == (["2", "3"], ["1", "2", "3"])
     assert output.read_text().startswith("of an earlier run")
-
-
-async def test_a_full_disk_is_named_if_a_child_printed_nothing(spawn, output, monkeypatch):
-    process = spawn(["false"])
-    await exit_code(process)
-    assert process.last_lines(10) == []
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
-    assert f"the disk of {output.parent} is full" in process.last_lines(10)[0]
 
 
 async def test_a_crash_loop_cannot_fill_the_disk(spawn, output):

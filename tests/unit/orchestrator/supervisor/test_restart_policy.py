@@ -1,7 +1,5 @@
 """The restart policy, as scenarios: an event at some second leads to a state and an action."""
 
-from dataclasses import replace
-
 import pytest
 
 from orchestrator.supervisor.restart_policy import (
@@ -64,7 +62,7 @@ SCENARIOS = {
     "a node that exits cleanly by itself is started again": """
         0     start         STARTING  spawn
         0.5   passed        RUNNING
-        30    exit 0        EXITED
+        30    exit 0        BACKOFF
         30.08 timer         STARTING  spawn
     """,
     "the backoff grows with every exit": """
@@ -195,7 +193,7 @@ SCENARIOS = {
         8     timer         STARTING  spawn
         8.1   exit 1        FATAL
     """,
-    "a node that cannot be spawned backs off and is given up like any other": """
+    "a node that cannot be spawned backs off, and is never given up": """
         0     start         STARTING  spawn
         0     not-spawned   BACKOFF
         0.1   timer         STARTING  spawn
@@ -205,7 +203,7 @@ SCENARIOS = {
         1     timer         STARTING  spawn
         1     not-spawned   BACKOFF
         2     timer         STARTING  spawn
-        2     not-spawned   FATAL
+        2     not-spawned   BACKOFF
     """,
     "a start brings a fatal node back and resets its failures": """
         0     start         STARTING  spawn
@@ -447,14 +445,6 @@ def test_the_next_deadline_is_known():
     assert play("0 start STARTING spawn\n1 passed RUNNING").deadline_s is None
     assert play("0 start STARTING spawn\n1 exit 1 BACKOFF").deadline_s == pytest.approx(1.075)
     assert play("0 start STARTING spawn\n1 stop STOPPING terminate").deadline_s == pytest.approx(5.0)
-
-
-@pytest.mark.parametrize("state", list(ProcessState))
-@pytest.mark.parametrize("event", [*EVENTS.values(), Exited(1)], ids=repr)
-def test_every_event_is_allowed_in_every_state(state, event):
-    node, action = step(replace(NodeState(), state=state), event, POLICY, 1.0, JITTER)
-    assert node.state in ProcessState
-    assert (action is ProcessAction.SPAWN) <= (node.state is ProcessState.STARTING)
 
 
 def test_one_slow_check_alone_does_not_make_a_node_hung():

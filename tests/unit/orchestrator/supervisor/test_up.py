@@ -84,15 +84,12 @@ def test_a_bank_that_is_added_during_a_ca_rotation_gets_a_certificate(cluster, c
     assert ("AXIS", "certificates: bank/AXIS.crt: missing; replaced") in refresh(load_config(config.folder.config))
 
 
-def test_refresh_replaces_the_bank_list_and_the_token_key_but_never_the_ca(config):
+def test_refresh_replaces_the_token_key_but_never_the_ca(config):
     folder = config.folder
     prepare(config)
-    banks = folder.bank_list.read_text()
-    folder.bank_list.write_text(banks[:10])
     folder.token_key.unlink()
     folder.ca_certificate.unlink()
-    assert [name for name, _ in refresh(config)] == ["gateway", "gateway", "ca"]
-    assert folder.bank_list.read_text() == banks
+    assert [name for name, _ in refresh(config)] == ["gateway", "ca"]
     assert (folder.token_key.exists(), folder.ca_certificate.exists()) == (True, False)
 
 
@@ -149,13 +146,6 @@ def test_a_wait_ends_when_the_daemon_exits(cluster):
         wait_for_nodes(
             cluster.socket, lambda _: False, timeout_s=TIMEOUT_S, watch=lambda _: cluster.daemons[0].kill()
         )
-
-
-def test_a_cluster_that_is_stopped_while_up_joins_it_is_started_again(config, monkeypatch):
-    is_started = iter([False, True])
-    monkeypatch.setattr(up, "join_or_start", lambda *_, **__: next(is_started))
-    monkeypatch.setattr(up, "wait_for_nodes", lambda *_, **__: [])
-    assert bring_up(config, 1.0) == ([], True)
 
 
 def test_a_fatal_node_fails_a_restart_with_its_output_and_the_next_up_starts_it(make_cluster, tmp_path, capsys):

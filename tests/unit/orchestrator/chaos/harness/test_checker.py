@@ -178,7 +178,6 @@ def test_a_run_fails_if_none_of_its_faults_could_be_injected(scheduled, skipped,
         ("backoff", "killed by signal 11; next start in 0.1 s", False),
         ("exited", "exit code 0; next start in 0.1 s", False),
         ("fatal", "exit code 78: its database is corrupt", False),
-        ("internal-error", "a task failed", False),
         ("terminated", "exit code 1", True),
     ],
 )
