@@ -1,7 +1,7 @@
 """The orchestrator: the `cluster` command, which creates a cluster, keeps it running, and injects faults.
 
 `cli` has the commands. `config` reads cluster.yaml, `pki` issues certificates, and `supervisor` runs the nodes.
-`ops` monitors, audits and backs up a cluster, `shell` is for its users, and `deploy` exports files for other
-hosts. `chaos` and `proxy` inject faults and generate load. `output` has what all commands print with.
+`ops` monitors, audits, exports and backs up a cluster, and `shell` is for its users.
+`chaos` and `proxy` inject faults and generate load. `output` has what all commands print with.
 pyproject.toml defines which package may import which.
 """

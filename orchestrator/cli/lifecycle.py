@@ -20,9 +20,7 @@ from orchestrator.output.formats import summarize_names
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Nodes,
-    SupervisorNotRunning,
     all_ready,
-    fetch_supervisor,
     has_program_changed,
 )
 
@@ -113,7 +111,7 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     """Print the status and whatever needs an operator, and return the exit code."""
     from orchestrator.config.cluster_yaml import export_hint
     from orchestrator.ops.drift import check_drift
-    from orchestrator.ops.status import BANK_DOWN, GATEWAY_DOWN, exit_code, list_warnings, print_status
+    from orchestrator.ops.status import BANK_DOWN, exit_code, print_status
     from orchestrator.supervisor.up import format_last_output, is_settled
 
     code = exit_code(nodes)
@@ -131,12 +129,7 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     for drift in check_drift(config, nodes):
         _warn(drift)
     if not is_settled(nodes):
-        advice = "see the lines marked !" if list_warnings(nodes) else "they are still starting"
-        click.echo(f"Not all nodes serve after {wait_s:g} s; {advice}: cluster status -w", err=True)
-    elif list_warnings(nodes):
-        is_down = code & (GATEWAY_DOWN | BANK_DOWN)
-        summary = "Not all nodes can serve" if is_down else "All nodes serve, but some need attention"
-        click.echo(f"{summary}; see the lines marked !", err=True)
+        click.echo(f"Not all nodes serve after {wait_s:g} s: watch them with `cluster status -w`.", err=True)
     return code
 
 
@@ -154,10 +147,8 @@ def _next_steps(is_new: bool) -> str:
 def _warn_if_insecure(config: "ClusterConfig") -> None:
     from orchestrator.config.users import users_with_demo_password
 
-    # Ask the daemon, since cluster.yaml may have changed since it was started.
-    with suppress(SupervisorNotRunning):
-        if fetch_supervisor(config.folder.control_socket)["is_test"]:
-            _warn("This cluster has `profile: test`, which permits fault injection. Do not use it for real money.")
+    if config.is_test:
+        _warn("This cluster has `profile: test`, which permits fault injection. Do not use it for real money.")
     if names := users_with_demo_password(config):
         passwords = ", ".join(f"{name} / {name}123" for name in names)
         _warn(f"users.json has demo passwords: {passwords}. Change them before any real use.")
@@ -226,12 +217,8 @@ def _stop_with_progress(folder: ClusterFolder) -> bool:
         stopping = [node["name"] for node in nodes if node["state"] == "STOPPING"]
         progress.update(f"waiting for {summarize_names(stopping) or 'the supervisor'} to exit")
 
-    try:
-        with Progress() as progress:
-            return stop_cluster(folder, watch=show)
-    except KeyboardInterrupt:
-        click.echo("The cluster is still shutting down: `cluster up` starts it again.", err=True)
-        raise
+    with Progress() as progress:
+        return stop_cluster(folder, watch=show)
 
 
 @click.command()
@@ -277,7 +264,7 @@ def export(*, bank: str, target: Path | None, output: str, folder: ClusterFolder
       cluster export SBI /mnt/sbi
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.deploy.export import export_bank
+    from orchestrator.ops.export import export_bank
 
     config = load_config(folder.config)
     script = export_bank(config, bank, target or Path(bank))

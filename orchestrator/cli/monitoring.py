@@ -5,7 +5,7 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from itertools import pairwise
@@ -13,9 +13,8 @@ from typing import Any, NoReturn
 
 import click
 
-from interbank.names import is_bank_name
+from interbank.names import is_address, is_bank_name
 from orchestrator.cli.options import (
-    ADDRESS,
     PAYMENT_ID,
     complete_node,
     folder_option,
@@ -38,7 +37,6 @@ from orchestrator.supervisor.control import (
 _WATCH_INTERVAL_S = 1.0
 _FOLLOW_INTERVAL_S = 0.2
 _TIMEOUT_S = 5.0
-_OTHER_LOGS = ("supervisor", "shell", "audit")
 
 
 @click.command()
@@ -128,9 +126,6 @@ def ps(*, output: str, folder: ClusterFolder) -> None:
         for each in processes
     ]
     click.echo("\n".join(render_table([row if output == "wide" else row[:-1] for row in rows])))
-    for node in response["nodes"]:
-        if node["state"] == "REMOTE":
-            click.echo(f"{node['name']} runs elsewhere, at {node['address']}", err=True)
 
 
 def _describe_processes(root_pid: int, names: dict[int, str]) -> Iterator[dict[str, Any]]:
@@ -206,27 +201,12 @@ def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str
     """Return the requested nodes, or by default all that have a log. Raises if there is nothing to read."""
     stems = sorted(path.stem for path in folder.logs.glob("*.log"))
     known = tuple(name for name in stems if name == "gateway" or is_bank_name(name))
-    listing = ", ".join(known) or "none yet"
-    for node in requested:
-        if not is_bank_name(node) and node not in ("gateway", *_OTHER_LOGS):
-            raise click.BadParameter(f"there is no node {node!r}; known nodes: {listing}")
-        if not any((folder.logs / f"{node}{suffix}").exists() for suffix in (".log", ".stderr")):
-            if node in _remote_banks(folder):
-                raise CommandError(f"{node} runs elsewhere; its logs are on that host")
-            raise CommandError(f"{node} has no log in {folder.logs}; nodes with logs: {listing}")
     if not (requested or known):
         raise CommandError(f"there are no logs in {folder.logs} yet: `cluster up` starts the cluster")
+    for node in requested:
+        if node not in stems and not (folder.logs / f"{node}.stderr").exists():
+            raise CommandError(f"{node!r} has no log in {folder.logs}; there are: {', '.join(stems) or 'none'}")
     return requested or known
-
-
-def _remote_banks(folder: ClusterFolder) -> Container[str]:
-    from nodes.common.errors import ConfigError
-    from orchestrator.config.cluster_yaml import load_config
-
-    try:
-        return load_config(folder.config).remote_banks
-    except ConfigError:
-        return ()
 
 
 @click.command()
@@ -263,7 +243,9 @@ def events(*, follow: bool, count: int, output: str, folder: ClusterFolder) -> N
 
 
 @click.command()
-@click.option("--listen", type=ADDRESS, help="Serve the metrics at this address, under /metrics, until Ctrl-C.")
+@click.option(
+    "--listen", metavar="HOST:PORT", help="Serve the metrics at this address, under /metrics, until Ctrl-C."
+)
 @folder_option
 def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
     """Print metrics in Prometheus' text format: payments, latencies, money, and the state of each node.
@@ -288,13 +270,12 @@ def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
     if listen is None:
         click.echo(generate_latest(registry), nl=False)
         return
+    if not is_address(listen):
+        raise click.BadParameter(f"{listen!r} is not host:port", param_hint="--listen")
     if error := bind_error(listen):
         raise CommandError(f"cannot listen on {listen}: {error}; choose another port")
     host, port = split_address(listen)
-    server, thread = start_http_server(port, host, registry)
-    # Each idle connection would keep a thread and a descriptor, until none is left for Prometheus.
-    server.RequestHandlerClass.timeout = _TIMEOUT_S  # type: ignore[attr-defined]
-    server.handle_error = lambda *_: None  # type: ignore[method-assign]  # it prints a traceback for a timeout
+    _, thread = start_http_server(port, host, registry)
     click.echo(f"http://{listen}/metrics", err=True)
     thread.join()
 

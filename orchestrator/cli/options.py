@@ -9,7 +9,6 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from interbank.names import is_address
 from nodes.common.errors import ConfigError
 from nodes.core.validation import ValidationError, parse_payment_id
 from orchestrator.config.paths import ClusterFolder, find_config, has_content
@@ -40,29 +39,15 @@ class Duration(click.ParamType[float]):
         return seconds
 
 
-class _PaymentId(click.ParamType[str]):
-    name = "id"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        payment_id = str(value).lower()
-        try:
-            parse_payment_id(payment_id)
-        except ValidationError:
-            self.fail(f"{value!r} is not a payment id, such as 01890a5d-ac96-774b-bcce-b302099a8057", param, ctx)
-        return payment_id
+def _parse_payment_id(text: str) -> str:
+    try:
+        parse_payment_id(text.lower())
+    except ValidationError:
+        raise ValueError(f"{text!r} is not a payment id, such as 01890a5d-ac96-774b-bcce-b302099a8057") from None
+    return text.lower()
 
 
-class _Address(click.ParamType[str]):
-    name = "host:port"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        if not is_address(value):
-            self.fail(f"{value!r} is not host:port with a port from 1 to 65535", param, ctx)
-        return str(value)
-
-
-ADDRESS = _Address()
-PAYMENT_ID = _PaymentId()
+PAYMENT_ID = _parse_payment_id
 """A UUID, converted to lower case."""
 DURATION = Duration()
 
@@ -92,12 +77,6 @@ def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> li
 
 def require_folder(file: Path) -> ClusterFolder:
     """Return the folder of the cluster.yaml ``file``. Raises `CommandError` if it is missing or another user's."""
-    try:
-        str(file).encode()
-    except UnicodeEncodeError as error:
-        raise CommandError(
-            f"the path {str(file)!r} is not valid UTF-8, so no database can be opened there: rename the folder"
-        ) from error
     folder = ClusterFolder(file.parent, file.name)
     if not file.is_file() and folder.database("gateway").exists():
         raise CommandError(
@@ -156,7 +135,7 @@ def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> 
     if file is None:
         return None
     try:
-        return file.read_text(encoding="utf-8").partition("\n")[0].removesuffix("\r")
+        return file.read_text(encoding="utf-8").partition("\n")[0]
     except UnicodeDecodeError as error:
         raise CommandError(f"{file} is not UTF-8 text: is it the right password file?") from error
 

@@ -29,8 +29,3 @@ def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
         temporary.unlink(missing_ok=True)
         raise
     fsync_directory(path.parent)
-
-
-def leftover_temp_files(*folders: Path) -> list[Path]:
-    """Return the temporary files of `atomic_write` that a crash left in these folders."""
-    return sorted(path for folder in folders for path in folder.rglob(".*.part"))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from interbank.names import is_bank_name
-from orchestrator.output.errors import CommandError, errors_with_path
+from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 
 CONFIG_NAME = "cluster.yaml"
@@ -154,22 +154,18 @@ def find_config() -> Path:
     Another user's file in a folder above is ignored, since that user would receive the passwords typed here. A
     folder with a gateway database always counts, even without its file: any other would start a different cluster.
     """
-    with errors_with_path(Path()):  # the working directory may have been deleted
-        here = ClusterFolder(Path.cwd())
-    if _is_file(here.config) or _is_file(here.database(GATEWAY)):
+    here = ClusterFolder(Path.cwd())
+    # Unlike `Path.is_file`, this does not raise in an unreadable folder, where `sudo -u` can leave a user.
+    is_file = os.path.isfile
+    if is_file(here.config) or is_file(here.database(GATEWAY)):
         return here.config
     for parent in here.root.parents:
-        if _is_file(parent / CONFIG_NAME) and (parent / CONFIG_NAME).stat().st_uid in (0, os.getuid()):
+        if is_file(parent / CONFIG_NAME) and (parent / CONFIG_NAME).stat().st_uid in (0, os.getuid()):
             return parent / CONFIG_NAME
     checkout = os.environ.get("CLUSTER_HOME")  # set by ./cluster
-    if checkout and _is_file(Path(checkout, CONFIG_NAME)):
+    if checkout and is_file(Path(checkout, CONFIG_NAME)):
         return Path(checkout, CONFIG_NAME)
     return here.config
-
-
-def _is_file(path: Path) -> bool:
-    # `Path.is_file` raises in a folder that this user may not search, where `sudo -u` can leave them.
-    return os.access(path, os.F_OK) and path.is_file()
 
 
 def init_folder(root: Path) -> list[Path]:

@@ -36,17 +36,18 @@ def bind_error(address: str) -> str | None:
 
 
 def _describe_port_owner(port: int) -> str:
-    """Name the listener on a port, else any process that was assigned it for an outgoing connection."""
+    """Name the process that listens on a port."""
     with suppress(psutil.Error):
-        connections = [each for each in psutil.net_connections("tcp") if each.laddr and each.laddr.port == port]
-        for connection in sorted(connections, key=lambda each: each.status != psutil.CONN_LISTEN):
-            if connection.pid:
-                process = psutil.Process(connection.pid)
-                command = escape_unprintable(" ".join(process.cmdline()[:4]))
-                return f"process {process.pid} ({command[:80] or process.name()})"
-        if connections and all(connection.status == psutil.CONN_TIME_WAIT for connection in connections):
-            return "a closed connection, for a minute at most"
-    return "a process of another user"
+        for connection in psutil.net_connections("tcp"):
+            if (
+                connection.status == psutil.CONN_LISTEN
+                and connection.laddr
+                and connection.laddr.port == port
+                and connection.pid
+            ):
+                command = escape_unprintable(" ".join(psutil.Process(connection.pid).cmdline()[:4]))
+                return f"process {connection.pid} ({command[:80]})"
+    return "another user's process, or by an outgoing connection (try again in a minute)"
 
 
 def reserve_port() -> int:

@@ -1,36 +1,29 @@
 """The checks of `cluster doctor`: the machine, the configuration, and the nodes or their databases."""
 
 import os
-import platform
-import resource
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-import apsw
-
 from interbank.tls import CertificateError
 from nodes.common.errors import ConfigError
-from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
-from orchestrator.config.files import leftover_temp_files
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import read_users, users_with_demo_password
-from orchestrator.ops.drift import ORPHAN_ADVICE, check_running_config, orphaned_files
-from orchestrator.ops.status import IN_DOUBT_TOO_LONG, describe_nodes, exit_code, is_down, list_warnings, summarize
-from orchestrator.output.errors import AUDIT_FAILED
-from orchestrator.pki.certificates import RENEWAL_WINDOW, REVOKED, list_certificates
+from orchestrator.ops.drift import check_drift
+from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
+from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
+from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import preflight
-from orchestrator.supervisor.control import PROGRAM_CHANGED, Nodes, SupervisorTimeout, has_program_changed
+from orchestrator.supervisor.control import Nodes, SupervisorTimeout
 from orchestrator.supervisor.lock import LockHeld, file_lock, is_held
 
 DISK_FULL = 16 * 1024**2
 """With fewer bytes free, a node may soon be unable to commit."""
 _DISK_LOW = 1024**3
-_OPEN_FILES_LOW = 4096
-_SQLITE_MIN = (3, 51, 3)
 
 
 class CheckResult(NamedTuple):
@@ -44,7 +37,7 @@ class CheckResult(NamedTuple):
 
 def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
     """Run all checks. If the configuration is invalid, those that need it are skipped."""
-    yield from _check_machine(folder)
+    yield from _check_disks(folder)
     try:
         config = load_config(folder.config)
     except ConfigError as error:
@@ -56,7 +49,6 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "certificates": _check_certificates,
         "ports": _check_ports,
         "nodes": _check_cluster,
-        "leftovers": _check_leftovers,
     }
     for name, check in checks.items():
         try:
@@ -71,36 +63,18 @@ def _from_message(check: str, status: Literal["warn", "fail"], message: object) 
     return CheckResult(check, status, problem, remedy)
 
 
-def _check_machine(folder: ClusterFolder) -> Iterator[CheckResult]:
-    yield CheckResult("python", "ok", platform.python_version())
-    sqlite = apsw.sqlite_lib_version()
-    if tuple(map(int, sqlite.split("."))) < _SQLITE_MIN:
-        yield CheckResult("sqlite", "fail", sqlite, "this version can lose commits; install a newer apsw")
-    else:
-        yield CheckResult("sqlite", "ok", sqlite)
-    folders = [path for path in (folder.root, folder.state, folder.logs) if path.exists()]
-    for path in folders:
+def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
+    # The databases and the logs may each be on a disk of their own.
+    for path in filter(Path.exists, (folder.root, folder.state, folder.logs)):
+        free = shutil.disk_usage(path).free
+        detail = f"{free / 1024**3:.1f} GiB free at {path}"
         if not os.access(path, os.W_OK):
             yield CheckResult("disk", "fail", f"{path} is not writable", "make it writable for your user")
-    yield from map(_check_disk, {_device(path): path for path in reversed(folders)}.values())
-    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # nodes raise their soft limit to this
-    if limit < _OPEN_FILES_LOW:
-        yield CheckResult("open files", "warn", f"at most {limit}", "raise it: ulimit -n 16384")
-    else:
-        yield CheckResult("open files", "ok", f"at most {limit}")
-
-
-def _device(path: Path) -> int:
-    return path.stat().st_dev
-
-
-def _check_disk(path: Path) -> CheckResult:
-    free = shutil.disk_usage(path).free
-    detail = f"{free / 1024**3:.1f} GiB free at {path}"
-    if free >= _DISK_LOW:
-        return CheckResult("disk", "ok", detail)
-    advice = "free some space: a node whose disk is full does not serve"
-    return CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
+        elif free < _DISK_LOW:
+            advice = "free some space: a node whose disk is full does not serve"
+            yield CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
+        else:
+            yield CheckResult("disk", "ok", detail)
 
 
 def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -127,10 +101,8 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
     for row in certificates:
         detail = f"{row.name}: {row.problem or f'{row.days_left} days left'}"
         rotate = f"`cluster certs rotate {'--ca' if row.name == 'ca' else row.name}` replaces it"
-        if row.problem == REVOKED:
+        if row.problem or row.days_left < RENEWAL_WINDOW.days:
             yield CheckResult("certificates", "warn", detail, rotate)
-        elif row.problem or row.days_left < RENEWAL_WINDOW.days:
-            yield CheckResult("certificates", "warn", detail, f"{rotate}, or `cluster up` if the cluster is down")
         else:
             yield CheckResult("certificates", "ok", detail)
     for key in sorted(config.folder.certs.rglob("*.key")):
@@ -140,13 +112,11 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:
-    addresses = [address for name, address in config.addresses.items() if name not in config.remote_banks]
     if is_held(config.folder.supervisor_lock):
         yield CheckResult("ports", "ok", "used by this cluster, which is up")
-        # Another process may have taken the port of a node that is not running.
-        nodes = describe_nodes(config.folder)
-        addresses = [node["address"] for node in nodes if node["state"] in ("BACKOFF", "FATAL")]
-    for address in addresses:
+        return
+    for name in (GATEWAY, *config.local_banks):
+        address = config.addresses[name]
         if error := bind_error(address):
             yield CheckResult("ports", "fail", error, "free the port, or change it in cluster.yaml")
         else:
@@ -158,33 +128,22 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     nodes = describe_nodes(folder)
     if not is_down(nodes):
         yield from _check_nodes(nodes)
-        if has_program_changed(folder.control_socket):
-            yield _from_message("program", "warn", PROGRAM_CHANGED)
     elif missing := preflight.explain_missing_databases(folder):
         yield _from_message("databases", "fail", missing)
     elif folder.state.exists():
         # If the lock is held, nodes are starting, and must not find their databases in use.
         with suppress(LockHeld), file_lock(folder.state / "up.lock"):
             yield from _check_databases(config)
-    for message in check_running_config(config, nodes):
+    for message in check_drift(config, nodes):
         yield _from_message("configuration", "warn", message)
 
 
 def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:
-    down = [node for node in nodes if not node["is_ready"]]
-    for node in down:
-        name = node["name"]
-        is_remote = node["state"] == "REMOTE"
-        advice = f"{export_hint(name)}, and start it there" if is_remote else f"see `cluster logs {name}`"
-        yield CheckResult("nodes", "fail", f"{name} does not serve: {node['reason'] or node['state']}", advice)
+    if exit_code(nodes):
+        yield CheckResult("nodes", "fail", summarize(nodes), "`cluster status` has the details")
+    else:
+        yield CheckResult("nodes", "ok", summarize(nodes))
     yield from (CheckResult("nodes", "fail", warning) for warning in list_warnings(nodes))
-    code = exit_code(nodes)
-    if code & AUDIT_FAILED:
-        yield CheckResult("money", "fail", summarize(nodes), "`cluster audit` lists the discrepancies")
-    if code & IN_DOUBT_TOO_LONG:
-        yield CheckResult("in doubt", "fail", summarize(nodes), "`cluster indoubt ls` lists the payments")
-    if not down:
-        yield CheckResult("nodes", "ok", f"all {len(nodes)} serve")
 
 
 def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -196,21 +155,3 @@ def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
     for node in preflight.nodes_with_lost_database(config):
         advice = f"put its newest copy back, or rebuild it with `cluster recover {node} --reason WHY`"
         yield CheckResult("databases", "fail", f"{config.folder.database(node)} is missing", advice)
-
-
-def _check_leftovers(config: ClusterConfig) -> Iterator[CheckResult]:
-    """Report the files that a crash or a removed bank has left behind."""
-    folder = config.folder
-    leftovers = {
-        **dict.fromkeys(leftover_temp_files(folder.certs, folder.state), "it is incomplete: delete it"),
-        **dict.fromkeys(
-            leftover_temp_files(folder.root / "backups"),
-            "it is an incomplete backup that contains keys: delete it, unless a backup is running",
-        ),
-        **dict.fromkeys(orphaned_files(config), f"it matches no bank in cluster.yaml: {ORPHAN_ADVICE}"),
-    }
-    if folder.control_socket.exists() and not is_held(folder.supervisor_lock):
-        leftovers[folder.control_socket] = "it belongs to a supervisor that was killed: `cluster up` replaces it"
-    yield from (CheckResult("leftovers", "warn", str(path), advice) for path, advice in leftovers.items())
-    if not leftovers:
-        yield CheckResult("leftovers", "ok", "none")

@@ -103,7 +103,7 @@ def read_last(
 
 
 def read_reversed(path: Path, node: str, end: float = inf, needle: str = "") -> Iterator[LogLine]:
-    """Yield the lines before the offset ``end``, newest first. Blocks without ``needle`` are skipped for speed."""
+    """Yield the lines that contain ``needle`` and precede the offset ``end``, newest first."""
     if not path.exists():
         return
     with path.open("rb") as file:
@@ -112,14 +112,12 @@ def read_reversed(path: Path, node: str, end: float = inf, needle: str = "") -> 
         while start:
             size = min(start, _BLOCK_BYTES)
             start = file.seek(start - size)
-            block = file.read(size) + partial
-            if needle.encode() not in block:
-                partial = block.partition(b"\n")[0]
-                continue
-            partial, *lines = block.split(b"\n")
+            partial, *lines = (file.read(size) + partial).split(b"\n")
             if not start:
                 lines.insert(0, partial)
-            yield from (_parse_line(line, node, path) for line in reversed(lines) if line)
+            yield from (
+                _parse_line(line, node, path) for line in reversed(lines) if line and needle.encode() in line
+            )
 
 
 class LogFollower:

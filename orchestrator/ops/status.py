@@ -155,9 +155,6 @@ def _hints(nodes: Nodes) -> Iterator[str]:
             yield f"export {node['name']}"
     if any(days is not None and days <= _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
         yield "certs rotate"
-    for node in nodes:
-        if node["state"] == "RUNNING" and "by chaos" in node["reason"]:
-            yield f"chaos resume {node['name']}"
     if any(node["faults"] for node in nodes):
         yield "chaos ls"
     if not all_ready(nodes):
@@ -220,14 +217,14 @@ def summarize(nodes: Nodes) -> str:
     return " | ".join(filter(None, parts))
 
 
-def status_rows(nodes: Nodes, now: datetime | None = None) -> list[dict[str, str]]:
+def status_rows(nodes: Nodes) -> list[dict[str, str]]:
     """Return the cells of the table for each node, by column name and in column order."""
     in_doubt = _in_doubt_total(nodes)
-    return [_status_row(node, in_doubt, now) for node in nodes]
+    return [_status_row(node, in_doubt) for node in nodes]
 
 
-def _status_row(node: Node, in_doubt: int, now: datetime | None) -> dict[str, str]:
-    days, has_process = _certificate_days(node, now), node["pid"] is not None
+def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
+    days, has_process = _certificate_days(node), node["pid"] is not None
     validity = "-" if days is None else "expired" if days < 0 else f"{days}d"
     # Every route ends at the gateway, so its row would only repeat the banks' faults.
     faults = [fault for fault in node["faults"] if node["role"] == "bank" or "client" in fault.values()]
@@ -239,7 +236,7 @@ def _status_row(node: Node, in_doubt: int, now: datetime | None) -> dict[str, st
         "health": "SERVING" if node["is_ready"] else "NOT_SERVING" if node["is_responding"] else "DOWN",
         "pid": str(node["pid"]) if has_process else "-",
         "port": node["address"].rpartition(":")[2],
-        "uptime": _format_uptime(_uptime_s(node, now)) if has_process else "-",
+        "uptime": _format_uptime(_uptime_s(node)) if has_process else "-",
         "restarts": str(node["restarts"]),
         "cpu": f"{node['cpu_percent']:.1f}%" if has_process else "-",
         "rss": f"{node['rss_bytes'] / 2**20:.0f} MB" if has_process else "-",
@@ -285,13 +282,13 @@ def _format_uptime(uptime_s: float) -> str:
     return (f"{days}d {hours:02}:" if days else f"{hours}:" if hours else "") + f"{minutes:02}:{seconds:02}"
 
 
-def _uptime_s(node: Node, now: datetime | None = None) -> float:
-    return ((now or datetime.now(UTC)) - datetime.fromisoformat(node["started_at"])).total_seconds()
+def _uptime_s(node: Node) -> float:
+    return (datetime.now(UTC) - datetime.fromisoformat(node["started_at"])).total_seconds()
 
 
-def _certificate_days(node: Node, now: datetime | None = None) -> int | None:
+def _certificate_days(node: Node) -> int | None:
     expiry = node["certificate_ends_at"]
-    return (datetime.fromisoformat(expiry) - (now or datetime.now(UTC))).days if expiry else None
+    return (datetime.fromisoformat(expiry) - datetime.now(UTC)).days if expiry else None
 
 
 def _is_revoked(node: Node) -> bool:

@@ -123,17 +123,17 @@ class Progress:
         # The next update may be far off, so a timer shows the current message when the delay ends.
         self._timer = threading.Timer(delay_s, self._end_delay)
         self._timer.daemon = True
-        try:
-            self._timer.start()
-        except RuntimeError:
-            self._is_delayed = False  # `down` must work on a machine that cannot start another thread
+        self._timer.start()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._timer.cancel()
-        self.clear()
+        with self._lock:
+            self._message = ""
+            if self._display is not None:
+                self._display.stop()
 
     def update(self, message: str, completed: int | None = None) -> None:
         """Replace the message, and set the number of ``completed`` steps."""
@@ -142,13 +142,6 @@ class Progress:
             if completed is not None:
                 self._completed = completed
             self._draw()
-
-    def clear(self) -> None:
-        """Remove the display until the next update. Call this before printing anything else."""
-        with self._lock:
-            if self._display is not None:
-                self._display.stop()
-            self._message, self._printed, self._display = "", "", None
 
     def _end_delay(self) -> None:
         with self._lock:

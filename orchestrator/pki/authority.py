@@ -33,26 +33,14 @@ from orchestrator.pki.x509 import (
     create_ca,
     diagnose_validity,
     distinguished_name,
-    get_extension,
     key_pem,
     load_certificate,
     load_certificates,
-    load_keys,
     load_pair,
 )
 
 AUTHORITY_LIFETIME = timedelta(days=3650)
 _NEW_CA = "creates another authority and locks out every certificate of this one on other machines"
-
-
-class ClockSkewError(CommandError):
-    """A certificate or revocation is dated in the future. This machine's clock is behind, or was ahead."""
-
-    def __init__(self, problem: str, files: object) -> None:
-        super().__init__(
-            f"{problem}: check this machine's clock; if it is correct, run `cluster down`, delete {files}, and run"
-            f" `cluster up`, which {_NEW_CA}"
-        )
 
 
 def load_trusted(folder: ClusterFolder) -> list[x509.Certificate]:
@@ -105,9 +93,6 @@ def diagnose_authority(config: ClusterConfig, *, margin: timedelta = timedelta()
     certificate = load_signing_certificate(config.folder)
     if certificate is None:
         return "could not be read"
-    constraints = get_extension(certificate, x509.BasicConstraints)
-    if constraints is None or not constraints.ca:
-        return "is not a certificate authority"
     if certificate.subject != _subject(config):
         return "was issued for a cluster with another name"
     return diagnose_validity(certificate, margin)
@@ -115,13 +100,10 @@ def diagnose_authority(config: ClusterConfig, *, margin: timedelta = timedelta()
 
 def explain_unusable_authority(folder: ClusterFolder, problem: str) -> str:
     """Return the remedy for a ``problem`` of the CA while nodes run, which would not trust a new one."""
-    try:
-        require_not_postdated(folder)
-    except ClockSkewError as error:
-        return str(error)
     return (
         f"the authority {folder.ca_certificate} cannot be used ({problem}): put back a copy, such as the one in"
-        " each backup; without a copy, `cluster down`, then `cluster up` creates another"
+        " each backup; if the clock is correct and there is no copy, `cluster down`, then `cluster up` creates"
+        " another"
     )
 
 
@@ -132,11 +114,14 @@ def require_usable_authority(config: ClusterConfig) -> None:
 
 
 def require_not_postdated(folder: ClusterFolder) -> None:
-    """Raise `ClockSkewError` if the CA is not valid yet. It must not be replaced: the clock may be wrong."""
+    """Raise `CommandError` if the CA is not valid yet. It must not be replaced: the clock may be wrong."""
     certificate = load_signing_certificate(folder)
     if certificate is not None and certificate.not_valid_before_utc > datetime.now(UTC):
         start = f"{certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-        raise ClockSkewError(f"{folder.ca_certificate} is not valid before {start}", folder.ca_certificate)
+        raise CommandError(
+            f"{folder.ca_certificate} is not valid before {start}: check this machine's clock; if it is correct,"
+            f" delete that file, and `cluster up` {_NEW_CA}"
+        )
 
 
 def require_signing_key(folder: ClusterFolder, purpose: str) -> KeyPair:
@@ -147,11 +132,8 @@ def require_signing_key(folder: ClusterFolder, purpose: str) -> KeyPair:
     authority = load_authority(folder)
     if authority is not None:
         return authority
-    problem, remedy = "cannot be read" if folder.ca_key.exists() else "is missing", "put it back"
-    if load_keys(folder.ca_key):
-        problem, remedy = f"does not match {folder.ca_certificate.name}", "put back the one that was replaced"
     raise CommandError(
-        f"{folder.ca_key}, the authority's key, {problem}, and is needed for {purpose}: {remedy};"
+        f"{folder.ca_key}, the authority's key, is missing or invalid, and is needed for {purpose}: put it back;"
         f" if it is lost, delete {folder.ca_certificate}, and `cluster up` {_NEW_CA}"
     )
 

@@ -31,6 +31,7 @@ from interbank.tls import (
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.revocation import write_revocations
 from orchestrator.pki.x509 import (
@@ -150,10 +151,8 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
     if problem:
         if folder.ca_certificate.exists():
             authority.require_signing_key(folder, f"another {folder.ca_certificate.name} ({problem})")
-        is_first = not folder.ca_certificate.exists() and not folder.ca_key.exists()
         authority.install_new_authority(config)
-        reason = problem if is_first else f"{problem}; all certificates are replaced"
-        yield CertificateChange(folder.ca_certificate, reason)
+        yield CertificateChange(folder.ca_certificate, f"{problem}; all certificates are replaced")
     elif authority.is_rotating(folder) and not config.remote_banks:
         authority.trust_next(folder)
         authority.promote_next(folder)
@@ -190,7 +189,7 @@ def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
 def issue_leaf(leaf: LeafSpec, ca: KeyPair) -> x509.Certificate:
     """Replace a leaf's files with a new key and certificate.
 
-    Raises `ClockSkewError` if its last revocation is dated far in the future.
+    Raises `CommandError` if its last revocation is dated far in the future.
     """
     now, old = time.time(), load_certificate(leaf.certificate)
     # Start after the predecessor, so that it can be revoked alone, unless a wrong clock dated it in the future.
@@ -198,10 +197,9 @@ def issue_leaf(leaf: LeafSpec, ca: KeyPair) -> x509.Certificate:
     start = max(int(now - BACKDATE.total_seconds()), leaf.revoked_before, after_old)
     validity = Validity(datetime.fromtimestamp(start, UTC), datetime.now(UTC) + LEAF_LIFETIME)
     if start - now > _WAIT_S_MAX:
-        raise authority.ClockSkewError(
+        raise CommandError(
             f"{leaf.identity.path} was revoked as of {validity.not_before:%Y-%m-%d %H:%M} UTC, and cannot get a"
-            " new certificate before then",
-            "ca.crt and revoked.json in certs/ca",
+            " new certificate before then: check this machine's clock"
         )
     time.sleep(max(0.0, start - now))  # only if the predecessor was revoked in this second
     # Clients require the name of the last revocation now, and that of ``start`` if older certificates are revoked.
@@ -217,10 +215,7 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
         return f"stays revoked until `cluster certs rotate {leaf.name}`"
     if authority.load_authority(folder) is None and not diagnose_leaf(leaf, ca):
         return f"to renew it, put {folder.ca_key} back and run `cluster certs renew`"
-    try:
-        issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
-    except authority.ClockSkewError as error:
-        return str(error)
+    issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     return f"replaced; {export_hint(leaf.name)}" if leaf.is_elsewhere and problem != _MISSING else "replaced"
 
 
@@ -291,7 +286,7 @@ def diagnose_leaf(leaf: LeafSpec, ca: x509.Certificate | None, *, margin: timede
         return REVOKED
     pair = load_pair(leaf.certificate, leaf.key)
     if pair is None:
-        return _diagnose_files(leaf)
+        return "is invalid or lacks its key" if leaf.certificate.exists() else _MISSING
     certificate = pair.certificate
     if ca is None or not is_issued_by(certificate, ca):
         return "was not signed by this cluster's authority"
@@ -299,21 +294,7 @@ def diagnose_leaf(leaf: LeafSpec, ca: x509.Certificate | None, *, margin: timede
     names = set(get_extension(certificate, x509.SubjectAlternativeName) or ())
     if not required <= names or certificate_identity(certificate) != leaf.identity:
         return "was issued for another name or address"
-    constraints = get_extension(certificate, x509.BasicConstraints)
-    if get_extension(certificate, x509.ExtendedKeyUsage) != _key_usages(leaf) or not constraints or constraints.ca:
-        return "was issued for another usage"
     return diagnose_validity(certificate, margin)
-
-
-def _diagnose_files(leaf: LeafSpec) -> str:
-    """Describe why the files of a leaf hold no matching pair."""
-    if not leaf.certificate.exists():
-        return _MISSING
-    if not leaf.key.exists():
-        return "its key is missing"
-    if load_certificate(leaf.certificate) is None:
-        return f"{leaf.certificate.name} could not be read"
-    return "does not match its key" if load_keys(leaf.key) else f"{leaf.key.name} could not be read"
 
 
 def _status(name: str, certificate: x509.Certificate | None, problem: str | None) -> CertificateStatus:

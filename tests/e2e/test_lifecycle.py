@@ -69,7 +69,6 @@ def test_a_second_up_reports_changed_settings_and_applies_none(cluster, edit):
     stderr = cluster.run("up").stderr
     assert "The cluster is already up" in stderr
     assert "profile, liveness changed in cluster.yaml since the cluster was started" in stderr
-    assert "This cluster has `profile: test`" not in stderr
     assert pids(cluster) == before
     rejected = cluster.run("chaos", "crash", "HDFC", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     assert "without `profile: test`" in rejected.stderr

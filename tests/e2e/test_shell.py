@@ -7,8 +7,6 @@ import subprocess
 import termios
 from collections import Counter
 from contextlib import contextmanager
-from socket import create_connection
-from urllib.parse import urlsplit
 from urllib.request import urlopen
 
 import pytest
@@ -93,7 +91,6 @@ def test_the_metrics_count_every_payment(cluster):
     listen = f"localhost:{reserve_port()}"
     with cluster.begin("metrics", "--listen", listen, stderr=subprocess.PIPE) as serving:
         address = serving.stderr.readline().strip()
-        idle = create_connection(("localhost", urlsplit(address).port), DEADLINE_S)
 
         def has_all_payments():
             with urlopen(address, timeout=DEADLINE_S) as response:
@@ -103,16 +100,9 @@ def test_the_metrics_count_every_payment(cluster):
 
         try:
             wait_until(has_all_payments, "all payments in the metrics")
-            assert idle.recv(1) == b"", "an idle connection is closed"
         finally:
             serving.terminate()
-            idle.close()
         assert serving.stderr.read() == ""
-
-
-def test_the_doctor_finds_no_failure(cluster):
-    checks = json.loads(cluster.run("doctor", "-o", "json").stdout)["checks"]
-    assert not [found for found in checks if found["status"] == "fail"]
 
 
 @contextmanager

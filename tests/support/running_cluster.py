@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.process import Lifeline
 
@@ -50,7 +50,7 @@ class RunningCluster:
 
     def __init__(self, folder: Path, *, is_test: bool = False) -> None:
         self.folder = folder
-        self.run("init", str(folder))
+        init_folder(folder)
         self.ports = {default: str(reserve_port()) for default in ("50052", "60051", "60052", "60053")}
         config = folder / "cluster.yaml"
         text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports[port[0]], config.read_text())

@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
-from orchestrator.supervisor import down, up
+from orchestrator.supervisor import up
 from tests.unit.orchestrator.described import node
 
 ROOT = Path(__file__).parents[4]
@@ -90,12 +90,10 @@ def test_up_in_the_foreground_refuses_a_cluster_that_is_already_up(run, monkeypa
     assert "already running in the background" in run("up", "--foreground").stderr
 
 
-def test_an_interrupted_up_or_down_says_that_the_cluster_continues(run, monkeypatch, configured):
+def test_an_interrupted_up_says_that_the_cluster_continues(run, monkeypatch, configured):
     monkeypatch.setattr(up, "join_or_start", lambda *_, **__: True)
     monkeypatch.setattr(up, "wait_for_nodes", interrupt)
-    monkeypatch.setattr(down, "stop_cluster", interrupt)
     assert "is still starting" in run("up").stderr
-    assert "is still shutting down" in run("down").stderr
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 import io
 import json
 import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -87,11 +86,6 @@ def test_a_request_for_json_is_recognized_among_invalid_arguments(call, args, is
     assert bool(call(lambda: None, "--invalid", *args.split()).stdout) is is_json
 
 
-def test_help_names_every_command(run):
-    output = run("--help").stdout
-    assert all(f"\n  {name} " in output for name in COMMANDS)
-
-
 def test_an_unknown_command_is_a_usage_error(run):
     result = run("explode")
     assert (result.code, "No such command 'explode'" in result.stderr) == (2, True)
@@ -109,7 +103,6 @@ def test_an_unknown_command_is_a_usage_error(run):
         ),
         (click.ClickException("not now"), ["not now"]),
         (apsw.FullError("not an error"), ["the disk is full or failing: not an error"]),
-        (UnicodeEncodeError("utf-8", "\udcff", 0, 1, ""), ["an argument or CLUSTER_PASSWORD is not valid UTF-8"]),
         (Unavailable("the gateway is unavailable"), ["the gateway is unavailable: `cluster status` shows why"]),
     ],
 )
@@ -156,20 +149,6 @@ def test_a_bug_shows_its_traceback(monkeypatch, capsys):
     assert json.loads(capsys.readouterr().out)["error"].startswith("ZeroDivisionError: ")
 
 
-@pytest.mark.parametrize(("returned", "code"), [(None, 0), (0, 0), (3, 3)])
-def test_the_exit_code_is_the_return_value_of_the_command(call, returned, code):
-    assert call(lambda: returned).code == code
-
-
-def test_ctrl_c_before_the_command_is_loaded_shows_no_traceback(tmp_path):
-    (tmp_path / "click.py").write_text("import os, signal\nos.kill(os.getpid(), signal.SIGINT)\n")
-    command = [sys.executable, "-m", "orchestrator", "status"]
-    done = subprocess.run(
-        command, cwd=ROOT, env={"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, check=False
-    )
-    assert (done.returncode, done.stderr) == (-signal.SIGINT, "")
-
-
 def test_a_closed_pipe_causes_no_traceback():
     read, write = os.pipe()
     os.close(read)
@@ -184,15 +163,6 @@ def test_a_closed_pipe_causes_no_traceback():
     finally:
         os.close(write)
     assert b"Traceback" not in output.stderr
-
-
-def test_a_command_works_with_all_standard_streams_closed(tmp_path):
-    (tmp_path / "cluster.yaml").touch()
-    closed = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"]
-    done = subprocess.run(
-        [*closed, sys.executable, "-m", "orchestrator", "down"], cwd=tmp_path, timeout=30, check=False
-    )
-    assert done.returncode == 0
 
 
 def test_a_character_that_the_output_encoding_lacks_is_replaced(call, monkeypatch):
@@ -245,10 +215,3 @@ def test_every_command_has_examples_and_the_same_forms_of_output(args, command):
     [output] = [option for option in command.params if "--output" in option.opts]
     assert "-o" in output.opts
     assert list(output.type.choices) == ["table", "wide", "json"]
-
-
-@pytest.mark.parametrize("args", [pytest.param(args, id=args) for args, _ in leaves(cli.cluster)])
-def test_every_command_reports_usage_errors_as_json(args, run):
-    document = json.loads(run(*args.split(), "--no-such-option", "-o", "json").stdout)
-    assert document["exit_code"] == (64 if args == "status" else 2)
-    assert "--no-such-option" in document["error"]

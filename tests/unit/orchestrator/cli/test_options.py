@@ -27,14 +27,6 @@ def test_no_other_cluster_is_used_where_databases_have_lost_their_configuration(
     )
 
 
-def test_a_folder_whose_name_is_not_utf_8_is_rejected(tmp_path):
-    file = tmp_path / os.fsdecode(b"caf\xe9") / "cluster.yaml"
-    file.parent.mkdir()
-    file.touch()
-    with pytest.raises(CommandError, match=r"caf\\udce9/cluster.yaml' is not valid UTF-8"):
-        require_folder(file)
-
-
 def test_an_operator_without_a_user_name_is_recorded_by_uid(monkeypatch):
     monkeypatch.setattr(getpass, "getuser", lambda: {}["uid"])
     calls = []

@@ -2,7 +2,6 @@
 
 import pytest
 
-from orchestrator.config import files
 from orchestrator.config.files import atomic_write
 from tests.support.processes import file_size_limit
 
@@ -12,15 +11,4 @@ def test_a_failed_write_names_the_file_and_leaves_it_unchanged(tmp_path):
     atomic_write(path, b"old")
     with file_size_limit(1), pytest.raises(OSError, match=r"File too large: .*HDFC\.crt"):
         atomic_write(path, b"new")
-    assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == {"HDFC.crt": b"old"}
-
-
-def test_an_interrupted_write_leaves_only_the_old_file(tmp_path, monkeypatch):
-    def interrupt(_):
-        raise KeyboardInterrupt
-
-    atomic_write(tmp_path / "HDFC.crt", b"old")
-    monkeypatch.setattr(files.os, "fsync", interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        atomic_write(tmp_path / "HDFC.crt", b"new")
     assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == {"HDFC.crt": b"old"}

@@ -5,8 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from orchestrator.config.paths import find_config
 from tests.support.processes import DROP_CAPABILITIES
 
@@ -50,12 +48,3 @@ def test_in_an_unreadable_folder_the_checkouts_cluster_is_used(tmp_path):
     finally:
         below.parent.chmod(0o700)
     assert found.stdout == f"{ROOT / 'cluster.yaml'}\n", found.stderr
-
-
-def test_a_deleted_current_folder_is_named(tmp_path, monkeypatch):
-    deleted = tmp_path / "deleted"
-    deleted.mkdir()
-    monkeypatch.chdir(deleted)
-    deleted.rmdir()
-    with pytest.raises(FileNotFoundError, match=r"No such file or directory: '\.'"):
-        find_config()

@@ -4,10 +4,7 @@ import errno
 import os
 import socket
 
-import psutil
-
 from orchestrator.config.ports import bind_error, reserve_port
-from tests.support.timing import wait_until
 
 
 def test_a_free_address_passes():
@@ -34,25 +31,6 @@ def test_a_process_that_listens_on_the_port_is_named():
         error = bind_error(f"localhost:{port}")
     assert error is not None
     assert error.startswith(f"port {port} is in use by process {os.getpid()} (")
-
-
-def test_a_command_of_several_lines_is_named_in_one(monkeypatch):
-    monkeypatch.setattr(psutil.Process, "cmdline", lambda _: ["python3", "-c", "import time\ntime.sleep(9)"])
-    with socket.create_server(("localhost", 0)) as listener:
-        error = str(bind_error(f"localhost:{listener.getsockname()[1]}"))
-    assert error.endswith("(python3 -c import time\\ntime.sleep(9))")
-
-
-def test_an_outgoing_connection_from_the_port_is_reported():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        with socket.create_connection(listener.getsockname()) as client:
-            port = client.getsockname()[1]
-            accepted = listener.accept()[0]
-            assert f"port {port} is in use by process {os.getpid()} (" in str(bind_error(f"127.0.0.1:{port}"))
-        with accepted:
-            accepted.recv(1)
-    expected = f"port {port} is in use by a closed connection, for a minute at most"
-    wait_until(lambda: bind_error(f"127.0.0.1:{port}") == expected, "the connection has ended")
 
 
 def test_an_unknown_host_is_named():

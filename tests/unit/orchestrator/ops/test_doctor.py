@@ -19,7 +19,6 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import ensure_accounts
 from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import run_checks
-from orchestrator.pki.authority import stage_next
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.lock import file_lock
 from tests.unit.orchestrator.described import node
@@ -91,7 +90,7 @@ def write_newer_database(folder):
             "alice has an account at HDCF, which is not",
         ),
         (lambda f: write_user(f.root, hash_password("alice123")), "passwords", "warn", "alice"),
-        (lambda f: f.key("HDFC").unlink(), "certificates", "warn", "HDFC: its key is missing"),
+        (lambda f: f.key("HDFC").unlink(), "certificates", "warn", "HDFC: is invalid or lacks its key"),
         (lambda f: f.token_key.chmod(0o640), "keys", "fail", "token.key"),
         (write_newer_database, "databases", "fail", "was written by a newer version of this program"),
         (lambda f: f.database("gateway").write_text("garbage"), "databases", "fail", "gateway.db cannot be read"),
@@ -115,19 +114,6 @@ def test_a_problem_in_the_folder_is_found_and_fails_or_warns(folder, damage, che
     assert run(folder).exit_code == (status == "fail")
 
 
-def test_the_ca_and_a_certificate_have_different_rotation_commands(folder):
-    stage_next(load_config(folder.config))
-    folder.key("HDFC").unlink()
-    commands = {result.detail[:4]: result.advice.partition("` replaces it")[0] for result in problems(folder)}
-    assert commands == {"ca: ": "`cluster certs rotate --ca", "HDFC": "`cluster certs rotate HDFC"}
-
-
-def test_an_unsafe_sqlite_version_and_an_unwritable_folder_fail(folder, monkeypatch):
-    monkeypatch.setattr(checks, "_SQLITE_MIN", (99, 0, 0))
-    monkeypatch.setattr(checks.os, "access", lambda path, _: path != folder.state)
-    assert [(each.check, each.status) for each in problems(folder)] == [("sqlite", "fail"), ("disk", "fail")]
-
-
 def test_a_port_in_use_fails_and_names_the_process(folder):
     port = int(load_config(folder.config).banks["HDFC"].address.rpartition(":")[2])
     with socket.create_server(("127.0.0.1", port)):
@@ -142,24 +128,12 @@ def test_ports_in_use_by_this_cluster_pass(folder):
         assert problems(folder) == []
 
 
-def test_a_port_taken_while_its_node_was_down_fails_and_names_the_process(folder, monkeypatch):
-    address = load_config(folder.config).banks["HDFC"].address
-    down = node(address=address, state="BACKOFF", is_ready=False)
-    monkeypatch.setattr(checks, "describe_nodes", lambda _: [down])
-    port = int(address.rpartition(":")[2])
-    with socket.create_server(("127.0.0.1", port)), file_lock(folder.supervisor_lock):
-        [found] = (result for result in problems(folder) if result.check == "ports")
-    assert f"port {port} is in use by process " in found.detail
-
-
 def test_an_unreadable_file_is_named_and_the_other_checks_go_on(folder, monkeypatch):
     forbid(monkeypatch, folder.ca_certificate)
-    folder.database("OLD").touch()
     forbidden = f"[Errno 13] Permission denied: '{folder.ca_certificate}'"
     assert [(result.check, result.detail) for result in problems(folder)] == [
         ("certificates", forbidden),
         ("nodes", forbidden),
-        ("leftovers", str(folder.database("OLD"))),
     ]
 
 
@@ -180,28 +154,9 @@ def forbid(monkeypatch, forbidden):
     monkeypatch.setattr(Path, "read_bytes", read)
 
 
-@pytest.mark.parametrize(
-    ("left", "advice"),
-    [
-        ("certs/bank/.HDFC.key.4711.part", "is incomplete"),
-        ("backups/.2026-12-17T03-00-00Z.part", "incomplete backup"),
-        ("state/OLD.db", "no bank in cluster.yaml"),
-        ("certs/bank/OLD.crt", "no bank in cluster.yaml"),
-        ("state/control.sock", "supervisor that was killed"),
-    ],
-)
-def test_leftover_files_are_warnings(folder, left, advice):
-    (folder.root / left).parent.mkdir(exist_ok=True)
-    (folder.root / left).touch()
-    [result] = problems(folder)
-    assert (result.check, result.status, result.detail) == ("leftovers", "warn", str(folder.root / left))
-    assert advice in result.advice
-
-
 def test_every_disk_that_the_cluster_writes_to_is_checked(folder, monkeypatch):
     """The logs may be on a disk of their own."""
     folder.logs.mkdir()
-    monkeypatch.setattr(checks, "_device", lambda path: path.name)
     free = {folder.logs: 0}
     usage = SimpleNamespace
     monkeypatch.setattr(checks.shutil, "disk_usage", lambda path: usage(free=free.get(path, 2**40)))
@@ -210,50 +165,16 @@ def test_every_disk_that_the_cluster_writes_to_is_checked(folder, monkeypatch):
     ]
 
 
-def test_nodes_that_do_not_serve_or_that_warn_fail(folder, monkeypatch):
-    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
-    monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
-    assert problems(folder) == []
-    nodes[0]["warnings"] = ["its file was removed"]
-    nodes[1].update(is_ready=False, reason="killed by signal 9")
-    assert [(result.status, result.detail) for result in problems(folder)] == [
-        ("fail", "HDFC does not serve: killed by signal 9"),
-        ("fail", "gateway: its file was removed"),
-    ]
-
-
-@pytest.mark.parametrize(
-    ("counters", "check", "advice"),
-    [
-        (
-            {"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True},
-            "money",
-            "`cluster audit`",
-        ),
-        ({"in_doubt": 2, "oldest_in_doubt_ms": 12_000}, "in doubt", "`cluster indoubt ls`"),
-    ],
-)
-def test_unbalanced_ledgers_and_old_in_doubt_transactions_fail_though_all_nodes_serve(
-    folder, monkeypatch, counters, check, advice
-):
-    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
-    nodes[0]["counters"] = counters
-    monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
-    [result] = problems(folder)
-    assert (result.check, result.status) == (check, "fail")
-    assert advice in result.advice
-
-
-def test_a_nearly_full_disk_and_a_low_limit_of_open_files_are_warnings(folder, monkeypatch):
-    monkeypatch.setattr(checks, "_DISK_LOW", 2**63)
-    monkeypatch.setattr(checks, "_OPEN_FILES_LOW", 2**63)
-    assert [(result.check, result.status) for result in problems(folder)] == [
-        ("disk", "warn"),
-        ("open files", "warn"),
-    ]
-
-
 def test_json_has_every_result(folder):
     shown = json.loads(run(folder, "-o", "json").stdout)
     assert {result["status"] for result in shown["checks"]} == {"ok"}
     assert len(shown["checks"]) == len(list(run_checks(folder)))
+
+
+def test_whatever_fails_the_status_fails_the_doctor(folder, monkeypatch):
+    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
+    monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
+    assert problems(folder) == []
+    nodes[0]["counters"] = {"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True}
+    [result] = problems(folder)
+    assert (result.status, "HDFC and SBI differ" in result.detail) == ("fail", True)

@@ -12,14 +12,26 @@ from tests.unit.orchestrator.described import node, stopped
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
 
 
+class FrozenDatetime(datetime):
+    @classmethod
+    def now(cls, tz=None):
+        return NOW.astimezone(tz)
+
+
+@pytest.fixture
+def frozen_time(monkeypatch):
+    monkeypatch.setattr("orchestrator.ops.status.datetime", FrozenDatetime)
+
+
 def info(**fields):
-    (row,) = status_rows([node(**fields)], NOW)
+    (row,) = status_rows([node(**fields)])
     return row["info"]
 
 
+@pytest.mark.usefixtures("frozen_time")
 def test_a_row_has_every_column():
     counters = {"net_due_minor": -1_240_000, "currency": "INR", "in_doubt": 0}
-    (row,) = status_rows([node(counters=counters, certificate_ends_at="2027-03-01T11:00:00+00:00")], NOW)
+    (row,) = status_rows([node(counters=counters, certificate_ends_at="2027-03-01T11:00:00+00:00")])
     assert " ".join(row.values()) == (
         "HDFC bank RUNNING SERVING 41240 60051 00:12 0 1.0% 48 MB 364d localhost:60051 - net +12,400.00"
     )
@@ -39,7 +51,7 @@ def test_the_table_fits_the_terminal(monkeypatch, columns):
 
 
 def test_a_node_without_a_process_has_dashes():
-    (row,) = status_rows([stopped("ICICI")], NOW)
+    (row,) = status_rows([stopped("ICICI")])
     assert " ".join(row.values()) == "ICICI bank STOPPED DOWN - 60051 - 0 - - - localhost:60051 - "
 
 
@@ -53,8 +65,9 @@ def test_a_node_without_a_process_has_dashes():
         ("2026-03-01T12:00:09.000Z", "00:00"),
     ],
 )
+@pytest.mark.usefixtures("frozen_time")
 def test_uptime_is_shown_to_the_second(started_at, uptime):
-    (row,) = status_rows([node(started_at=started_at)], NOW)
+    (row,) = status_rows([node(started_at=started_at)])
     assert row["uptime"] == uptime
 
 
@@ -63,7 +76,7 @@ def test_uptime_is_shown_to_the_second(started_at, uptime):
     [({}, "SERVING"), ({"is_ready": False}, "NOT_SERVING"), ({"is_ready": False, "is_responding": False}, "DOWN")],
 )
 def test_a_node_that_is_not_ready_is_distinguished_from_an_unresponsive_one(fields, health):
-    (row,) = status_rows([node(**fields)], NOW)
+    (row,) = status_rows([node(**fields)])
     assert row["health"] == health
 
 
@@ -79,14 +92,14 @@ def test_a_reason_is_shown_instead_of_the_counters():
 def test_the_gateways_row_counts_what_all_banks_hold_in_doubt():
     gateway = node("gateway", counters={"committed": 1204, "declined": 3})
     banks = [node("HDFC", counters={"in_doubt": 2}), node("SBI", counters={"in_doubt": 1})]
-    assert status_rows([gateway, *banks], NOW)[0]["info"] == "1,204 committed, 3 declined, 3 in doubt"
+    assert status_rows([gateway, *banks])[0]["info"] == "1,204 committed, 3 declined, 3 in doubt"
 
 
 def test_a_fault_is_shown_at_its_bank_and_counted_once():
     cut = {"id": "f1", "source": "HDFC", "target": "gateway", "text": "cut HDFC->gateway", "left_s": 12.4}
     slow = {"id": "f2", "source": "client", "target": "gateway", "text": "delay client->gateway", "left_s": 3}
     nodes = [node("gateway", faults=[cut, slow]), node("HDFC", faults=[cut]), node("SBI")]
-    assert [row["info"] for row in status_rows(nodes, NOW)] == [
+    assert [row["info"] for row in status_rows(nodes)] == [
         "delay client->gateway (3 s left)",
         "cut HDFC->gateway (12 s left)",
         "",
@@ -252,8 +265,6 @@ def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
         ({"is_ready": False}, "cluster events -f"),
         ({"is_ready": False, "state": "FATAL"}, "cluster up"),
         ({"is_ready": False, "warnings": ["its certificate was revoked"]}, "cluster certs rotate HDFC"),
-        ({"is_ready": False, "reason": "paused and held by chaos"}, "cluster chaos resume HDFC"),
-        ({"is_ready": False, "state": "BACKOFF", "reason": "killed by chaos"}, "cluster events -f"),
         ({"is_ready": False, "is_responding": False, "state": "REMOTE"}, "cluster export HDFC"),
         ({"is_ready": False, "state": "REMOTE"}, "cluster events -f"),
     ],

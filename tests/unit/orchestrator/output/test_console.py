@@ -1,6 +1,5 @@
 import io
 import sys
-import threading
 
 import click
 import pytest
@@ -73,13 +72,9 @@ def test_a_short_wait_shows_no_progress(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_a_progress_bar_is_drawn_even_if_no_thread_can_start(monkeypatch):
-    def fail(_):
-        raise RuntimeError("can't start new thread")
-
-    monkeypatch.setattr(threading.Thread, "start", fail)
+def test_a_terminal_gets_a_progress_bar(monkeypatch):
     monkeypatch.setattr(sys, "stderr", terminal := Tty())
     monkeypatch.setenv("TERM", "xterm")
-    with Progress(total=4, delay_s=30) as progress:
+    with Progress(total=4, delay_s=0) as progress:
         progress.update("[bold]HDFC", completed=3)
-    assert "3/4 [bold]HDFC" in click.unstyle(terminal.getvalue())
+        wait_until(lambda: "3/4 [bold]HDFC" in click.unstyle(terminal.getvalue()), "the bar")

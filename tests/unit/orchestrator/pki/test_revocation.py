@@ -2,7 +2,6 @@
 
 import json
 import time
-from datetime import datetime, timedelta
 
 import pytest
 
@@ -10,18 +9,12 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import CertificateError, TlsFiles, load_revocations, load_tls
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
-from orchestrator.pki import authority, revocation
-from orchestrator.pki.authority import ClockSkewError, diagnose_authority, load_authority
+from orchestrator.pki import revocation
+from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import ensure_certificates, issue_leaf, list_certificates, list_leaves
 from orchestrator.pki.revocation import resolve_identity, revoke_all
 
 GATEWAY = Identity("payments.test", PeerKind.GATEWAY)
-
-
-class Yesterday(datetime):
-    @classmethod
-    def now(cls, tz=None):
-        return datetime.now(tz) - timedelta(days=1)
 
 
 @pytest.fixture
@@ -167,23 +160,11 @@ def test_of_two_rows_for_one_identity_the_later_time_counts(folder):
     assert list(load_revocations(folder.revoked).values()) == [2_000]
 
 
-def test_up_does_not_wait_for_a_revocation_from_the_future(folder, monkeypatch):
-    """Otherwise, `up` would hang without a message until that time."""
+def test_a_rotation_does_not_wait_for_a_revocation_from_the_future(folder, monkeypatch):
+    """Otherwise, it would hang without a message until that time."""
     ahead = time.time() + 6 * 3600
     with monkeypatch.context() as patch:
         patch.setattr(revocation.time, "time", lambda: ahead)
         revoke_all(folder, GATEWAY)
-    with pytest.raises(ClockSkewError, match=r"gateway was revoked as of .*: check this machine's clock"):
+    with pytest.raises(CommandError, match=r"gateway was revoked as of .*: check this machine's clock"):
         reissue(folder, "gateway")
-    folder.certificate("gateway").unlink()
-    folder.certificate("SBI").unlink()
-    expected = ensure(folder)
-    assert "check this machine's clock" in expected[0]
-    assert expected[1:] == ["bank/SBI.crt: missing; replaced"]
-
-
-def test_an_authority_from_the_future_is_not_reported_as_broken(folder, monkeypatch):
-    """An operator who believed that would stop a working cluster, and could not start it again."""
-    monkeypatch.setattr(authority, "datetime", Yesterday)
-    config = load_config(folder.config)
-    assert "check this machine's clock" in authority.explain_unusable_authority(folder, diagnose_authority(config))

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.deploy.export import export_bank
+from orchestrator.ops.export import export_bank
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.up import prepare
 

@@ -1,1 +1,0 @@
-"""Files for deploying nodes on other hosts."""
