@@ -102,7 +102,7 @@ def test_a_node_that_sleeps_at_a_failpoint_continues(cluster):
     pid, triggers = cluster.nodes()["HDFC"]["pid"], cluster.folder / "state" / "failpoints"
     args = "HDFC", "--at", "bank.batch.collected", "--action", "sleep", "--sleep", "300ms", "--wait", "60s"
     with cluster.begin("chaos", "crash", *args, "-o", "json", stdout=subprocess.PIPE) as crash:
-        wait_until(lambda: triggers.exists() and any(triggers.glob("*.json")), "the failpoint is armed")
+        wait_until(lambda: any(triggers.glob("*.json")) or crash.poll() is not None, "the failpoint is armed")
         cluster.shell("alice", "pay bob@HDFC 1 from ICICI", expect=None)
         result = json.loads(crash.communicate(timeout=DEADLINE_S)[0])
     assert (result["is_hit"], result["recovered_after_s"] >= 0.3) == (True, True)
