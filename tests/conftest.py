@@ -14,6 +14,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # Python's readline, which pytest loads, sets this for all processes that it starts. Tables would be made to fit.
 os.environ.pop("COLUMNS", None)
+# Many container images set this. Each process that a test starts would compile the project again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
