@@ -15,6 +15,6 @@ snapshot of running ones, which `service` serves. It trusts no record. Each find
     receipt       every outcome that a client received matches the decision
 
 A payment in flight is not a finding, because a bank that has not received the decision still has the hold. A
-contradiction that a bank once reported is only an alarm. If it is real, the ledgers show it as a finding;
+contradiction that a bank once reported is only a warning. If it is real, the ledgers show it as a finding;
 otherwise one faulty bank could make every later audit fail.
 """

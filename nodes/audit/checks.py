@@ -7,7 +7,6 @@ Only the payments that do not match, are held, or have a client receipt are then
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import islice
 from typing import NamedTuple
 
 from nodes.audit.matching import DecisionColumns, JournalColumns, Matcher, duplicate_decisions
@@ -15,13 +14,11 @@ from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, check_accounts, paid_in_account
-from nodes.core.models import Outcome, PaymentKey
+from nodes.core.models import Outcome
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Page, Recovery, entry_from_row
 
 _KEYS_PER_PARTITION = 1_000_000
 """Bounds the memory of the search for duplicate decisions."""
-_PAYMENTS_PER_PASS = 500_000
-"""Bounds the memory of the reconciliation. Each further pass reads all records again."""
 
 
 class MoneyTotals(NamedTuple):
@@ -46,15 +43,15 @@ class AuditReport(NamedTuple):
     entries: int
     in_doubt: int
     resolutions: Sequence[Resolution]
-    """All heuristic decisions. Like ``recoveries`` and ``alarms``, they are reported but do not fail the audit."""
+    """All heuristic decisions. Like ``recoveries`` and ``warnings``, they do not fail the audit."""
     recoveries: Sequence[Recovery] = ()
-    alarms: Sequence[Finding] = ()
+    warnings: Sequence[Finding] = ()
     """Unresolved contradictions that nodes reported, and receipts that a heuristic decision overruled."""
 
     @property
-    def findings_and_alarms(self) -> list[Finding]:
+    def findings_and_warnings(self) -> list[Finding]:
         """Everything that cannot occur in a cluster whose nodes are all honest and have lost no data."""
-        return [*self.findings, *self.alarms]
+        return [*self.findings, *self.warnings]
 
 
 def audit(
@@ -64,7 +61,7 @@ def audit(
     findings = [Finding("file", GATEWAY, error) for error in gateway.file_errors]
     chain = ChainVerifier(GATEWAY, gateway.chain)
     journals = {bank.name: _JournalChecker(bank) for bank in banks}
-    matcher = Matcher(journals)
+    matcher = Matcher()
     for _, node, page in _pages_by_time(gateway, banks):
         if node == GATEWAY:
             findings += chain.feed(page)
@@ -78,20 +75,26 @@ def audit(
     findings += check_peer_checkpoints(gateway, banks)
 
     keys = matcher.unmatched() | duplicate_decisions(gateway.decisions, 1 + chain.records // _KEYS_PER_PARTITION)
-    discrepancies, in_transit = _reconcile(keys, gateway, banks, {each.key: each for each in receipts})
+    receipt_of = {receipt.key: receipt for receipt in receipts}
+    keys.update(receipt_of, (hold.key for bank in banks for hold in bank.holds))
+    reconciliation = Reconciliation(gateway, keys)
+    if keys:
+        for bank in banks:
+            reconciliation.check_bank(bank)
+    reconciliation.check_receipts(receipt_of)
     resolved = {each.transaction for each in gateway.resolutions}
     resolved_payments = {(each.payment_id, each.payer) for each in gateway.resolutions}
-    alarms = [
-        Finding("alarm", GATEWAY, f"{each.received}; on record: {each.recorded}", (each.payment_id, each.payer))
+    warnings = [
+        Finding("warning", GATEWAY, f"{each.received}; on record: {each.recorded}", (each.payment_id, each.payer))
         for each in gateway.contradictions
         if (each.payment_id, each.payer, each.epoch) not in resolved
     ]
-    for finding in discrepancies:
+    for finding in reconciliation.findings:
         # A heuristic decision is irreversible. As a finding, the overruled receipt would block all later backups.
         is_overruled = finding.check == "receipt" and finding.key in resolved_payments
-        (alarms if is_overruled else findings).append(finding)
+        (warnings if is_overruled else findings).append(finding)
 
-    money = _sum_money(banks, in_transit)
+    money = _sum_money(banks, reconciliation.in_transit)
     return AuditReport(
         findings=[*findings, *_check_money(money)],
         money=money,
@@ -100,7 +103,7 @@ def audit(
         in_doubt=sum(len(bank.holds) for bank in banks),
         resolutions=gateway.resolutions,
         recoveries=gateway.recoveries,
-        alarms=alarms,
+        warnings=warnings,
     )
 
 
@@ -112,26 +115,6 @@ def _pages_by_time(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Ite
 
     decisions = ((DecisionColumns(*page).decided_at_us[0], GATEWAY, page) for page in gateway.decisions())
     return merge(decisions, *map(entries, banks))
-
-
-def _reconcile(
-    unmatched: set[PaymentKey],
-    gateway: GatewayRecords,
-    banks: Sequence[BankRecords],
-    receipts: Mapping[PaymentKey, ClientReceipt],
-) -> tuple[list[Finding], Counter[str]]:
-    """Return the findings on unmatched, held and receipted payments, and the money in transit by currency."""
-    findings: list[Finding] = []
-    in_transit = Counter[str]()
-    remaining = iter(unmatched.union(receipts, (hold.key for bank in banks for hold in bank.holds)))
-    while keys := set(islice(remaining, _PAYMENTS_PER_PASS)):
-        reconciliation = Reconciliation(gateway, keys)
-        for bank in banks:
-            reconciliation.check_bank(bank)
-        reconciliation.check_receipts(receipts)
-        findings += reconciliation.findings
-        in_transit.update(reconciliation.in_transit)
-    return findings, in_transit
 
 
 # -- a bank's ledger on its own -------------------------------------------------

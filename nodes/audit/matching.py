@@ -1,24 +1,19 @@
 """Bulk matching: finds the few payments whose decision and journal entries do not cancel each other out.
 
-A committed decision implies one transfer at each of its banks, and a declined one an abort. Expected and recorded
-items are equal tuples, so matching takes a few set operations per page. What remains, and anything that occurs
-twice, goes to `nodes.audit.reconcile`.
+A committed decision implies one posting at each of its banks, and a declined one an abort. Whatever remains after
+all records, and anything that was decided twice, goes to `nodes.audit.reconcile`.
 """
 
 from array import array
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from itertools import compress
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from nodes.core.ledger import clearing_account
-from nodes.core.models import Outcome, PaymentKey, TransactionKey
-from nodes.core.records import Page, Pages
+from nodes.core.models import Outcome, PaymentKey
+from nodes.core.records import Page, Pages, Row
 
-Item = TypeVar("Item", bound=Hashable)
-
-_Transfer = tuple[bytes, str, int, str, str, int, str]
-"""(payment id, payer, epoch, debit account, credit account, amount in minor units, currency) at one bank."""
+_Item = TypeVar("_Item", bound=Hashable)
 
 
 class DecisionColumns(NamedTuple):
@@ -70,82 +65,43 @@ class Matcher:
     Items stay in memory until they are matched, so pages of the same period should be added close together.
     """
 
-    def __init__(self, banks: Iterable[str]) -> None:
-        self._transfers = {bank: _OpenItems[_Transfer]() for bank in banks}
-        self._aborts = {bank: _OpenItems[TransactionKey]() for bank in self._transfers}
+    def __init__(self) -> None:
+        # How often each item is recorded, minus how often it is expected. Items start with a payment's key.
+        self._postings: dict[Row, int] = {}
+        self._aborts: dict[Row, int] = {}
 
     def add_decisions(self, page: Page) -> None:
-        """Expect the transfers or aborts that these decisions imply."""
-        _, epochs, ids, payers, payer_banks, payees, payee_banks, amounts_minor, currencies, *_ = page
-        committed = [outcome == Outcome.COMMITTED for outcome in DecisionColumns(*page).outcomes]
-        payments = zip(
-            epochs, ids, payers, payer_banks, payees, payee_banks, amounts_minor, currencies, strict=True
-        )
-        expected: dict[str, list[_Transfer]] = {bank: [] for bank in self._transfers}
-        for epoch, id_, payer, payer_bank, payee, payee_bank, amount, currency in compress(payments, committed):
-            credit_account = payee
-            if payer_bank != payee_bank:
-                credit_account = clearing_account(payee_bank, currency)
-                if payee_bank in expected:
-                    debit_account = clearing_account(payer_bank, currency)
-                    expected[payee_bank].append((id_, payer, epoch, debit_account, payee, amount, currency))
-            if payer_bank in expected:
-                expected[payer_bank].append((id_, payer, epoch, payer, credit_account, amount, currency))
-        for bank, transfers in expected.items():
-            self._transfers[bank].expect(transfers)
-        if not all(committed):
-            rows = list(
-                zip(zip(ids, payers, epochs, strict=True), committed, payer_banks, payee_banks, strict=True)
-            )
-            for bank, aborts in self._aborts.items():
-                aborts.expect([key for key, is_committed, *banks in rows if not is_committed and bank in banks])
+        """Expect the postings or aborts that these decisions imply."""
+        for row in zip(*page[1:11], strict=True):
+            epoch, id_, payer, payer_bank, payee, payee_bank, amount, currency, _, outcome = row
+            for bank in {payer_bank, payee_bank}:
+                if outcome == Outcome.COMMITTED:
+                    debit = payer if bank == payer_bank else clearing_account(payer_bank, currency)
+                    credit = payee if bank == payee_bank else clearing_account(payee_bank, currency)
+                    _add(self._postings, (id_, payer, epoch, bank, debit, credit, amount, currency), -1)
+                else:
+                    _add(self._aborts, (id_, payer, epoch, bank), -1)
 
     def add_entries(self, bank: str, page: Page) -> None:
-        """Record the transfers and aborts in a page of a bank's journal."""
-        _, ids, payers, epochs, outcomes, _, debit_accounts, credit_accounts, amounts_minor, currencies, _ = page
-        transfers = zip(
-            ids, payers, epochs, debit_accounts, credit_accounts, amounts_minor, currencies, strict=True
-        )
-        if set(outcomes) == {Outcome.COMMITTED} and None not in ids:
-            self._transfers[bank].record(list(transfers))
-            return
-        rows = [(each, outcome) for each, outcome in zip(transfers, outcomes, strict=True) if each[0] is not None]
-        self._transfers[bank].record([each for each, outcome in rows if outcome == Outcome.COMMITTED])
-        self._aborts[bank].record([each[:3] for each, outcome in rows if outcome != Outcome.COMMITTED])
+        """Record the postings and aborts in a page of a bank's journal."""
+        for _, id_, payer, epoch, outcome, _, debit, credit, amount, currency, _ in zip(*page, strict=True):
+            if id_ is None:
+                continue
+            if outcome == Outcome.COMMITTED:
+                _add(self._postings, (id_, payer, epoch, bank, debit, credit, amount, currency), 1)
+            else:
+                _add(self._aborts, (id_, payer, epoch, bank), 1)
 
     def unmatched(self) -> set[PaymentKey]:
-        """Return the payments that have an unmatched or duplicate item."""
-        keys: set[PaymentKey] = set()
-        for transfers in self._transfers.values():
-            keys.update(each[:2] for each in (*transfers.duplicates, *transfers.expected, *transfers.recorded))
-        for aborts in self._aborts.values():
-            # An expected abort may be missing: a bank that was unavailable never saw the declined payment.
-            keys.update(each[:2] for each in (*aborts.duplicates, *aborts.recorded))
-        return keys
+        """Return the payments that have an unmatched item."""
+        # An expected abort may be missing: a bank that was unavailable never saw the declined payment.
+        unexpected_aborts = (item for item, count in self._aborts.items() if count > 0)
+        return {item[:2] for item in (*self._postings, *unexpected_aborts)}
 
 
-class _OpenItems(Generic[Item]):
-    """The items that are ``expected`` but not recorded at one bank, and ``recorded`` but not expected."""
-
-    def __init__(self) -> None:
-        self.expected: set[Item] = set()
-        self.recorded: set[Item] = set()
-        self.duplicates: set[Item] = set()
-
-    def expect(self, items: Sequence[Item]) -> None:
-        self._add(items, self.expected, self.recorded)
-
-    def record(self, items: Sequence[Item]) -> None:
-        self._add(items, self.recorded, self.expected)
-
-    def _add(self, items: Sequence[Item], side: set[Item], other_side: set[Item]) -> None:
-        new = set(items)
-        if len(new) < len(items):
-            self.duplicates |= _duplicates(items)
-        self.duplicates |= new & side
-        matched = new & other_side
-        other_side -= matched
-        side |= new - matched
+def _add(counts: dict[Row, int], item: Row, change: int) -> None:
+    if count := counts.pop(item, 0) + change:
+        counts[item] = count
 
 
 def duplicate_decisions(decisions: Pages, partitions: int) -> set[PaymentKey]:
@@ -165,5 +121,5 @@ def duplicate_decisions(decisions: Pages, partitions: int) -> set[PaymentKey]:
     return _duplicates(key for key in keys if hash(key) in collisions)
 
 
-def _duplicates(items: Iterable[Item]) -> set[Item]:
+def _duplicates(items: Iterable[_Item]) -> set[_Item]:
     return {item for item, count in Counter(items).items() if count > 1}

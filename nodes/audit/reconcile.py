@@ -62,7 +62,7 @@ class Reconciliation:
         self._was_recovered = last_gateway_recovery(gateway.recoveries) is not None
         self._heuristic_commit = {each.transaction: each.commit for each in gateway.resolutions}
         self._decisions: dict[PaymentKey, Decision] = {}
-        for page in gateway.decisions():
+        for page in gateway.decisions() if keys else ():
             wanted = map(keys.__contains__, DecisionColumns(*page).payment_keys())
             for decision in map(decision_from_row, compress(zip(*page, strict=True), wanted)):
                 key = decision.payment.key
@@ -102,7 +102,7 @@ class Reconciliation:
     def check_receipts(self, receipts: Mapping[PaymentKey, ClientReceipt]) -> None:
         """Compare the outcomes that clients received with the decisions."""
         for key, receipt in receipts.items():
-            if key in self._keys and (message := self._check_receipt(receipt, self._decisions.get(key))):
+            if message := self._check_receipt(receipt, self._decisions.get(key)):
                 self._report("receipt", "client", key, message)
 
     def _entries(self, bank: BankRecords) -> Iterator[Entry]:

@@ -1,14 +1,13 @@
 """Reads the records of running nodes for an audit: takes a consistent snapshot, then pages through each node.
 
 Payments continue meanwhile. Records are immutable, so a page read later still matches the snapshot, and records
-written after the snapshot are not requested. Each node has at most one request of the audit in flight, so a
+written after the snapshot are not requested. The audit has one request in flight at a time, so a
 payment waits for one page at most. Pages are spooled, because the audit iterates over them several times.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from tempfile import SpooledTemporaryFile
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from tempfile import TemporaryFile
 from typing import IO, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -27,10 +26,6 @@ from nodes.wire.codec import columns_from_proto, hold_from_proto, key_from_proto
 Response = TypeVar("Response", bound=Message)
 
 _SNAPSHOT_ATTEMPTS = 5
-_CONCURRENT_NODES = 4
-"""Dozens of banks that serve pages at once would compete with the gateway for the CPUs of a shared machine."""
-_SPOOL_MEMORY_BYTES = 256 * 1024 * 1024
-"""How much all spools together keep in memory before they use the disk, which is busy with commits."""
 
 
 class NodeClient(Protocol):
@@ -56,29 +51,24 @@ def read_snapshot(
     """Take a snapshot and yield the records of all nodes as of it. They are readable until the block ends.
 
     Raises `interbank.ClientError`: `NotFound` if the gateway has a bank that is not in ``banks``, and
-    `InternalError` if a bank returns less than it announced.
+    `InternalError` if a bank sends unreadable records.
     """
-    with ThreadPoolExecutor(_CONCURRENT_NODES) as threads:
-        for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
-            snapshot = gateway.take_snapshot(retain_state=True)
-            if unknown := [each.bank for each in snapshot.banks if each.bank not in banks]:
-                raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
-            nodes = [_RemoteReader(GATEWAY, gateway, snapshot.snapshot_number, snapshot.head)]
-            nodes += [
-                _RemoteReader(each.bank, banks[each.bank], snapshot.snapshot_number, each.head)
-                for each in snapshot.banks
-            ]
-            try:
-                # The mutable state comes first: nodes retain it only for the newest snapshots.
-                list(threads.map(_RemoteReader.fetch_state, nodes))
-                break
-            except SnapshotExpired:
-                if attempt == _SNAPSHOT_ATTEMPTS:
-                    raise
-    with ExitStack() as files:
-        spools = [files.enter_context(SpooledTemporaryFile(_SPOOL_MEMORY_BYTES // len(nodes))) for _ in nodes]
-        with ThreadPoolExecutor(_CONCURRENT_NODES) as threads:
-            list(threads.map(_RemoteReader.fetch_history, nodes, spools))
+    for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
+        snapshot = gateway.take_snapshot(retain_state=True)
+        if unknown := [each.bank for each in snapshot.banks if each.bank not in banks]:
+            raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
+        number = snapshot.snapshot_number
+        try:
+            # The mutable state comes first: nodes retain it only for the newest snapshots.
+            nodes = [_RemoteReader(GATEWAY, gateway, number, snapshot.head)]
+            nodes += [_RemoteReader(each.bank, banks[each.bank], number, each.head) for each in snapshot.banks]
+            break
+        except SnapshotExpired:
+            if attempt == _SNAPSHOT_ATTEMPTS:
+                raise
+    with TemporaryFile() as spool:
+        for node in nodes:
+            node.fetch_history(spool)
         yield nodes[0].gateway_records(snapshot.epoch), [node.bank_records() for node in nodes[1:]]
 
 
@@ -97,60 +87,37 @@ class _Spool(Generic[Response]):
 
 
 class _RemoteReader:
-    """Fetches one node's records as of a snapshot, at which its chain ended in ``head``."""
+    """Reads one node as of a snapshot, at which its chain ended in ``head``. It fetches the state at once."""
 
     def __init__(self, name: str, client: NodeClient, snapshot: int, head: bank_pb2.ChainHead) -> None:
         self._name = name
         self._client = client
-        self._snapshot = snapshot
         self._head = head
-        self._state: list[pb.ReadSnapshotResponse] = []
+        self._state = [client.read_state(snapshot, 0)]
+        while start := self._state[-1].next_start:
+            self._state.append(client.read_state(snapshot, start))
         self._records: Iterable[pb.ReadRecordsResponse] = ()
         self._chain: Iterable[pb.ReadChainResponse] = ()
 
-    def fetch_state(self) -> None:
-        """Fetch the mutable state."""
-        start = 0
-        while True:
-            page = self._client.read_state(self._snapshot, start)
-            self._state.append(page)
-            if not page.next_start:
-                return
-            if page.next_start <= start or not (page.accounts or page.holds):
-                raise InternalError(f"{self._name} sends an endless list of accounts")
-            start = page.next_start
-
     def fetch_history(self, spool: IO[bytes]) -> None:
         """Fetch the records and the hash chain into a temporary file."""
-        self._records = _Spool(spool, pb.ReadRecordsResponse, self._fetch_records())
-        self._chain = _Spool(spool, pb.ReadChainResponse, self._fetch_chain())
-
-    def _fetch_records(self) -> Iterator[pb.ReadRecordsResponse]:
         until = self._head.last_sequence
-        for after in range(0, until, RECORDS_PAGE):
-            page = self._client.read_records(after, until)
-            self._require_from_bank(page.entries.sequences)
-            yield page
+        records = (self._client.read_records(after, until) for after in range(0, until, RECORDS_PAGE))
+        self._records = _Spool(spool, pb.ReadRecordsResponse, records)
+        self._chain = _Spool(spool, pb.ReadChainResponse, self._fetch_chain())
 
     def _fetch_chain(self) -> Iterator[pb.ReadChainResponse]:
         for first, until in self._chain_ranges():
             for after in range(first, until, RECORDS_PAGE):
-                page = self._client.read_chain(after, until)
-                self._require_from_bank(page.entries)
-                yield page
+                yield self._client.read_chain(after, until)
 
     def _chain_ranges(self) -> Iterator[tuple[int, int]]:
         """Yield the ranges (after, until] of entry numbers. A recovery of the gateway can skip billions."""
         after = 0
         for recovery in self._recoveries() if self._name == GATEWAY else ():
             yield after, min(recovery.follows, self._head.number)
-            after = recovery.link - 1
+            after = recovery.entry - 1
         yield after, self._head.number
-
-    def _require_from_bank(self, page: Sequence[object]) -> None:
-        """Stop at a bank's first empty page: a faulty bank could announce any number of records."""
-        if self._name != GATEWAY and not page:
-            raise InternalError(f"{self._name} sent fewer records than it announced")
 
     def gateway_records(self, epoch: int) -> GatewayRecords:
         """Return what was fetched from the gateway."""
@@ -213,7 +180,8 @@ class _RemoteReader:
             except ValueError as error:
                 raise InternalError(f"{self._name} sent unreadable records: {error}") from error
             # An opening balance has no payment id; the hash covers it as NULL.
-            yield sequences, [payment_id or None for payment_id in payment_ids], *others
+            if sequences:
+                yield sequences, [payment_id or None for payment_id in payment_ids], *others
 
     def _hash_chain(self) -> Chain:
         return Chain(

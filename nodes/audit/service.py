@@ -103,10 +103,10 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         """Return a page of chain entries, with the peer checkpoints that they cover."""
         after, until = _page_range(request)
         return pb.ReadChainResponse(
-            entries=map(head_to_proto, self._chain.links(after, until)),
+            entries=map(head_to_proto, self._chain.entries(after, until)),
             peer_checkpoints=(
-                pb.PeerCheckpoint(chain_entry=link, node=each.node, number=each.number, hash=each.hash)
-                for link, each in self._chain.checkpoints_between(after, until)
+                pb.PeerCheckpoint(chain_entry=entry, node=each.node, number=each.number, hash=each.hash)
+                for entry, each in self._chain.checkpoints_between(after, until)
             ),
         )
 
@@ -134,23 +134,23 @@ def _account_to_proto(account: Account) -> pb.AccountRecord:
     )
 
 
-def _resolution_to_proto(link: int, resolution: Resolution) -> pb.ResolutionRecord:
+def _resolution_to_proto(entry: int, resolution: Resolution) -> pb.ResolutionRecord:
     return pb.ResolutionRecord(
         key=key_to_proto(resolution.transaction),
         commit=resolution.commit,
-        actor=resolution.who,
-        reason=resolution.why,
+        actor=resolution.actor,
+        reason=resolution.reason,
         at_us=resolution.at_us,
-        chain_entry=link,
+        chain_entry=entry,
     )
 
 
 def _recovery_to_proto(recovery: Recovery) -> pb.RecoveryRecord:
     return pb.RecoveryRecord(
-        chain_entry=recovery.link,
+        chain_entry=recovery.entry,
         previous_entry=recovery.follows,
-        actor=recovery.who,
-        reason=recovery.why,
+        actor=recovery.actor,
+        reason=recovery.reason,
         at_us=recovery.at_us,
         peer_checkpoints=recovery.heads,
         node=recovery.node,

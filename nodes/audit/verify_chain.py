@@ -9,10 +9,10 @@ from operator import itemgetter
 from nodes.audit.reconcile import Finding
 from nodes.core.hash_chain import (
     ChainHead,
-    LinkContent,
+    EntryContent,
     PeerCheckpoint,
     check_checkpoint,
-    check_link,
+    check_entry,
     genesis_head,
 )
 from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, Page, last_gateway_recovery
@@ -29,8 +29,8 @@ class ChainVerifier:
         self._node = node
         self._first_column = first_column
         self._previous = genesis_head(node)
-        self._links = chain.links()
-        self._next_link = next(self._links, None)
+        self._entries = chain.entries()
+        self._next_entry = next(self._entries, None)
         self._checkpoints = chain.checkpoints()
         self._next_checkpoint = next(self._checkpoints, None)
         self._jumps = chain.jumps
@@ -65,28 +65,28 @@ class ChainVerifier:
     def _verify(self, until_sequence: int | None) -> Iterator[Finding]:
         sequences: Sequence[int] = self._pending[0] if self._pending else ()
         end = 0
-        while (link := self._next_link) and (until_sequence is None or link.last_sequence <= until_sequence):
+        while (entry := self._next_entry) and (until_sequence is None or entry.last_sequence <= until_sequence):
             start = bisect_right(sequences, self._previous.last_sequence, end)
-            end = bisect_right(sequences, link.last_sequence, start)
-            content = LinkContent(
+            end = bisect_right(sequences, entry.last_sequence, start)
+            content = EntryContent(
                 [column[start:end] for column in self._pending[self._first_column :]] if start < end else (),
                 end - start,
-                self._pop_checkpoints(link.number),
-                self._actions.pop(link.number, ()),
-                self._jumps.get(link.number),
+                self._pop_checkpoints(entry.number),
+                self._actions.pop(entry.number, ()),
+                self._jumps.get(entry.number),
             )
-            if error := check_link(self._previous, link, content):
+            if error := check_entry(self._previous, entry, content):
                 yield Finding("chain", self._node, error)
-            self._previous, self._next_link = link, next(self._links, None)
+            self._previous, self._next_entry = entry, next(self._entries, None)
         if end:
             self._verified_sequence = sequences[end - 1]
             self._pending = [column[end:] for column in self._pending]
 
-    def _pop_checkpoints(self, link_number: int) -> list[PeerCheckpoint]:
+    def _pop_checkpoints(self, entry_number: int) -> list[PeerCheckpoint]:
         checkpoints = []
-        while self._next_checkpoint is not None and self._next_checkpoint[0] <= link_number:
+        while self._next_checkpoint is not None and self._next_checkpoint[0] <= entry_number:
             covered_by, checkpoint = self._next_checkpoint
-            if covered_by == link_number:
+            if covered_by == entry_number:
                 checkpoints.append(checkpoint)
             self._next_checkpoint = next(self._checkpoints, None)
         return checkpoints
@@ -101,9 +101,11 @@ def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]
         numbers = {checkpoint.number for checkpoints in by_peer.values() for checkpoint in checkpoints}
         if not numbers:
             continue
-        links = {link.number: link for link in (genesis_head(node), *chain.links()) if link.number in numbers}
+        entries = {
+            entry.number: entry for entry in (genesis_head(node), *chain.entries()) if entry.number in numbers
+        }
         for peer, checkpoints in by_peer.items():
-            errors = (check_checkpoint(each, links.get(each.number), peer) for each in checkpoints)
+            errors = (check_checkpoint(each, entries.get(each.number), peer) for each in checkpoints)
             if error := next(filter(None, errors), None):
                 yield Finding("checkpoint", node, error)
 
@@ -117,11 +119,11 @@ def _unmatched_checkpoints(
     recovery superseded are skipped.
     """
     unmatched: dict[tuple[str, str], list[PeerCheckpoint]] = defaultdict(list)
-    recovered_at = {recovery.node: recovery.link for recovery in gateway.recoveries}
+    recovered_at = {recovery.node: recovery.entry for recovery in gateway.recoveries}
     cursors = {bank.name: _ChainCursor(bank.name, bank.chain) for bank in banks}
-    for link_number, checkpoint in gateway.chain.checkpoints():
+    for entry_number, checkpoint in gateway.chain.checkpoints():
         cursor = cursors.get(checkpoint.node)
-        if cursor and link_number >= recovered_at.get(checkpoint.node, 0) and not cursor.matches(checkpoint):
+        if cursor and entry_number >= recovered_at.get(checkpoint.node, 0) and not cursor.matches(checkpoint):
             unmatched[checkpoint.node, GATEWAY].append(checkpoint)
 
     recovery = last_gateway_recovery(gateway.recoveries)
@@ -143,14 +145,14 @@ class _ChainCursor:
     """A position in a chain that only moves forward."""
 
     def __init__(self, node: str, chain: Chain) -> None:
-        self._links = chain.links()
-        self._link: ChainHead | None = genesis_head(node)
+        self._entries = chain.entries()
+        self._entry: ChainHead | None = genesis_head(node)
 
     def matches(self, checkpoint: PeerCheckpoint) -> bool:
         """Advance to the checkpoint's chain entry, and return whether it exists and has the same hash."""
-        while self._link and self._link.number < checkpoint.number:
-            self._link = next(self._links, None)
-        return self._link is not None and (self._link.number, self._link.hash) == (
+        while self._entry and self._entry.number < checkpoint.number:
+            self._entry = next(self._entries, None)
+        return self._entry is not None and (self._entry.number, self._entry.hash) == (
             checkpoint.number,
             checkpoint.hash,
         )

@@ -67,7 +67,7 @@ from nodes.core.models import (
     make,
 )
 
-_ALARMS_MAX = 100
+_CONTRADICTIONS_MAX = 100
 """Contradictions reported per bank and epoch. A faulty bank could produce any number."""
 
 _ABANDONED_MAX = 20_000
@@ -199,7 +199,7 @@ class Coordinator:
         """The payments that await each bank's vote."""
         self._abandoned: defaultdict[str, int] = defaultdict(int)
         """The number of payments abandoned because of each bank."""
-        self._alarms: dict[str, set[tuple[bytes, str, int, str]]] = {}
+        self._reported: dict[str, set[tuple[bytes, str, int, str]]] = {}
         """The contradictions already reported for each bank, which keeps repeating unanswered inquiries."""
         self._effects = Effects()
         self._now_ms = 0
@@ -335,11 +335,11 @@ class Coordinator:
         self.connected[bank] = False
 
     def report_contradiction(self, bank: str, contradiction: Contradiction) -> None:
-        """Raise an alarm about a record of ``bank``, once for each distinct contradiction."""
-        raised = self._alarms.setdefault(bank, set())
-        alarm = contradiction[:4]
-        if alarm not in raised and len(raised) < _ALARMS_MAX:
-            raised.add(alarm)
+        """Report a contradiction with a record of ``bank``, unless it has been reported before."""
+        reported = self._reported.setdefault(bank, set())
+        identity = contradiction[:4]
+        if identity not in reported and len(reported) < _CONTRADICTIONS_MAX:
+            reported.add(identity)
             self._effects.contradictions.append(contradiction)
 
     def resolve(

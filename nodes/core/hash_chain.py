@@ -1,8 +1,7 @@
 """Tamper evidence: each node's records form a hash chain, with one chain entry for each committed batch.
 
-Identifiers call a chain entry a *link*, to distinguish it from a journal entry. Its hash covers the previous
-hash and every field of the batch's records, so recomputing the hashes reveals any record that was changed,
-removed, inserted or moved.
+The hash of an entry covers the previous hash and every field of the batch's records, so recomputing the hashes
+reveals any record that was changed, removed, inserted or moved.
 
 Whoever can write the database can also recompute the whole chain. Nodes therefore exchange their *chain
 heads*, and each stores the other's head in its own chain as a *peer checkpoint*. A truncated or rewritten
@@ -50,7 +49,7 @@ class PeerCheckpoint(NamedTuple):
     hash: bytes
 
 
-class LinkContent(NamedTuple):
+class EntryContent(NamedTuple):
     """The stored data that a chain entry should cover: ``records`` rows in columns, checkpoints and actions.
 
     ``follows`` is the number of the preceding entry if a recovery skipped some, otherwise None.
@@ -75,39 +74,39 @@ def extend_chain(
     actions: Sequence[str] = (),
 ) -> ChainHead:
     """Return the head after appending one chain entry. Raises `ChainEncodingError`."""
-    return _hash_link(head, LinkContent(zip(*records, strict=True), len(records), checkpoints, actions))
+    return _hash_entry(head, EntryContent(zip(*records, strict=True), len(records), checkpoints, actions))
 
 
-def check_link(previous: ChainHead, link: ChainHead, content: LinkContent) -> str | None:
-    """Recompute the hash of ``link``, which follows ``previous``. Return the mismatch, or None if it is intact."""
-    expected = link.last_sequence - previous.last_sequence
-    covered = f"records {previous.last_sequence + 1} to {link.last_sequence}"
+def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) -> str | None:
+    """Recompute the hash of ``entry``, which follows ``previous``. Return the mismatch, or None."""
+    expected = entry.last_sequence - previous.last_sequence
+    covered = f"records {previous.last_sequence + 1} to {entry.last_sequence}"
     if not expected:
-        covered = f"operator actions after record {link.last_sequence}"
-    if previous.number != (link.number - 1 if content.follows is None else content.follows):
-        return f"chain entries {previous.number + 1} to {link.number - 1} are missing"
+        covered = f"operator actions after record {entry.last_sequence}"
+    if previous.number != (entry.number - 1 if content.follows is None else content.follows):
+        return f"chain entries {previous.number + 1} to {entry.number - 1} are missing"
     if content.records != expected:
-        return f"{covered}: {content.records} found, {expected} expected (chain entry {link.number})"
+        return f"{covered}: {content.records} found, {expected} expected (chain entry {entry.number})"
     try:
-        is_intact = _hash_link(previous._replace(number=link.number - 1), content) == link
+        is_intact = _hash_entry(previous._replace(number=entry.number - 1), content) == entry
     except ChainEncodingError:
         is_intact = False
-    return None if is_intact else f"{covered} were altered (chain entry {link.number})"
+    return None if is_intact else f"{covered} were altered (chain entry {entry.number})"
 
 
-def check_checkpoint(checkpoint: PeerCheckpoint, link: ChainHead | None, peer: str) -> str | None:
+def check_checkpoint(checkpoint: PeerCheckpoint, entry: ChainHead | None, peer: str) -> str | None:
     """Compare the checkpoint that ``peer`` has of a chain with that chain's entry of the same number.
 
-    ``link`` is None if the chain has no such entry. Return the mismatch, or None if they agree.
+    ``entry`` is None if the chain has no such entry. Return the mismatch, or None if they agree.
     """
-    if link is None:
+    if entry is None:
         return f"its chain was truncated: {peer} has a checkpoint of entry {checkpoint.number}, which is missing"
-    if link.hash != checkpoint.hash:
+    if entry.hash != checkpoint.hash:
         return f"its chain was rewritten: entry {checkpoint.number} does not match the checkpoint at {peer}"
     return None
 
 
-def _hash_link(head: ChainHead, content: LinkContent) -> ChainHead:
+def _hash_entry(head: ChainHead, content: EntryContent) -> ChainHead:
     columns, count, checkpoints, actions, _ = content
     number, last_sequence = head.number + 1, head.last_sequence + count
     digest = sha256(head.hash)

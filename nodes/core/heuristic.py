@@ -27,7 +27,7 @@ from nodes.core.models import (
     TransactionKey,
 )
 
-WHY_MAX = 200
+JUSTIFICATION_MAX = 200
 """The maximum length of an operator's justification, in characters."""
 
 RESOLVE_HINT = "resolve it with `cluster indoubt resolve`"
@@ -38,14 +38,14 @@ class ResolutionError(Exception):
 
 
 class Resolution(NamedTuple):
-    """An operator's heuristic decision on a transaction, with ``who`` made it and ``why``."""
+    """An operator's heuristic decision on a transaction, with the ``actor`` who made it and the ``reason``."""
 
     payment_id: bytes
     payer: str
     epoch: int
     commit: bool
-    who: str
-    why: str
+    actor: str
+    reason: str
     at_us: int
 
     @property
@@ -75,9 +75,9 @@ class InDoubtStatus(NamedTuple):
     explanation: str
 
 
-def is_valid_justification(why: str) -> bool:
-    """Return whether ``why`` is one printable line of 1 to `WHY_MAX` characters."""
-    return 0 < len(why) <= WHY_MAX and why.isprintable()
+def is_valid_justification(reason: str) -> bool:
+    """Return whether ``reason`` is one printable line of 1 to `JUSTIFICATION_MAX` characters."""
+    return 0 < len(reason) <= JUSTIFICATION_MAX and reason.isprintable()
 
 
 def in_doubt_status(

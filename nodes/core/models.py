@@ -154,7 +154,7 @@ class DecisionMessage(NamedTuple):
 
 
 class Contradiction(NamedTuple):
-    """An alarm for the operator: what was ``received`` from a peer conflicts with what is ``recorded``."""
+    """A warning for the operator: what was ``received`` from a peer conflicts with what is ``recorded``."""
 
     payment_id: bytes
     payer: str

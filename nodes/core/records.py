@@ -41,17 +41,17 @@ Pages = Callable[[], Iterator[Page]]
 class Recovery(NamedTuple):
     """The operator action that lets ``node`` serve again after its database was rebuilt (`nodes.recovery`).
 
-    It is entry ``link`` of the gateway's hash chain, and follows entry ``follows``. It supersedes the peer
+    It is number ``entry`` of the gateway's hash chain, and follows number ``follows``. It supersedes the peer
     checkpoints of the node's old chain, which ``heads`` lists by bank in the form of `encode_checkpoints`.
 
-    For the gateway, ``link`` is above every checkpoint that a bank has. For a bank, the same chain entry
+    For the gateway, ``entry`` is above every checkpoint that a bank has. For a bank, the same chain entry
     checkpoints its new chain: the gateway trusts a rebuilt ledger on an operator's word, never on the bank's.
     """
 
-    link: int
+    entry: int
     follows: int
-    who: str
-    why: str
+    actor: str
+    reason: str
     at_us: int
     heads: str
     node: str = GATEWAY
@@ -80,7 +80,7 @@ class Recovery(NamedTuple):
             return None
         return (
             f"{bank} has a checkpoint of entry {checkpoint.number},"
-            f" which the recovery by {self.who} did not supersede"
+            f" which the recovery by {self.actor} did not supersede"
         )
 
 
@@ -113,7 +113,7 @@ def encode_checkpoints(checkpoints: Iterable[PeerCheckpoint]) -> str:
 class Chain(NamedTuple):
     """A node's hash chain, oldest entry first. Each checkpoint and action comes with its entry's number."""
 
-    links: Callable[[], Iterator[ChainHead]]
+    entries: Callable[[], Iterator[ChainHead]]
     checkpoints: Callable[[], Iterator[tuple[int, PeerCheckpoint]]]
     """A stream, because a node stores one for each peer every five seconds."""
     actions: Sequence[tuple[int, str]] = ()
@@ -122,13 +122,13 @@ class Chain(NamedTuple):
 
     def newest(self) -> ChainHead | None:
         """Return the chain head, or None if the chain is empty. This reads the whole chain."""
-        return next(iter(deque(self.links(), maxlen=1)), None)
+        return next(iter(deque(self.entries(), maxlen=1)), None)
 
     def with_actions(self, resolutions: Sequence[tuple[int, Resolution]], recoveries: Sequence[Recovery]) -> Self:
         """Return the chain with the gateway's operator actions added."""
-        actions = [(link, resolution.action) for link, resolution in resolutions]
-        actions += [(recovery.link, recovery.action) for recovery in recoveries]
-        return self._replace(actions=actions, jumps={recovery.link: recovery.follows for recovery in recoveries})
+        actions = [(entry, resolution.action) for entry, resolution in resolutions]
+        actions += [(recovery.entry, recovery.action) for recovery in recoveries]
+        return self._replace(actions=actions, jumps={recovery.entry: recovery.follows for recovery in recoveries})
 
 
 class GatewayRecords(NamedTuple):

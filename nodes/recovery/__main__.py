@@ -9,7 +9,7 @@ import click
 from interbank.names import is_user_name
 from nodes.bank.provisioning import load_accounts
 from nodes.common.errors import ConfigError
-from nodes.core.heuristic import WHY_MAX, is_valid_justification
+from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecoveryResult, recover_gateway
@@ -25,8 +25,8 @@ _PATH = click.Path(path_type=Path)
     "--bank", "banks", type=(str, _PATH), multiple=True, metavar="NAME DATABASE", help="Once for each bank."
 )
 @click.option("--accounts", type=_PATH, help="The opening balances of the bank that is recovered.")
-@click.option("--by", "who", required=True, help="The operator's name; recorded permanently.")
-@click.option("--reason", "why", required=True, help="The reason; recorded permanently.")
+@click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
+@click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
 def main(  # noqa: PLR0913 - one for each option
     *,
@@ -34,23 +34,23 @@ def main(  # noqa: PLR0913 - one for each option
     gateway: Path,
     banks: tuple[tuple[str, Path], ...],
     accounts: Path | None,
-    who: str,
-    why: str,
+    actor: str,
+    reason: str,
     dry_run: bool,
 ) -> None:
     """Rebuild the database of NODE, which is `gateway` or a bank's name, and print the result as JSON."""
-    if not is_user_name(who):
+    if not is_user_name(actor):
         raise click.UsageError("--by must be a name")
-    if not is_valid_justification(why):
-        raise click.UsageError(f"--reason must be one line of 1 to {WHY_MAX} characters")
+    if not is_valid_justification(reason):
+        raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
     databases = dict(banks)
     result: GatewayRecoveryResult | BankRecoveryResult
     try:
         if node == GATEWAY and databases:
-            result = recover_gateway(gateway, databases, who, why, dry_run=dry_run)
+            result = recover_gateway(gateway, databases, actor, reason, dry_run=dry_run)
         elif node in databases and accounts:
             bank = LostBank(node, databases.pop(node), load_accounts(accounts))
-            result = recover_bank(bank, gateway, databases, who, why, dry_run=dry_run)
+            result = recover_bank(bank, gateway, databases, actor, reason, dry_run=dry_run)
         else:
             raise click.UsageError(
                 "the gateway needs --bank for every bank; a bank needs its --bank and --accounts"

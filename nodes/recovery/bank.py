@@ -63,7 +63,7 @@ class BankRecoveryResult(NamedTuple):
 
 
 def recover_bank(
-    bank: LostBank, gateway: Path, others: Mapping[str, Path], who: str, why: str, *, dry_run: bool = False
+    bank: LostBank, gateway: Path, others: Mapping[str, Path], actor: str, reason: str, *, dry_run: bool = False
 ) -> BankRecoveryResult:
     """Replace the bank's database with one rebuilt from the ``gateway``'s database.
 
@@ -86,7 +86,7 @@ def recover_bank(
             return result
         previous = swap_in(staging, bank.database)
     with closing(GatewayStore.open(gateway)) as decisions:
-        decisions.record_bank_recovery(who, why, bank.name, head, time.time_ns() // 1000)
+        decisions.record_bank_recovery(actor, reason, bank.name, head, time.time_ns() // 1000)
     return result._replace(previous_file=str(previous) if previous else None)
 
 
@@ -122,8 +122,8 @@ def _copy_old(bank: LostBank, staging: Path, gateway: GatewayStore) -> int:
     if not bank.database.exists():
         return 0
     with old_copy_is_optional(), closing(BankStore.open(bank.database, bank.name)) as old:
-        links = ((old.chain.head_at(each.number), each) for each in gateway.chain.checkpoints_of(bank.name))
-        confirmed = next((link.last_sequence for link, each in links if link and link.hash == each.hash), 0)
+        entries = ((old.chain.head_at(each.number), each) for each in gateway.chain.checkpoints_of(bank.name))
+        confirmed = next((entry.last_sequence for entry, each in entries if entry and entry.hash == each.hash), 0)
         if confirmed or old.holds() or len(old.openings(after=0)) < old.chain.head.last_sequence:
             old.copy_to(staging)
     return confirmed

@@ -46,7 +46,7 @@ class GatewayRecoveryResult(NamedTuple):
 
 
 def recover_gateway(
-    database: Path, banks: Mapping[str, Path], who: str, why: str, *, dry_run: bool = False
+    database: Path, banks: Mapping[str, Path], actor: str, reason: str, *, dry_run: bool = False
 ) -> GatewayRecoveryResult:
     """Replace ``database`` with one rebuilt from the databases of all ``banks``.
 
@@ -59,7 +59,7 @@ def recover_gateway(
                 with old_copy_is_optional(), closing(GatewayStore.open(database)) as old:
                     old.copy_to(staging)
             with closing(GatewayStore.open(staging)) as store, external_sort(staging.parent) as sort:
-                rebuilt = _rebuild(store, ledgers, sort, who, why)
+                rebuilt = _rebuild(store, ledgers, sort, actor, reason)
         _audit_result(staging, banks)
         previous = None if dry_run else swap_in(staging, database)
     return GatewayRecoveryResult(
@@ -116,7 +116,7 @@ def _require_plausible(bank: str, what: str, number: int) -> None:
 
 
 def _rebuild(
-    store: GatewayStore, ledgers: Sequence[BankRecords], sort: Sort, who: str, why: str
+    store: GatewayStore, ledgers: Sequence[BankRecords], sort: Sort, actor: str, reason: str
 ) -> RebuiltRecords:
     """Add the missing decisions to ``store``, which is empty or an old copy."""
     rebuilt = rebuild_decisions(store.decided_keys(), store.last_sequence(), ledgers, sort)
@@ -126,12 +126,12 @@ def _rebuild(
     if not _is_stale(store, checkpoints, rebuilt):
         raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
     follows = store.chain.head.number
-    link = 1 + max([follows, *(checkpoint.number for checkpoint in checkpoints)])
+    entry = 1 + max([follows, *(checkpoint.number for checkpoint in checkpoints)])
     for ledger in ledgers:
         if head := ledger.chain.newest():
             store.chain.add_checkpoint(ledger.name, head)
     store.recover(
-        Recovery(link, follows, who, why, time.time_ns() // 1000, encode_checkpoints(checkpoints)), rebuilt
+        Recovery(entry, follows, actor, reason, time.time_ns() // 1000, encode_checkpoints(checkpoints)), rebuilt
     )
     return rebuilt
 

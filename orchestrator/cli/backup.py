@@ -117,7 +117,7 @@ def recover(
     *,
     node: str,
     reason: str,
-    who: str,
+    actor: str,
     dry_run: bool,
     bank_files: tuple[tuple[str, Path], ...],
     output: str,
@@ -148,7 +148,7 @@ def recover(
     config, files = load_config(folder.config), dict(bank_files)
     if node not in config.addresses:
         raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join(config.addresses)}")
-    result = recover_node(config, node, files, actor=who, reason=reason, dry_run=dry_run)
+    result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run)
     counts = f"{result['committed']:,} committed and {result['declined']:,} declined payments"
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
     lines = [

@@ -56,7 +56,7 @@ def audit(
     hash chain, each account against its journal, each payment at the gateway and at its banks, and the total of
     all money.
 
-    An alarm names a payment on which a bank has contradicted the gateway, until an operator resolves it, or one
+    A warning names a payment on which a bank has contradicted the gateway, until an operator resolves it, or one
     whose heuristic decision differs from the outcome that its payer received. Only findings fail the audit.
 
     Exit code: 0 if all records agree, 8 if there are findings, 1 if the audit could not run.
@@ -234,8 +234,8 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
 def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
     """Explain why a payment ended as it did, or what it is waiting for.
 
-    Shows one timeline from the client's outbox, the gateway, the banks, the logs, and the supervisor's events.
-    Each time is by the clock of its own node.
+    Shows one timeline from the client's outbox, the gateway, the banks, the audit log, and the supervisor's
+    events. Each time is by the clock of its own node.
 
     \b
     Examples:
@@ -331,7 +331,7 @@ def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder)
 @output_option
 @folder_option
 def indoubt_resolve(
-    *, bank: str, payment_id: str, commit: bool | None, reason: str, who: str, output: str, folder: ClusterFolder
+    *, bank: str, payment_id: str, commit: bool | None, reason: str, actor: str, output: str, folder: ClusterFolder
 ) -> None:
     """Make a heuristic decision on a payment whose outcome was lost with the gateway's database.
 
@@ -352,7 +352,7 @@ def indoubt_resolve(
         raise click.UsageError("give the outcome: --commit or --abort")
     outcome = "committed" if commit else "aborted"
     for payer in resolve_in_doubt(
-        load_config(folder.config), bank, payment_id, commit=commit, actor=who, reason=reason
+        load_config(folder.config), bank, payment_id, commit=commit, actor=actor, reason=reason
     ):
         message = f"{bank}: the payment {payment_id} of {payer} is resolved as {outcome}"
         print_result(output, message, bank=bank, payment_id=payment_id, payer=payer, outcome=outcome)

@@ -210,7 +210,7 @@ scratch_option = click.option(
 
 by_option = click.option(
     "--by",
-    "who",
+    "actor",
     default=_os_user_name,
     show_default="your user name",
     help="Who decided this; recorded with the reason.",

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
-from interbank import ClientError, Outbox, OutboxItem, OutboxState, PaymentRequest
+from interbank import ClientError, Outbox, OutboxState, PaymentRequest
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
 from nodes.audit.checks import AuditReport, audit
@@ -14,7 +14,7 @@ from nodes.audit.remote import read_snapshot
 from nodes.core.models import Outcome
 from nodes.core.records import ClientReceipt
 from nodes.core.validation import format_payment_id, parse_payment_id
-from nodes.storage.sqlite.reader import open_databases, writable_copy
+from nodes.storage.sqlite.reader import open_databases
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
@@ -26,7 +26,6 @@ from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import cluster_read_lock
 
 _ATTEMPTS = 3
-_ALARMS_SHOWN = 5
 _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Outcome.DECLINED}
 """Every other final state of an outbox item means that the payment was never started."""
 
@@ -113,15 +112,9 @@ def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
 # -- client receipts ------------------------------------------------------------
 
 
-def read_outbox(outbox: Path) -> list[OutboxItem]:
-    """Return all items of an outbox, which may be missing or on a read-only disk."""
-    with writable_copy(outbox) as path:
-        return Outbox(path).all_items()
-
-
 def read_receipts(outbox: Path) -> list[ClientReceipt]:
     """Return a receipt for each item of an outbox that has a final state."""
-    items = (item for item in read_outbox(outbox) if item.state.is_final)
+    items = (item for item in Outbox(outbox).all_items() if item.state.is_final)
     return [make_receipt(item.user, item.request, _OUTCOMES.get(item.state)) for item in items]
 
 
@@ -148,16 +141,14 @@ def describe_money(report: AuditReport) -> str:
 
 
 def describe_report(report: AuditReport) -> list[str]:
-    """Return a line for each finding, alarm and operator action, and a summary as the last line."""
-    lines = [str(each) for each in (*report.findings, *report.alarms[:_ALARMS_SHOWN])]
-    if len(report.alarms) > _ALARMS_SHOWN:
-        lines.append(f"alarm: {len(report.alarms) - _ALARMS_SHOWN} more; -o json lists all")
+    """Return a line for each finding, warning and operator action, and a summary as the last line."""
+    lines = list(map(str, report.findings_and_warnings))
     for recovery in report.recoveries:
         at = datetime.fromtimestamp(recovery.at_us / 1_000_000).astimezone()
-        lines.append(f"{recovery.summary} by {recovery.who}, {at:%Y-%m-%d %H:%M}: {recovery.why}")
+        lines.append(f"{recovery.summary} by {recovery.actor}, {at:%Y-%m-%d %H:%M}: {recovery.reason}")
     lines += (
-        f"resolved by {each.who} as {'committed' if each.commit else 'aborted'}: payment"
-        f" {format_payment_id(each.payment_id)} of {each.payer}, epoch {each.epoch}: {each.why}"
+        f"resolved by {each.actor} as {'committed' if each.commit else 'aborted'}: payment"
+        f" {format_payment_id(each.payment_id)} of {each.payer}, epoch {each.epoch}: {each.reason}"
         for each in report.resolutions
     )
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
@@ -175,7 +166,7 @@ def report_to_json(report: AuditReport) -> dict[str, object]:
         "entries": report.entries,
         "in_doubt": report.in_doubt,
         "findings": [_finding_to_json(each) for each in report.findings],
-        "alarms": [_finding_to_json(each) for each in report.alarms],
+        "warnings": [_finding_to_json(each) for each in report.warnings],
         "resolutions": [
             {**each._asdict(), "payment_id": format_payment_id(each.payment_id)} for each in report.resolutions
         ],

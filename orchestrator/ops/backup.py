@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from interbank import ClientError, Outbox
 from nodes.audit.checks import AuditReport
 from nodes.storage.sqlite.database import fsync_directory
-from nodes.storage.sqlite.reader import copy_stopped_database, writable_copy
+from nodes.storage.sqlite.reader import copy_stopped_database
 from nodes.storage.sqlite.swap import clear_bank_addresses
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -55,7 +55,6 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
         report = _copy_and_audit(config, staging)
         require_clean(report, "no backup was made, because the copied databases are inconsistent")
         _fsync_tree(staging.root)
-        _require_unused(target)
         staging.root.replace(target)
         fsync_directory(target.parent)
     return report
@@ -95,8 +94,7 @@ def _copy_and_audit(config: ClusterConfig, staging: ClusterFolder) -> AuditRepor
             is_running = is_responding(folder.control_socket)
             if folder.outbox.exists():
                 # The outbox is copied first, so that the snapshot contains every outcome in it.
-                with writable_copy(folder.outbox) as outbox:
-                    Outbox(outbox).copy_to(staging.outbox)
+                Outbox(folder.outbox).copy_to(staging.outbox)
             if is_running:
                 _copy_running(config, staging)
             else:

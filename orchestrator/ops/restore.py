@@ -156,11 +156,10 @@ def _final_keys(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:
 
 
 def _replace_databases(staging: ClusterFolder, folder: ClusterFolder, previous: Path) -> None:
-    """Replace each file atomically, and roll back on an error.
+    """Replace each file atomically.
 
-    A crash loses no file. It leaves ``folder.restoring`` behind, which blocks `up` until the restore is repeated.
+    An interruption loses no file. It leaves ``folder.restoring``, which blocks `up` until the restore is repeated.
     """
-    was_incomplete = folder.restoring.exists()
     new = {path.name: path for path in sorted(staging.state.glob("*.db"))}
     old = {path.name: path for path in (*folder.state.glob("*.db-wal"), *folder.state.glob("*.db"))}
     for name, path in old.items():
@@ -168,22 +167,12 @@ def _replace_databases(staging: ClusterFolder, folder: ClusterFolder, previous: 
     fsync_directory(previous)
     folder.restoring.touch()
     fsync_directory(folder.state)
-    try:
-        # The old WAL files go first, or SQLite would apply them to the new databases.
-        for name in old.keys() - new.keys():
-            old[name].unlink()
-        for name, path in new.items():
-            path.replace(folder.state / name)
-        fsync_directory(folder.state)
-    except BaseException:  # including Ctrl-C
-        for name in new.keys() - old.keys():
-            (folder.state / name).unlink(missing_ok=True)
-        for path in sorted(previous.iterdir()):  # each database before its WAL
-            path.replace(folder.state / path.name)
-        shutil.rmtree(previous)
-        if not was_incomplete:
-            folder.restoring.unlink()
-        raise
+    # The old WAL files go first, or SQLite would apply them to the new databases.
+    for name in old.keys() - new.keys():
+        old[name].unlink()
+    for name, path in new.items():
+        path.replace(folder.state / name)
+    fsync_directory(folder.state)
 
 
 def recover_node(

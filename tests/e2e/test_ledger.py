@@ -51,15 +51,12 @@ def test_a_payment_is_listed_and_shown(cluster, payment_id):
     assert re.findall(r"^(\w+): +committed", shown, re.MULTILINE) == ["gateway", "HDFC", "ICICI"]
 
 
-def test_a_payment_is_explained_from_the_outbox_to_the_response(cluster, payment_id):
+def test_a_payment_is_explained_from_the_outbox_to_the_decision(cluster, payment_id):
     timeline, conclusion = explain(cluster, payment_id)
     expected = [
         "client: saved in the outbox: ₹1,000.00 from alice@ICICI to bob@HDFC",
-        "client: sent Pay",
-        "gateway: received Pay",
         "gateway: started in epoch 1: sent prepare to ICICI and HDFC",
         "gateway: decided: committed",
-        "client: received committed",
     ]
     assert [line for line in timeline if line in expected] == expected
     [request] = [line for line in timeline if line.startswith("gateway: requested by ")]
@@ -89,8 +86,9 @@ def time_out_a_payment(cluster):
 
 
 def test_a_timeout_is_explained_by_the_outage_of_its_bank(cluster):
-    _, conclusion = explain(cluster, time_out_a_payment(cluster))
-    assert conclusion.startswith("It was not paid: not all votes arrived before its deadline (HDFC: chaos: paused")
+    timeline, conclusion = explain(cluster, time_out_a_payment(cluster))
+    assert conclusion == "It was not paid: not all votes arrived before its deadline."
+    assert any(line.startswith("HDFC: ") and "paused" in line for line in timeline)
 
 
 def test_the_files_of_a_stopped_cluster_pass_the_audit_until_one_is_altered(cluster):

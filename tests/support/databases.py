@@ -97,13 +97,13 @@ def rehash_chain(path, node):
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     if node != "gateway":
         columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(journal)").fetchall()[1:])
-    links = connection.execute("SELECT number, last_sequence FROM chain_link ORDER BY number").fetchall()
-    checkpoints = connection.execute("SELECT * FROM peer_checkpoint ORDER BY link, node").fetchall()
-    connection.execute("DELETE FROM chain_link; DELETE FROM peer_checkpoint")
+    entries = connection.execute("SELECT number, last_sequence FROM chain_head ORDER BY number").fetchall()
+    checkpoints = connection.execute("SELECT * FROM peer_checkpoint ORDER BY entry, node").fetchall()
+    connection.execute("DELETE FROM chain_head; DELETE FROM peer_checkpoint")
     chain = ChainTable(connection, node, table=table, columns=columns)
-    for at_us, (number, last_sequence) in enumerate(links):
-        for name, link, peer_number, hash_ in checkpoints:
-            if link == number:
+    for at_us, (number, last_sequence) in enumerate(entries):
+        for name, entry, peer_number, hash_ in checkpoints:
+            if entry == number:
                 chain.add_checkpoint(name, chain.head._replace(number=peer_number, hash=hash_))
         records = connection.execute(chain._select_records, (chain.head.last_sequence, last_sequence)).fetchall()
         chain.append(records, at_us * 10_000_000)

@@ -9,7 +9,7 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.audit.service import SnapshotState
 from nodes.core.coordinator import PendingPayment
 from nodes.core.heuristic import (
-    WHY_MAX,
+    JUSTIFICATION_MAX,
     Resolution,
     ResolutionError,
     TransactionState,
@@ -48,7 +48,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         responses, errors = await fan_out(
             self._engine.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
-        resolutions = {each.transaction: f"{each.who}: {each.why}" for _, each in self._store.resolutions()}
+        resolutions = {each.transaction: f"{each.actor}: {each.reason}" for _, each in self._store.resolutions()}
         response = pb.TracePaymentResponse()
         # Read again: a payment may have been decided while the banks were queried.
         for record, epoch in self._attempts(payment_id):
@@ -109,7 +109,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         if not is_user_name(request.actor):
             raise invalid_fields(("actor", "must be a user name"))
         if not is_valid_justification(request.reason):
-            raise invalid_fields(("reason", f"must be one line of 1 to {WHY_MAX} characters"))
+            raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
         records = await self._participant_records(request.bank, key)
         states = {bank: TransactionState(record.state) if record else None for bank, record in records.items()}
         holds = {

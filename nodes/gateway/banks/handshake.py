@@ -123,7 +123,7 @@ def check_gateway_checkpoint(
     A checkpoint from before a recovery of the gateway is compared with what that recovery recorded.
     """
     recovery = last_gateway_recovery(recoveries)
-    if recovery and checkpoint.number < recovery.link:
+    if recovery and checkpoint.number < recovery.entry:
         return recovery.check_checkpoint(bank, checkpoint) or ""
     return check_checkpoint(checkpoint, chain.head_at(checkpoint.number), bank) or ""
 

@@ -36,21 +36,18 @@ from nodes.core.models import Outcome, PaymentKey, Reason, TransactionKey
 from nodes.core.settlement import Clearing
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 from nodes.storage.sqlite.database import (
-    CommitCounter,
     DatabaseError,
-    copy_database,
     insert_rows,
     open_database,
-    pause_checkpoints,
     require_untampered,
-    resume_checkpoints,
     select_in,
     translate_corruption,
 )
 from nodes.storage.sqlite.integrity import quick_check
 from nodes.storage.sqlite.snapshot import AccountsSnapshot
+from nodes.storage.sqlite.store import Store
 
-SCHEMA_VERSION = 4
+SCHEMA_VERSION = 5
 SCHEMA = (
     CHAIN_SCHEMA
     + """
@@ -142,25 +139,19 @@ class CurrencySums(NamedTuple):
     due_to: dict[str, int]
 
 
-class BankStore:
+class BankStore(Store):
     """The only connection to a bank's ledger. Use `open`, or pass a connection that has `SCHEMA`."""
 
     def __init__(self, connection: apsw.Connection) -> None:
-        self._connection = connection
-        self._execute = connection.execute
-        self._commits = CommitCounter(connection)
         name = connection.execute("SELECT name FROM bank").fetchone()
-        self.chain = ChainTable(connection, name[0] if name else "", table="journal", columns=_ENTRY_COLUMNS)
+        super().__init__(
+            connection, ChainTable(connection, name[0] if name else "", table="journal", columns=_ENTRY_COLUMNS)
+        )
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM journal").get or b""
         numbered = self._execute("SELECT payment_id, payer, number FROM hold")
         self._hold_numbers: dict[PaymentKey, int] = {(key[0], key[1]): number for *key, number in numbered}
         self._last_hold_number = max(self._hold_numbers.values(), default=0)
         self._snapshots: list[AccountsSnapshot] = []
-
-    @property
-    def commits(self) -> int:
-        """The number of transactions committed since the file was opened."""
-        return self._commits.total
 
     @classmethod
     def open(cls, path: Path, bank: str) -> Self:
@@ -184,11 +175,6 @@ class BankStore:
             store = cls(connection)
             require_untampered(connection, path, store.check_tampering())
         return store
-
-    def close(self) -> None:
-        """Store the buffered peer checkpoints, close the file and release its lock."""
-        self.chain.flush_checkpoints()
-        self._connection.close()
 
     # -- writes -----------------------------------------------------------------
 
@@ -219,11 +205,8 @@ class BankStore:
         insert_rows(self._connection, "INSERT INTO account", rows, f"ON CONFLICT (name) DO UPDATE SET {sums}")
 
     def snapshot_accounts(self) -> AccountsSnapshot:
-        """Return a snapshot of all accounts for an auditor.
-
-        This also discards the cached pages, which would hide tampering with the file.
-        """
-        self._connection.release_memory()
+        """Return a snapshot of all accounts for an auditor."""
+        self.drop_page_cache()
         self._snapshots.append(AccountsSnapshot(self._connection))
         return self._snapshots[-1]
 
@@ -285,18 +268,6 @@ class BankStore:
             " ON CONFLICT (name) DO UPDATE SET posted = posted + excluded.posted",
             (name, currency, amount_minor),
         )
-
-    def copy_to(self, path: Path) -> None:
-        """Copy the database to ``path``, which must not exist."""
-        copy_database(self._connection, path)
-
-    def pause_checkpoints(self) -> None:
-        """Pause WAL checkpoints, so that a backup can copy the file."""
-        pause_checkpoints(self._connection)
-
-    def resume_checkpoints(self) -> None:
-        """Resume WAL checkpoints."""
-        resume_checkpoints(self._connection)
 
     # -- reads ------------------------------------------------------------------
 
@@ -423,7 +394,7 @@ class BankStore:
         balances = self._journal_balances() if is_small else None
         compared = self.accounts() if is_small else self._accounts_with_holds()
         omitted = {} if is_small else self._totals_without_holds()
-        errors = [*self.chain.check_links(), *check_accounts(compared, self.holds(), balances, omitted)]
+        errors = [*self.chain.check_entries(), *check_accounts(compared, self.holds(), balances, omitted)]
         ended = self._execute("SELECT count(*) FROM hold JOIN journal USING (payment_id, payer, epoch)").get
         if ended:
             errors.append(f"{ended} transactions have both a hold and a journal entry")

@@ -2,7 +2,7 @@
 
 Its tables:
 
-    chain_link        one chain entry for each batch that added records, with the hash of everything up to it
+    chain_head        one chain entry for each batch that added records, with the hash of everything up to it
     peer_checkpoint   the chain heads of other nodes, each with the number of the entry that covers it
 """
 
@@ -14,31 +14,31 @@ import apsw
 
 from nodes.core.hash_chain import (
     ChainHead,
-    LinkContent,
+    EntryContent,
     PeerCheckpoint,
     Record,
-    check_link,
+    check_entry,
     extend_chain,
     genesis_head,
 )
 
 CHAIN_SCHEMA = """
-CREATE TABLE chain_link (
+CREATE TABLE chain_head (
     number INTEGER PRIMARY KEY,
     last_sequence INTEGER NOT NULL,
     hash BLOB NOT NULL CHECK (length(hash) = 32)
 ) STRICT;
 CREATE TABLE peer_checkpoint (
     node TEXT NOT NULL,
-    link INTEGER NOT NULL,
+    entry INTEGER NOT NULL,
     number INTEGER NOT NULL,
     hash BLOB NOT NULL CHECK (length(hash) = 32),
-    PRIMARY KEY (node, link)
+    PRIMARY KEY (node, entry)
 ) STRICT, WITHOUT ROWID;
-CREATE INDEX peer_checkpoint_by_link ON peer_checkpoint (link);
-CREATE TRIGGER chain_link_is_written_once_1 BEFORE UPDATE ON chain_link
+CREATE INDEX peer_checkpoint_by_entry ON peer_checkpoint (entry);
+CREATE TRIGGER chain_head_is_written_once_1 BEFORE UPDATE ON chain_head
 BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
-CREATE TRIGGER chain_link_is_written_once_2 BEFORE DELETE ON chain_link
+CREATE TRIGGER chain_head_is_written_once_2 BEFORE DELETE ON chain_head
 BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
 CREATE TRIGGER peer_checkpoint_is_written_once_1 BEFORE UPDATE ON peer_checkpoint
 BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;
@@ -48,14 +48,14 @@ BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;
 
 _CHECKPOINT_INTERVAL_US = 5_000_000
 """The minimum interval between two stored checkpoints of the same peer."""
-_NEWEST_CHECKPOINTS = "SELECT node, number, hash FROM peer_checkpoint WHERE node = ? ORDER BY link DESC"
+_NEWEST_CHECKPOINTS = "SELECT node, number, hash FROM peer_checkpoint WHERE node = ? ORDER BY entry DESC"
 """It must use the primary key: the table grows without bound, and every handshake needs the newest row."""
 _STARTUP_CHECK_RECORDS = 20_000
-_STARTUP_CHECK_LINKS = 2_000
+_STARTUP_CHECK_ENTRIES = 2_000
 """How much of the chain is verified at startup, about 50 ms of work. An audit verifies all of it."""
 
 LoadActions = Callable[[], dict[int, tuple[Sequence[str], int | None]]]
-"""Returns the ``actions`` and ``follows`` of `LinkContent` for each chain entry that has operator actions."""
+"""Returns the ``actions`` and ``follows`` of `EntryContent` for each chain entry that has operator actions."""
 
 
 class ChainTable:
@@ -73,7 +73,9 @@ class ChainTable:
         self._select_last_sequence = f"SELECT coalesce(max(sequence), 0) FROM {table}"  # noqa: S608
         self._unstored: dict[str, PeerCheckpoint] = {}
         self._stored_at_us: dict[str, int] = {}
-        self.head = self._first_link("SELECT * FROM chain_link ORDER BY number DESC LIMIT 1") or genesis_head(node)
+        self.head = self._first_entry("SELECT * FROM chain_head ORDER BY number DESC LIMIT 1") or genesis_head(
+            node
+        )
 
     # -- writes -----------------------------------------------------------------
 
@@ -89,7 +91,7 @@ class ChainTable:
         """Add a chain entry. Call it in the transaction that inserts ``records`` or ``actions``."""
         checkpoints = self._take_due_checkpoints(now_us)
         head = self.head = extend_chain(self.head, records, checkpoints, actions)
-        self._execute("INSERT INTO chain_link VALUES (?, ?, ?)", head)
+        self._execute("INSERT INTO chain_head VALUES (?, ?, ?)", head)
         for node, number, hash_ in checkpoints:
             self._execute("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", (node, head.number, number, hash_))
 
@@ -119,11 +121,11 @@ class ChainTable:
         """Return the chain entry with this number, or None if it does not exist."""
         if number == 0:
             return genesis_head(self._node)
-        return self._first_link("SELECT * FROM chain_link WHERE number = ?", number)
+        return self._first_entry("SELECT * FROM chain_head WHERE number = ?", number)
 
-    def links(self, after: int, until: int) -> Iterator[ChainHead]:
+    def entries(self, after: int, until: int) -> Iterator[ChainHead]:
         """Yield the chain entries with numbers in (after, until]."""
-        query = "SELECT * FROM chain_link WHERE number > ? AND number <= ? ORDER BY number"
+        query = "SELECT * FROM chain_head WHERE number > ? AND number <= ? ORDER BY number"
         rows: Any = self._execute(query, (after, until))
         return (ChainHead(*row) for row in rows)
 
@@ -141,13 +143,11 @@ class ChainTable:
 
     def checkpoints_between(self, after: int, until: int) -> list[tuple[int, PeerCheckpoint]]:
         """Return (number of the chain entry, checkpoint) for the entries with numbers in (after, until]."""
-        query = (
-            "SELECT link, node, number, hash FROM peer_checkpoint WHERE link > ? AND link <= ? ORDER BY link, node"
-        )
-        rows: Any = self._execute(query, (after, until))
-        return [(link, PeerCheckpoint(*row)) for link, *row in rows]
+        query = "SELECT entry, node, number, hash FROM peer_checkpoint WHERE entry > ? AND entry <= ?"
+        rows: Any = self._execute(f"{query} ORDER BY entry, node", (after, until))
+        return [(entry, PeerCheckpoint(*row)) for entry, *row in rows]
 
-    def check_links(self, *, whole: bool = False) -> list[str]:
+    def check_entries(self, *, whole: bool = False) -> list[str]:
         """Verify the newest chain entries, or all of them, and return each mismatch."""
         start = genesis_head(self._node) if whole else self._startup_check_start()
         checkpoints: dict[int, list[PeerCheckpoint]] = {}
@@ -155,25 +155,25 @@ class ChainTable:
             checkpoints.setdefault(number, []).append(checkpoint)
         actions = self._load_actions()
         errors = []
-        for previous, link in pairwise([start, *self.links(start.number, self.head.number)]):
-            rows = self._execute(self._select_records, (previous.last_sequence, link.last_sequence)).fetchall()
-            others = checkpoints.get(link.number, ()), *actions.get(link.number, ((), None))
-            if error := check_link(previous, link, LinkContent(zip(*rows, strict=True), len(rows), *others)):
+        for previous, entry in pairwise([start, *self.entries(start.number, self.head.number)]):
+            rows = self._execute(self._select_records, (previous.last_sequence, entry.last_sequence)).fetchall()
+            others = checkpoints.get(entry.number, ()), *actions.get(entry.number, ((), None))
+            if error := check_entry(previous, entry, EntryContent(zip(*rows, strict=True), len(rows), *others)):
                 errors.append(error)
         last_sequence: int = self._execute(self._select_last_sequence).get
         if last_sequence > self.head.last_sequence:
             errors.append(f"records {self.head.last_sequence + 1} to {last_sequence} were never chained")
         # The checkpoints of a deleted entry would violate the primary key when its number is used again.
-        if self._execute("SELECT 1 FROM peer_checkpoint WHERE link > ? LIMIT 1", (self.head.number,)).get:
+        if self._execute("SELECT 1 FROM peer_checkpoint WHERE entry > ? LIMIT 1", (self.head.number,)).get:
             errors.append(f"peer checkpoints after chain entry {self.head.number} were never chained")
         return errors
 
     def _startup_check_start(self) -> ChainHead:
         """Return the chain entry that precedes those verified at startup."""
-        query = "SELECT * FROM chain_link WHERE last_sequence <= ? OR number <= ? ORDER BY number DESC LIMIT 1"
-        bounds = self.head.last_sequence - _STARTUP_CHECK_RECORDS, self.head.number - _STARTUP_CHECK_LINKS
-        return self._first_link(query, *bounds) or genesis_head(self._node)
+        query = "SELECT * FROM chain_head WHERE last_sequence <= ? OR number <= ? ORDER BY number DESC LIMIT 1"
+        bounds = self.head.last_sequence - _STARTUP_CHECK_RECORDS, self.head.number - _STARTUP_CHECK_ENTRIES
+        return self._first_entry(query, *bounds) or genesis_head(self._node)
 
-    def _first_link(self, query: str, *bindings: int) -> ChainHead | None:
+    def _first_entry(self, query: str, *bindings: int) -> ChainHead | None:
         row: Any = self._execute(query, bindings).fetchone()
         return ChainHead(*row) if row else None

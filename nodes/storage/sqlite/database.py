@@ -178,8 +178,6 @@ def _create_private(path: Path) -> None:
 
 def _root_cause(path: Path, error: Exception) -> Exception:
     """Return the cause behind SQLite's "unable to open database file", or else ``error`` itself."""
-    if path.parent.exists() and os.statvfs(path.parent).f_flag & os.ST_RDONLY:
-        return OSError(errno.EROFS, "its disk is mounted read-only, as after an error (see dmesg)")
     if isinstance(error, apsw.Error) and not os.access(path, os.R_OK | os.W_OK):
         return PermissionError(f"user {os.geteuid()} may not read and write it: chown or chmod it")
     return error
@@ -286,18 +284,6 @@ def fsync_directory(directory: Path) -> None:
 
 
 # -- statements -----------------------------------------------------------------
-
-
-class CommitCounter:
-    """Counts the commits of a connection. Each is one fsync of the WAL."""
-
-    def __init__(self, connection: apsw.Connection) -> None:
-        self.total = 0
-        connection.set_commit_hook(self._count)
-
-    def _count(self) -> bool:
-        self.total += 1
-        return False  # True would roll back.
 
 
 def select_in(connection: apsw.Connection, query: str, keys: Sequence[bytes | str]) -> Iterator[tuple[Any, ...]]:

@@ -8,8 +8,8 @@ Its tables:
     counters        the number of payments by outcome, which avoids counting rows
     bank            the address of each registered bank
     contradiction   conflicts between the records of the gateway and a bank, each stored once
-    resolution      heuristic decisions, each covered by chain entry ``link``
-    recovery        recoveries of this database or of a bank's ledger, each covered by chain entry ``link``
+    resolution      heuristic decisions, each with its chain ``entry``
+    recovery        recoveries of this database or of a bank's ledger, each with its chain ``entry``
 
 The sibling modules `chain_table`, `history_index` and `sessions` add their own tables to the file.
 """
@@ -29,21 +29,18 @@ from nodes.core.models import Contradiction, Decision, Outcome, Payment, Payment
 from nodes.core.records import GATEWAY, RECORDS_LOST, RebuiltRecords, Recovery, encode_checkpoints
 from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 from nodes.storage.sqlite.database import (
-    CommitCounter,
-    copy_database,
     insert_rows,
     open_database,
-    pause_checkpoints,
     require_untampered,
-    resume_checkpoints,
     select_in,
     translate_corruption,
 )
 from nodes.storage.sqlite.history_index import HISTORY_SCHEMA, HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
 from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
+from nodes.storage.sqlite.store import Store
 
-SCHEMA_VERSION = 10
+SCHEMA_VERSION = 11
 SCHEMA = (
     CHAIN_SCHEMA
     + HISTORY_SCHEMA
@@ -94,13 +91,13 @@ CREATE TABLE contradiction (
     UNIQUE (payment_id, payer, epoch, received)
 ) STRICT;
 CREATE TABLE resolution (
-    link INTEGER NOT NULL,
+    entry INTEGER NOT NULL,
     payment_id BLOB NOT NULL CHECK (length(payment_id) = 16),
     payer TEXT NOT NULL,
     epoch INTEGER NOT NULL,
     is_commit INTEGER NOT NULL CHECK (is_commit IN (0, 1)),
-    who TEXT NOT NULL CHECK (who <> ''),
-    why TEXT NOT NULL CHECK (why <> ''),
+    actor TEXT NOT NULL CHECK (actor <> ''),
+    reason TEXT NOT NULL CHECK (reason <> ''),
     at_us INTEGER NOT NULL,
     PRIMARY KEY (payment_id, payer, epoch)
 ) STRICT, WITHOUT ROWID;
@@ -109,10 +106,10 @@ BEGIN SELECT RAISE(ABORT, 'a resolution is written once'); END;
 CREATE TRIGGER resolution_is_written_once_2 BEFORE DELETE ON resolution
 BEGIN SELECT RAISE(ABORT, 'a resolution is written once'); END;
 CREATE TABLE recovery (
-    link INTEGER PRIMARY KEY,
+    entry INTEGER PRIMARY KEY,
     follows INTEGER NOT NULL,
-    who TEXT NOT NULL CHECK (who <> ''),
-    why TEXT NOT NULL CHECK (why <> ''),
+    actor TEXT NOT NULL CHECK (actor <> ''),
+    reason TEXT NOT NULL CHECK (reason <> ''),
     at_us INTEGER NOT NULL,
     heads TEXT NOT NULL,
     node TEXT NOT NULL
@@ -146,22 +143,16 @@ SELECT coalesce((
 _ROWS = "SELECT * FROM decision WHERE sequence > ? AND sequence <= ? ORDER BY sequence"
 
 
-class GatewayStore:
+class GatewayStore(Store):
     """The only connection to the gateway's database. Use `open`, or pass a connection that has `SCHEMA`."""
 
     def __init__(self, connection: apsw.Connection) -> None:
-        self._connection = connection
-        self._execute = connection.execute
-        self._commits = CommitCounter(connection)
-        self.chain = ChainTable(connection, GATEWAY, table="decision", columns="*", actions=self._load_actions)
+        super().__init__(
+            connection, ChainTable(connection, GATEWAY, table="decision", columns="*", actions=self._load_actions)
+        )
         self._history = HistoryIndex(connection)
         self.sessions = SessionStore(connection)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM decision").get or b""
-
-    @property
-    def commits(self) -> int:
-        """The number of transactions committed since the file was opened."""
-        return self._commits.total
 
     @classmethod
     def open(cls, path: Path) -> Self:
@@ -177,11 +168,6 @@ class GatewayStore:
             store = cls(connection)
             require_untampered(connection, path, store.check_tampering())
         return store
-
-    def close(self) -> None:
-        """Store the buffered peer checkpoints, close the file and release its lock."""
-        self.chain.flush_checkpoints()
-        self._connection.close()
 
     # -- writes -----------------------------------------------------------------
 
@@ -238,13 +224,13 @@ class GatewayStore:
         """
         self._execute("BEGIN IMMEDIATE")
         self._execute("DELETE FROM session")
-        # Missing records caused these alarms. Each is now either recovered or listed in ``rebuilt.unknown``.
+        # Missing records caused these contradictions. Each is now recovered or listed in ``rebuilt.unknown``.
         self._execute(
             "DELETE FROM contradiction WHERE recorded = ? OR epoch > (SELECT number FROM epoch) AND epoch <= ?",
             (RECORDS_LOST, rebuilt.epoch),
         )
         self._execute("UPDATE epoch SET number = max(number, ?)", (rebuilt.epoch,))
-        self.chain.skip_to(recovery.link)
+        self.chain.skip_to(recovery.entry)
         self._add_recovery(recovery)
         self._execute("COMMIT")
         decisions = iter(rebuilt.decisions)
@@ -252,7 +238,7 @@ class GatewayStore:
             self.commit(batch, (), recovery.at_us)
         self.commit((), rebuilt.unknown, recovery.at_us)
 
-    def record_bank_recovery(self, who: str, why: str, bank: str, head: ChainHead, now_us: int) -> None:
+    def record_bank_recovery(self, actor: str, reason: str, bank: str, head: ChainHead, now_us: int) -> None:
         """Record that an operator rebuilt a bank's ledger, whose new chain head is ``head``.
 
         No gateway may be serving this file.
@@ -262,7 +248,7 @@ class GatewayStore:
         superseded = encode_checkpoints([checkpoint] if checkpoint else [])
         self.chain.add_checkpoint(bank, head)
         self._execute("BEGIN IMMEDIATE")
-        self._add_recovery(Recovery(follows + 1, follows, who, why, now_us, superseded, bank))
+        self._add_recovery(Recovery(follows + 1, follows, actor, reason, now_us, superseded, bank))
         self._execute("COMMIT")
 
     def _add_recovery(self, recovery: Recovery) -> None:
@@ -288,23 +274,7 @@ class GatewayStore:
         self._connection.executemany("DELETE FROM bank WHERE name = ?", [(name,) for name in forgotten])
         return forgotten
 
-    def copy_to(self, path: Path) -> None:
-        """Copy the database to ``path``, which must not exist."""
-        copy_database(self._connection, path)
-
-    def pause_checkpoints(self) -> None:
-        """Pause WAL checkpoints, so that a backup can copy the file."""
-        pause_checkpoints(self._connection)
-
-    def resume_checkpoints(self) -> None:
-        """Resume WAL checkpoints."""
-        resume_checkpoints(self._connection)
-
     # -- reads ------------------------------------------------------------------
-
-    def drop_page_cache(self) -> None:
-        """Discard the cached pages, which would hide tampering with the file from an audit."""
-        self._connection.release_memory()
 
     def epoch(self) -> int:
         """Return the current epoch."""
@@ -320,15 +290,15 @@ class GatewayStore:
 
     def check_tampering(self) -> list[str]:
         """Return the signs of tampering that a quick check of the newest records finds."""
-        errors = self.chain.check_links()
+        errors = self.chain.check_entries()
         decided = sum(self.counters())
         if decided != self.last_sequence():
             errors.append(f"{decided} decisions were counted, but the newest is number {self.last_sequence()}")
         epoch = self._select_int(_NEWEST_DECISION_EPOCH)
         if epoch > self.epoch():
             errors.append(f"the newest decision is of epoch {epoch}, which has not started")
-        actions = "SELECT link FROM resolution UNION ALL SELECT link FROM recovery"
-        unchained = self._select_int(f"SELECT count(*) FROM ({actions}) WHERE link > {self.chain.head.number}")  # noqa: S608
+        actions = "SELECT entry FROM resolution UNION ALL SELECT entry FROM recovery"
+        unchained = self._select_int(f"SELECT count(*) FROM ({actions}) WHERE entry > {self.chain.head.number}")  # noqa: S608
         if unchained:
             errors.append(f"{unchained} recorded operator actions are not covered by the hash chain")
         if not self._history.is_complete():
@@ -346,21 +316,21 @@ class GatewayStore:
 
     def resolutions(self) -> list[tuple[int, Resolution]]:
         """Return all heuristic decisions, each with the number of the chain entry that covers it."""
-        rows: Any = self._execute("SELECT * FROM resolution ORDER BY link")
-        return [(link, Resolution(*row)._replace(commit=bool(row[3]))) for link, *row in rows]
+        rows: Any = self._execute("SELECT * FROM resolution ORDER BY entry")
+        return [(entry, Resolution(*row)._replace(commit=bool(row[3]))) for entry, *row in rows]
 
     def recoveries(self) -> list[Recovery]:
         """Return the recoveries of this database and of the banks' ledgers, oldest first."""
-        rows: Any = self._execute("SELECT * FROM recovery ORDER BY link")
+        rows: Any = self._execute("SELECT * FROM recovery ORDER BY entry")
         return [Recovery(*row) for row in rows]
 
     def _load_actions(self) -> dict[int, tuple[Sequence[str], int | None]]:
-        recoveries = {recovery.link: recovery for recovery in self.recoveries()}
-        actions: dict[int, list[str]] = {link: [recovery.action] for link, recovery in recoveries.items()}
-        for link, resolution in self.resolutions():
-            actions.setdefault(link, []).append(resolution.action)
-        follows = {link: recovery.follows for link, recovery in recoveries.items()}
-        return {link: (texts, follows.get(link)) for link, texts in actions.items()}
+        recoveries = {recovery.entry: recovery for recovery in self.recoveries()}
+        actions: dict[int, list[str]] = {entry: [recovery.action] for entry, recovery in recoveries.items()}
+        for entry, resolution in self.resolutions():
+            actions.setdefault(entry, []).append(resolution.action)
+        follows = {entry: recovery.follows for entry, recovery in recoveries.items()}
+        return {entry: (texts, follows.get(entry)) for entry, texts in actions.items()}
 
     def contradictions(self) -> list[Contradiction]:
         """Return all stored contradictions."""
@@ -398,7 +368,7 @@ class GatewayStore:
         return any(each.commit and each.transaction == transaction for _, each in self.resolutions())
 
     def decisions_of(self, payment_id: bytes) -> list[Decision]:
-        """Return the decisions under a payment id, one for each user who used it."""
+        """Return the decisions under a payment id, one for each user actor used it."""
         rows = self._execute("SELECT * FROM decision WHERE payment_id = ?", (payment_id,))
         return [_decision_from_row(row) for row in rows]
 

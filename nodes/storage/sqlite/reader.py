@@ -4,14 +4,10 @@ Unlike the stores, it accepts a database that was tampered with, and reports the
 function raises `DatabaseError` for a file that is missing, in use, unreadable, or of another schema version.
 """
 
-import fcntl
-import os
-import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import apsw
@@ -23,12 +19,12 @@ from nodes.core.models import Contradiction
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page, Recovery
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
-from nodes.storage.sqlite.database import DatabaseError, connect_unmodified, copy_database, wal_path
-from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity, check_schema
+from nodes.storage.sqlite.database import DatabaseError, connect_unmodified, copy_database
+from nodes.storage.sqlite.integrity import check_counters, check_integrity, check_schema
 from nodes.storage.sqlite.sessions import PasswordOverride, SessionStore
 
 _HOLDS = "SELECT payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM hold"
-_CHECKPOINTS = "SELECT link, node, number, hash FROM peer_checkpoint ORDER BY link, node"
+_CHECKPOINTS = "SELECT entry, node, number, hash FROM peer_checkpoint ORDER BY entry, node"
 _ORPHAN_EXIT_MS = 1500
 """The nodes of a killed supervisor exit, and release their locks, within this time."""
 
@@ -94,37 +90,16 @@ def copy_stopped_database(node: str, path: Path, target: Path) -> None:
 
 
 @contextmanager
-def writable_copy(path: Path) -> Iterator[Path]:
-    """Yield ``path`` or, if its folder is read-only, a temporary copy: SQLite reads a WAL only where it can write.
-
-    Raises BlockingIOError if a copy is needed and a process has the database open.
-    """
-    if os.access(path.parent, os.W_OK) or not os.access(path, os.R_OK):
-        yield path
-        return
-    with TemporaryDirectory(prefix="cluster-") as folder:
-        with path.open("rb") as file:
-            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # conflicts with SQLite's own lock
-            for each in (path, wal_path(path)):
-                if each.exists():
-                    shutil.copyfile(each, Path(folder, each.name))
-        yield Path(folder, path.name)
-
-
-@contextmanager
 def _open(path: Path, version: int, *, busy_ms: int = 0) -> Iterator[apsw.Connection]:
     if not path.is_file():
         raise DatabaseError(
             f"there is no database {path}: if it was lost, put it back, or let `cluster recover` rebuild it"
         )
     try:
-        with (
-            writable_copy(path) as file,
-            closing(connect_unmodified(file, version, busy_ms=busy_ms)) as connection,
-        ):
+        with closing(connect_unmodified(path, version, busy_ms=busy_ms)) as connection:
             connection.pragma("query_only", True)
             yield connection
-    except (apsw.BusyError, BlockingIOError) as error:
+    except apsw.BusyError as error:
         raise DatabaseError(
             f"{path} is in use by its running node: audit the running cluster, or stop it"
         ) from error
@@ -152,9 +127,9 @@ def _attribute_errors(databases: Mapping[Path, GatewayRecords | BankRecords]) ->
 
 def _gateway_records(connection: apsw.Connection) -> GatewayRecords:
     resolutions = [
-        (link, Resolution(*row)) for link, *row in _rows(connection, "SELECT * FROM resolution ORDER BY link")
+        (entry, Resolution(*row)) for entry, *row in _rows(connection, "SELECT * FROM resolution ORDER BY entry")
     ]
-    recoveries = [Recovery(*row) for row in _rows(connection, "SELECT * FROM recovery ORDER BY link")]
+    recoveries = [Recovery(*row) for row in _rows(connection, "SELECT * FROM recovery ORDER BY entry")]
     contradictions = _rows(connection, "SELECT payment_id, payer, epoch, received, recorded FROM contradiction")
     return GatewayRecords(
         epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
@@ -166,7 +141,7 @@ def _gateway_records(connection: apsw.Connection) -> GatewayRecords:
         file_errors=[
             *check_integrity(connection),
             *check_schema(connection, gateway_store.SCHEMA),
-            *check_derived_tables(connection),
+            *check_counters(connection),
         ],
     )
 
@@ -192,8 +167,8 @@ def _bank_records(name: str, connection: apsw.Connection) -> BankRecords:
 
 def _chain(connection: apsw.Connection) -> Chain:
     return Chain(
-        links=lambda: (ChainHead(*row) for row in _rows(connection, "SELECT * FROM chain_link ORDER BY number")),
-        checkpoints=lambda: ((link, PeerCheckpoint(*row)) for link, *row in _rows(connection, _CHECKPOINTS)),
+        entries=lambda: (ChainHead(*row) for row in _rows(connection, "SELECT * FROM chain_head ORDER BY number")),
+        checkpoints=lambda: ((entry, PeerCheckpoint(*row)) for entry, *row in _rows(connection, _CHECKPOINTS)),
     )
 
 

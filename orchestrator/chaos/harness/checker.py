@@ -75,7 +75,7 @@ def all_findings(verdicts: Iterable[Verdict]) -> list[str]:
 def check_audit(report: AuditReport, receipts: int = 0) -> list[Verdict]:
     """Return a verdict for each check of an audit that compared the records with ``receipts`` outcomes."""
     findings: defaultdict[str, list[str]] = defaultdict(list)
-    for finding in report.findings_and_alarms:
+    for finding in report.findings_and_warnings:
         findings[finding.check].append(str(finding))
     claims = {
         "receipt": ("every acknowledged outcome is in the databases", receipts),

@@ -90,7 +90,7 @@ class BankSubject(_Stored):
         bank_batch.process_batch(self._participant, self._store, [event], random.randrange(10**15))
 
     def check_ledger(self) -> list[str]:
-        return [*self._store.check_ledger(), *self._store.chain.check_links(whole=True)]
+        return [*self._store.check_ledger(), *self._store.chain.check_entries(whole=True)]
 
 
 class GatewaySubject(_Stored):
@@ -138,7 +138,7 @@ class GatewaySubject(_Stored):
         return Vote(payment.payment_id, payment.payer, self._rules.epoch, kind, reason)
 
     def check_ledger(self) -> list[str]:
-        return self._store.chain.check_links(whole=True)
+        return self._store.chain.check_entries(whole=True)
 
 
 class _TunedOutbox(Outbox):

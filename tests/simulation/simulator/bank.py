@@ -24,7 +24,7 @@ TOKEN_EXPIRES_US = 2**62
 class HandshakeResponse(NamedTuple):
     """A bank's response when its stream is opened, like `CompareHeadsResponse`."""
 
-    link: ChainHead | None
+    head: ChainHead | None
     checkpoint: PeerCheckpoint | None
     knows_committed: bool
     posted: TransactionKey | None
@@ -32,7 +32,7 @@ class HandshakeResponse(NamedTuple):
     def write(self) -> pb.CompareHeadsResponse:
         """Return it as the wire message."""
         return pb.CompareHeadsResponse(
-            entry=head_to_proto(self.link) if self.link else None,
+            entry=head_to_proto(self.head) if self.head else None,
             peer_checkpoint=pb.ChainHead(number=self.checkpoint.number, hash=self.checkpoint.hash)
             if self.checkpoint
             else None,
@@ -43,9 +43,9 @@ class HandshakeResponse(NamedTuple):
 
 def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> HandshakeResponse:
     """Answer the gateway's divergence check, as `BankService.CompareHeads` does."""
-    link = store.chain.head_at(asked.checkpoint.number) if asked.checkpoint else None
+    head = store.chain.head_at(asked.checkpoint.number) if asked.checkpoint else None
     knows = asked.committed is None or bank_batch.knows_committed(ledger, store, asked.committed)
-    return HandshakeResponse(link, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
+    return HandshakeResponse(head, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
 
 
 class Bank:

@@ -295,8 +295,8 @@ MUTANTS = [
     Mutant(993, "deletes a hold between two released ones", bank_store, "_consecutive_runs", "numbers[end] != number + 1", "numbers[end] > number + 2"),
     Mutant(1201, "starts the next range of holds too early", bank_store, "_consecutive_runs", "first = end", "first += 1"),
     # -- the hash chain
-    Mutant(0, "omits the previous hash from a chain entry", hash_chain, "_hash_link", "sha256(head.hash)", "sha256()"),
-    Mutant(8, "omits checkpoints from a chain entry", hash_chain, "_hash_link", 'digest.update(f"{node}', 'str(f"{node}'),
+    Mutant(0, "omits the previous hash from a chain entry", hash_chain, "_hash_entry", "sha256(head.hash)", "sha256()"),
+    Mutant(8, "omits checkpoints from a chain entry", hash_chain, "_hash_entry", 'digest.update(f"{node}', 'str(f"{node}'),
     Mutant(0, "omits numbers from a chain entry", hash_chain, "_encode", 'return pack(f"<{len(column)}q", *column)', 'return b""'),
     Mutant(0, "omits ids from a chain entry", hash_chain, "_encode", 'return b"".join(column)', 'return b""'),
     Mutant(0, "stores the wrong checkpoint number", ChainTable, "add_checkpoint", "PeerCheckpoint(node, head.number, head.hash)", "PeerCheckpoint(node, head.number + 1, head.hash)"),

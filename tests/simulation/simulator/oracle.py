@@ -81,7 +81,7 @@ def read_checkpoints(disk: Disk) -> dict[str, tuple[int, bytes]]:
     """Return the newest stored checkpoint of each peer, as (number, hash)."""
     return {
         node: (number, hash_)
-        for node, number, hash_ in disk.rows("SELECT node, number, hash FROM peer_checkpoint ORDER BY link")
+        for node, number, hash_ in disk.rows("SELECT node, number, hash FROM peer_checkpoint ORDER BY entry")
     }
 
 

@@ -44,7 +44,7 @@ def check_stores(world: World) -> int:
         if world.copies:  # Only as often as disks are copied: a bug here shows in most schedules.
             _check_checkpoints(world, node, chain)
             _check_aborted(world, node)
-            breaks = chain.check_links(whole=True)
+            breaks = chain.check_entries(whole=True)
             require(not breaks, f"I9 the hash chain of {node} is intact", breaks)
     return sum(_check_stale_copy(world, node, image) for node, image in world.copies.items())
 
@@ -126,7 +126,7 @@ def _last_checkpoints(
     chain: ChainTable, nodes: dict[str, tuple[int, bytes]]
 ) -> dict[str, tuple[int, bytes] | None]:
     checkpoint = {node: chain.last_checkpoint(node) for node in nodes}
-    return {node: link and (link.number, link.hash) for node, link in checkpoint.items()}
+    return {node: entry and (entry.number, entry.hash) for node, entry in checkpoint.items()}
 
 
 # -- stale copies----------------------------------------------------------------
@@ -142,18 +142,18 @@ def _check_stale_copy(world: World, node: str, image: bytes) -> int:
         _check_forgery(chain, copy.connection)
     _check_newest_payments(world, node, store, copy)
     checkpoint = {
-        peer: PeerCheckpoint(node, *link)
-        for (peer, of), link in world.observer.last_checkpoint.items()
+        peer: PeerCheckpoint(node, *entry)
+        for (peer, of), entry in world.observer.last_checkpoint.items()
         if of == node
     }
-    newer = {peer: link for peer, link in checkpoint.items() if link.number > chain.head.number}
-    for peer, link in newer.items():
-        require(check_gateway_checkpoint(chain, (), peer, link), f"I9 a stale copy of {node} is detected", link)
+    newer = {peer: entry for peer, entry in checkpoint.items() if entry.number > chain.head.number}
+    for peer, entry in newer.items():
+        require(check_gateway_checkpoint(chain, (), peer, entry), f"I9 a stale copy of {node} is detected", entry)
     if newer:
-        newest = max(link.number for link in newer.values())
+        newest = max(entry.number for entry in newer.values())
         while chain.head.number < newest:
             chain.append([], 0, actions=["something else"])
-        found = [check_gateway_checkpoint(chain, (), peer, link) for peer, link in checkpoint.items()]
+        found = [check_gateway_checkpoint(chain, (), peer, entry) for peer, entry in checkpoint.items()]
         require(any(found), f"I9 a stale copy of {node} is detected after its chain has grown again", newest)
     if isinstance(store, BankStore):
         _check_emptied(store, copy)
@@ -205,7 +205,7 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     # Alter a checkpoint, an id, a text and a number, since each is hashed in its own way.
     for change in (
-        "peer_checkpoint SET number = number + 1 WHERE link = 1",
+        "peer_checkpoint SET number = number + 1 WHERE entry = 1",
         "decision SET payment_id = CAST('sixteen letters!' AS BLOB) WHERE sequence = 1",
         "decision SET payee = 'x' WHERE sequence = 1",
         "decision SET amount_minor = amount_minor + 1 WHERE sequence = 1",
@@ -213,7 +213,7 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         connection.execute(f"BEGIN; UPDATE {change}")
-        is_seen = not connection.changes() or chain.check_links()
+        is_seen = not connection.changes() or chain.check_entries()
         require(is_seen, "I9 an altered record is detected", (change, first))
     checkpoints = [checkpoint for _, checkpoint in chain.checkpoints_between(0, 1)]
     forged = extend_chain(
@@ -221,7 +221,7 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
         connection.execute(chain._select_records, (0, first.last_sequence)).fetchall(),
         checkpoints,
     )
-    connection.execute("UPDATE chain_link SET hash = ? WHERE number = 1", (forged.hash,))
-    is_seen = chain.head.number == 1 or chain.check_links()
+    connection.execute("UPDATE chain_head SET hash = ? WHERE number = 1", (forged.hash,))
+    is_seen = chain.head.number == 1 or chain.check_entries()
     require(is_seen, "I9 a recomputed chain entry is detected", first)
     connection.execute("ROLLBACK")

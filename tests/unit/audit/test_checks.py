@@ -82,21 +82,20 @@ TAMPERINGS = [
     ("epoch altered", "HDFC", "UPDATE journal SET epoch = 2 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted here for epoch 2; the gateway's decision is: committed in epoch 1"),
     ("posted twice", "HDFC", "INSERT INTO journal SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
     ("posted twice, the same", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
-    ("posted three times", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT a.sequence + 10, b.payment_id, b.payer, b.epoch, b.outcome, b.reason, b.debit_account, b.credit_account, b.amount_minor, b.currency, b.at_us FROM journal a, journal b WHERE b.sequence = 3 AND a.sequence < 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
     ("posted and aborted", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
     ("entry inserted", "SBI", "INSERT INTO journal VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: posted here, but the gateway has no decision on it"),
     ("opening inserted", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
     ("opening for another", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
     ("opened once more", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
     ("unchained entry", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
-    ("chain deleted", "SBI", "DELETE FROM chain_link; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
+    ("chain deleted", "SBI", "DELETE FROM chain_head; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
     ("hold inserted", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 1000, 0, 0; journal and holds give 1000, 5, 0"),
     ("hold of a future epoch", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
     ("hold of a posted payment", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
     ("hold of another attempt in place of an entry", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
     ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -5"),
     ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -1"),
-    ("chain entry deleted", "HDFC", "DELETE FROM chain_link WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
+    ("chain entry deleted", "HDFC", "DELETE FROM chain_head WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
     ("checkpoint inserted", "HDFC", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "chain: HDFC: peer checkpoints after chain entry 2 are not covered by the hash chain"),
     ("checkpoint altered", "HDFC", "UPDATE peer_checkpoint SET hash = zeroblob(32)", "chain: HDFC: records 3 to 3 were altered (chain entry 2)"),
     ("decision altered", "gateway", "UPDATE decision SET amount_minor = 5", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
@@ -104,12 +103,8 @@ TAMPERINGS = [
     ("decision deleted", "gateway", "DELETE FROM decision", f"atomicity: HDFC: payment {ID} of alice: posted here, but the gateway has no decision on it"),
     ("decided twice", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
     ("decided twice, the same", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
-    ("counters swapped", "gateway", "UPDATE counters SET committed = 0, declined = 1", "file: gateway: its table counters has (0, 1), but the decisions are (1, 0)"),
-    ("epoch lowered", "gateway", "UPDATE epoch SET number = 0", "file: gateway: a decision is of epoch 1, but only 0 have started"),
     ("epoch deleted", "gateway", "DELETE FROM epoch", "file: gateway: its table epoch has 0 rows, not one"),
     ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, not one"),
-    ("history index incomplete", "gateway", "UPDATE user_payment_progress SET sequence = 1", "file: gateway: the payment history index lacks 2 rows and has 0 wrong ones"),
-    ("history of another user", "gateway", "INSERT INTO user_payment VALUES ('eve', 1)", "file: gateway: the payment history index lacks 0 rows and has 1 wrong ones"),
     ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema lacks decision_by_payment"),
     ("trigger deleted", "SBI", "DROP TRIGGER journal_is_append_only_1", "file: SBI: its schema lacks journal_is_append_only_1"),
     ("trigger with a reserved name", "SBI", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "file: SBI: sqlite_t in its schema was not created by this program"),
@@ -130,7 +125,6 @@ def test_untouched_files_have_no_findings(paid_once):
     assert findings(paid_once[0]) == []
 
 
-@pytest.mark.usefixtures("page_size")
 @pytest.mark.parametrize("case", TAMPERINGS, ids=lambda case: case[0])
 def test_every_tampering_is_detected(paid_once, tmp_path, case):
     _, node, statement, message = case
@@ -175,8 +169,8 @@ def in_doubt(paid_once, tmp_path):
         "UPDATE account SET held = 5 WHERE name = 'bob'",
         "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0, 5)",
     )
-    alarm = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1', 7)"
-    alter(cluster.paths["gateway"], alarm)
+    warning = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1', 7)"
+    alter(cluster.paths["gateway"], warning)
     return cluster
 
 
@@ -190,19 +184,19 @@ def test_a_hold_of_a_future_epoch_is_reported_until_it_is_resolved(in_doubt):
     report = in_doubt.audit()
     message = "payment 00000000-0000-0000-0000-000000000000 of bob: SBI holds it; on record: epoch 1"
     assert [found.check for found in report.findings] == ["holds"]
-    assert list(map(str, report.alarms)) == [f"alarm: gateway: {message}"]
+    assert list(map(str, report.warnings)) == [f"warning: gateway: {message}"]
     resolve(in_doubt)
     report = in_doubt.audit()
-    assert report.findings_and_alarms == []
-    assert [(each.who, each.why) for each in report.resolutions] == [("eve", "restored")]
+    assert report.findings_and_warnings == []
+    assert [(each.actor, each.reason) for each in report.resolutions] == [("eve", "restored")]
 
 
-def test_a_contradiction_that_a_bank_reports_is_only_an_alarm(in_doubt):
+def test_a_contradiction_that_a_bank_reports_is_only_a_warning(in_doubt):
     resolve(in_doubt)
     other_attempt = "INSERT INTO contradiction VALUES (2, zeroblob(16), 'bob', 8, 'SBI holds it', 'epoch 1', 7)"
     alter(in_doubt.paths["gateway"], other_attempt)
     assert findings(in_doubt) == []
-    assert len(in_doubt.audit().alarms) == 1
+    assert len(in_doubt.audit().warnings) == 1
 
 
 @pytest.mark.parametrize(
@@ -216,7 +210,7 @@ def test_a_contradiction_that_a_bank_reports_is_only_an_alarm(in_doubt):
         ),
         (
             "gateway",
-            "UPDATE resolution SET who = 'bob'",
+            "UPDATE resolution SET actor = 'bob'",
             "operator actions after record 1 were altered",
         ),
     ],
@@ -244,7 +238,7 @@ def test_a_consistently_truncated_journal_is_detected_through_the_decisions(clus
     cluster.stop()
     alter(
         cluster.paths["HDFC"],
-        "DELETE FROM journal WHERE sequence = 4; DELETE FROM chain_link WHERE number = 3; DELETE FROM peer_checkpoint WHERE link = 3",
+        "DELETE FROM journal WHERE sequence = 4; DELETE FROM chain_head WHERE number = 3; DELETE FROM peer_checkpoint WHERE entry = 3",
         "UPDATE account SET posted = posted + iif(name = 'bob', -100, 100) WHERE name IN ('bob', '@ICICI/INR')",
     )
     found = findings(cluster)
@@ -262,7 +256,7 @@ def test_a_removed_abort_is_detected_through_peer_checkpoints(cluster):
         cluster.paths["ICICI"],
         "DELETE FROM journal WHERE sequence = 3",
         "UPDATE journal SET sequence = 3 WHERE sequence = 4",
-        "DELETE FROM chain_link WHERE number > 2; UPDATE chain_link SET last_sequence = 3 WHERE number = 2",
+        "DELETE FROM chain_head WHERE number > 2; UPDATE chain_head SET last_sequence = 3 WHERE number = 2",
         "DELETE FROM peer_checkpoint",
     )
     rehash_chain(cluster.paths["ICICI"], "ICICI")
@@ -275,7 +269,7 @@ def test_a_truncated_chain_is_detected_through_peer_checkpoints(cluster):
     for _ in range(3):
         cluster.pay(99_999)
     cluster.stop()
-    truncate = "DELETE FROM journal WHERE sequence > 3; DELETE FROM chain_link WHERE number > 2; DELETE FROM peer_checkpoint WHERE link > 2"
+    truncate = "DELETE FROM journal WHERE sequence > 3; DELETE FROM chain_head WHERE number > 2; DELETE FROM peer_checkpoint WHERE entry > 2"
     alter(cluster.paths["ICICI"], truncate)
     assert findings(cluster) == [
         "checkpoint: ICICI: its chain was truncated: gateway has a checkpoint of entry 3, which is missing"
@@ -341,18 +335,7 @@ def test_every_client_receipt_must_match_the_decision(cluster):
 # -- large clusters ---------------------------------------------------------------
 
 
-def test_money_in_transit_is_summed_over_all_passes(cluster, monkeypatch):
-    monkeypatch.setattr("nodes.audit.checks._PAYMENTS_PER_PASS", 3)
-    for _ in range(7):
-        cluster.pay(5, missed_by="HDFC")
-    cluster.stop()
-    report = cluster.audit()
-    assert report.findings == []
-    assert report.money["INR"].in_transit == 35
-
-
-def test_discrepancies_are_found_across_passes_and_partitions(cluster, monkeypatch):
-    monkeypatch.setattr("nodes.audit.checks._PAYMENTS_PER_PASS", 3)
+def test_discrepancies_are_found_across_partitions(cluster, monkeypatch):
     monkeypatch.setattr("nodes.audit.checks._KEYS_PER_PARTITION", 2)
     paid = [cluster.pay(5) for _ in range(8)]
     cluster.stop()

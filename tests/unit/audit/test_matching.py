@@ -26,7 +26,7 @@ OPENING = entry(None, "@paid-in/INR", "alice")
 
 
 def unmatched(*pages):
-    matcher = Matcher(["SBI", "HDFC"])
+    matcher = Matcher()
     for bank, *rows in pages:
         page = list(zip(*rows, strict=True))
         if bank == "gateway":

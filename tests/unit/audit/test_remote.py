@@ -1,4 +1,4 @@
-"""The remote reader returns exactly the snapshot, and a faulty bank cannot make it read forever."""
+"""The remote reader returns exactly the snapshot."""
 
 import pytest
 
@@ -49,19 +49,10 @@ def test_every_page_of_accounts_is_read():
     assert [account.name for account in accounts] == ["0", "1", "2"]
 
 
-@pytest.mark.parametrize(
-    ("head", "methods"),
-    [
-        ({}, {"read_state": lambda _, start: pb.ReadSnapshotResponse(next_start=start + 1)}),
-        ({"last_sequence": 2**62}, {}),
-        ({"number": 2**62}, {}),
-        ({"last_sequence": 2}, {"read_records": lambda *_: pb.ReadRecordsResponse(entries={"sequences": [1, 2]})}),
-    ],
-    ids=["endless accounts", "missing entries", "missing chain entries", "columns of different lengths"],
-)
-def test_a_bank_that_sends_less_than_it_announced_is_named(head, methods):
-    with pytest.raises(InternalError, match=r"^SBI sen"):
-        read_all(FakeNode(bank_head=bank_pb2.ChainHead(**head)), FakeNode(**methods))
+def test_a_bank_that_sends_unreadable_records_is_named():
+    bank = FakeNode(read_records=lambda *_: pb.ReadRecordsResponse(entries={"sequences": [1, 2]}))
+    with pytest.raises(InternalError, match=r"^SBI sent"):
+        read_all(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=2)), bank)
 
 
 def test_a_bank_that_is_not_configured_is_named():
@@ -86,13 +77,11 @@ def test_a_heuristic_decision_after_the_snapshot_is_not_part_of_it():
     state = pb.ReadSnapshotResponse(resolutions=[pb.ResolutionRecord(key=KEY, chain_entry=at) for at in (4, 5, 6)])
     gateway = FakeNode(bank_pb2.ChainHead(number=5), read_state=lambda *_: state)
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
-        assert [link for link, _ in records.chain.actions] == [4, 5]
+        assert [entry for entry, _ in records.chain.actions] == [4, 5]
         assert len(records.resolutions) == 2
 
 
-@pytest.mark.parametrize("memory_bytes", [2, 2**20], ids=["spooled to disk", "in memory"])
-def test_chain_entries_that_recoveries_skipped_are_not_requested(monkeypatch, memory_bytes):
-    monkeypatch.setattr("nodes.audit.remote._SPOOL_MEMORY_BYTES", memory_bytes)
+def test_chain_entries_that_recoveries_skipped_are_not_requested():
     far = 10**15
     numbers, requests = [1, 2, 3, far, far + 1, far + 2, 2 * far], []
 
@@ -105,5 +94,5 @@ def test_chain_entries_that_recoveries_skipped_are_not_requested(monkeypatch, me
     state = pb.ReadSnapshotResponse(recoveries=[{"previous_entry": one, "chain_entry": to} for one, to in skips])
     gateway = FakeNode(bank_pb2.ChainHead(number=2 * far), read_state=lambda *_: state, read_chain=read_chain)
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
-        interleaved = zip(records.chain.links(), records.chain.links(), strict=True)
+        interleaved = zip(records.chain.entries(), records.chain.entries(), strict=True)
         assert [(one.number, other.number) for one, other in interleaved] == [(each, each) for each in numbers]

@@ -16,17 +16,17 @@ class Node:
 
     def __init__(self, name):
         self.name = name
-        self.links = [genesis_head(name)]
+        self.entries = [genesis_head(name)]
         self.checkpoints = []
 
     def checkpoint(self, *peers, at=-1):
-        checkpoints = [PeerCheckpoint(peer.name, peer.links[at].number, peer.links[at].hash) for peer in peers]
-        self.links.append(extend_chain(self.links[-1], [], checkpoints))
-        self.checkpoints += [(self.links[-1].number, each) for each in checkpoints]
+        checkpoints = [PeerCheckpoint(peer.name, peer.entries[at].number, peer.entries[at].hash) for peer in peers]
+        self.entries.append(extend_chain(self.entries[-1], [], checkpoints))
+        self.checkpoints += [(self.entries[-1].number, each) for each in checkpoints]
 
     @property
     def chain(self):
-        return Chain(lambda: iter(self.links[1:]), lambda: iter(self.checkpoints))
+        return Chain(lambda: iter(self.entries[1:]), lambda: iter(self.checkpoints))
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_a_checkpoint_that_arrived_out_of_order_is_no_finding(nodes):
 
 def test_a_truncated_chain_is_reported_once_at_its_oldest_missing_entry(nodes):
     _, hdfc, _ = nodes
-    del hdfc.links[1_500:], hdfc.checkpoints[1_499:]
+    del hdfc.entries[1_500:], hdfc.checkpoints[1_499:]
     assert findings(*nodes) == [
         "checkpoint: HDFC: its chain was truncated: gateway has a checkpoint of entry 1500, which is missing"
     ]

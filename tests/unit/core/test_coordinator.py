@@ -420,14 +420,14 @@ def test_nothing_is_presumed_aborted_while_records_may_be_missing():
     assert gateway.inquire("HDFC", 4) == [DecisionMessage(*KEY, 4, commit=False)]
 
 
-def test_an_inquiry_about_a_later_epoch_raises_an_alarm_and_gets_no_answer():
+def test_an_inquiry_about_a_later_epoch_is_reported_and_gets_no_answer():
     gateway = Gateway()
     assert gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {}) == []
-    [alarm] = gateway.end_batch().contradictions
-    assert (alarm.payment_id, alarm.epoch) == (ID, 6)
+    [contradiction] = gateway.end_batch().contradictions
+    assert (contradiction.payment_id, contradiction.epoch) == (ID, 6)
 
 
-def test_a_repeated_contradiction_raises_one_alarm():
+def test_a_repeated_contradiction_is_reported_once():
     gateway = Gateway()
     found = Contradiction(*KEY, 3, "commit", "HDFC: aborted")
     other = found._replace(received="abort")
@@ -436,17 +436,17 @@ def test_a_repeated_contradiction_raises_one_alarm():
         gateway.coordinator.connect("HDFC", [(*KEY, 6), (*KEY, 7)], {})
         gateway.coordinator.report_contradiction("HDFC", found)
         gateway.coordinator.report_contradiction("HDFC", other)
-    alarms = gateway.end_batch().contradictions
-    assert [alarm.epoch for alarm in alarms] == [6, 7, 3, 3]
+    reported = gateway.end_batch().contradictions
+    assert [contradiction.epoch for contradiction in reported] == [6, 7, 3, 3]
     gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
     gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
-    assert [alarm.received for alarm in gateway.end_batch().contradictions] == [
+    assert [contradiction.received for contradiction in gateway.end_batch().contradictions] == [
         "ICICI holds a transaction of epoch 6"
     ]
 
 
 def test_invented_contradictions_neither_fill_the_disk_nor_hide_those_of_other_banks(monkeypatch):
-    monkeypatch.setattr(coordinator_module, "_ALARMS_MAX", 3)
+    monkeypatch.setattr(coordinator_module, "_CONTRADICTIONS_MAX", 3)
     gateway = Gateway()
     gateway.coordinator.answer_inquiry("HDFC", [(*KEY, epoch) for epoch in range(6, 99)], {})
     assert len(gateway.end_batch().contradictions) == 3
@@ -522,7 +522,7 @@ def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted
     assert effects.decision_messages["HDFC"] == []
 
 
-def test_a_payment_that_a_bank_has_already_committed_raises_an_alarm_and_has_no_outcome():
+def test_a_payment_that_a_bank_has_already_committed_is_reported_and_has_no_outcome():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("ICICI")

@@ -7,9 +7,9 @@ import pytest
 from nodes.core.hash_chain import (
     ChainEncodingError,
     ChainHead,
-    LinkContent,
+    EntryContent,
     PeerCheckpoint,
-    check_link,
+    check_entry,
     extend_chain,
     genesis_head,
 )
@@ -22,23 +22,23 @@ ACTIONS = {2: ["paid"], 5: ["resolved", "restored"]}
 
 
 def chain(records=RECORDS):
-    links, head = [], START
+    entries, head = [], START
     for size in SIZES:
         batch = records[head.last_sequence : head.last_sequence + size]
         number = head.number + 1
         head = extend_chain(head, batch, CHECKPOINTS.get(number, ()), ACTIONS.get(number, ()))
-        links.append(head)
-    return links
+        entries.append(head)
+    return entries
 
 
-def verify(records=RECORDS, links=None, checkpoints=CHECKPOINTS, start=START, actions=ACTIONS):
+def verify(records=RECORDS, entries=None, checkpoints=CHECKPOINTS, start=START, actions=ACTIONS):
     found = []
-    for before, link in pairwise([start, *(chain() if links is None else links)]):
-        rows = records[before.last_sequence : link.last_sequence]
-        content = LinkContent(
-            zip(*rows, strict=True), len(rows), checkpoints.get(link.number, ()), actions.get(link.number, ())
+    for before, entry in pairwise([start, *(chain() if entries is None else entries)]):
+        rows = records[before.last_sequence : entry.last_sequence]
+        content = EntryContent(
+            zip(*rows, strict=True), len(rows), checkpoints.get(entry.number, ()), actions.get(entry.number, ())
         )
-        found.append(check_link(before, link, content))
+        found.append(check_entry(before, entry, content))
     return [*filter(None, found)]
 
 
@@ -47,8 +47,8 @@ def test_untouched_records_pass():
 
 
 def test_the_end_of_a_chain_can_be_checked_without_its_beginning():
-    links = chain()
-    assert verify(start=links[1], links=links[2:]) == []
+    entries = chain()
+    assert verify(start=entries[1], entries=entries[2:]) == []
 
 
 @pytest.mark.parametrize("column", range(4))
@@ -88,18 +88,18 @@ def test_bytes_cannot_move_between_ids():
 
 def test_an_impossible_sequence_number_is_a_mismatch():
     beyond = ChainHead(1, 2**64 - 1, bytes(32))
-    assert "were altered" in check_link(beyond, beyond._replace(number=2), LinkContent([], 0))
+    assert "were altered" in check_entry(beyond, beyond._replace(number=2), EntryContent([], 0))
 
 
 def test_a_missing_chain_entry_is_named():
-    links = chain()
-    assert verify(links=[links[0], *links[2:]])[0] == "chain entries 2 to 2 are missing"
+    entries = chain()
+    assert verify(entries=[entries[0], *entries[2:]])[0] == "chain entries 2 to 2 are missing"
 
 
 def test_a_forged_chain_entry_is_detected_even_if_the_later_ones_are_intact():
-    links = chain()
-    links[1] = ChainHead(2, 4, b"x" * 32)
-    assert [found.partition(" (")[0] for found in verify(links=links)] == [
+    entries = chain()
+    entries[1] = ChainHead(2, 4, b"x" * 32)
+    assert [found.partition(" (")[0] for found in verify(entries=entries)] == [
         "records 2 to 4 were altered",
         "records 5 to 5 were altered",
     ]
@@ -138,13 +138,15 @@ def test_an_inserted_operator_action_is_detected():
 
 def test_only_a_recovery_may_skip_entry_numbers():
     before = extend_chain(START, RECORDS[:1])
-    link = extend_chain(before._replace(number=7), [], [], ["recovered"])
-    content = LinkContent((), 0, actions=["recovered"], follows=1)
-    assert link.number == 8
-    assert check_link(before, link, content) is None
-    assert check_link(before, link, content._replace(follows=None)) == "chain entries 2 to 7 are missing"
-    assert check_link(before, link, content._replace(follows=2)) == "chain entries 2 to 7 are missing"
-    assert check_link(before._replace(hash=bytes(32)), link, content).startswith("operator actions after record 1")
+    entry = extend_chain(before._replace(number=7), [], [], ["recovered"])
+    content = EntryContent((), 0, actions=["recovered"], follows=1)
+    assert entry.number == 8
+    assert check_entry(before, entry, content) is None
+    assert check_entry(before, entry, content._replace(follows=None)) == "chain entries 2 to 7 are missing"
+    assert check_entry(before, entry, content._replace(follows=2)) == "chain entries 2 to 7 are missing"
+    assert check_entry(before._replace(hash=bytes(32)), entry, content).startswith(
+        "operator actions after record 1"
+    )
 
 
 def test_each_node_has_its_own_chain():
@@ -153,7 +155,7 @@ def test_each_node_has_its_own_chain():
 
 def test_a_changed_record_changes_every_later_head():
     changed = [(*RECORDS[0][:2], 99, "INR"), *RECORDS[1:]]
-    assert not {link.hash for link in chain()} & {link.hash for link in chain(changed)}
+    assert not {entry.hash for entry in chain()} & {entry.hash for entry in chain(changed)}
 
 
 def test_the_hash_encoding_is_stable():

@@ -6,8 +6,8 @@ from contextlib import nullcontext
 import pytest
 
 from nodes.core.heuristic import (
+    JUSTIFICATION_MAX,
     RESOLVE_HINT,
-    WHY_MAX,
     InDoubtStatus,
     ResolutionError,
     TransactionState,
@@ -78,7 +78,7 @@ def test_a_resolution_is_rejected_exactly_if_it_contradicts_a_record(commit, sta
 
 @pytest.mark.parametrize(
     ("why", "is_valid"),
-    [("restored", True), ("x" * WHY_MAX, True), ("x" * (WHY_MAX + 1), False), ("", False)]
+    [("restored", True), ("x" * JUSTIFICATION_MAX, True), ("x" * (JUSTIFICATION_MAX + 1), False), ("", False)]
     + [(f"a{character}b", False) for character in "\n\r\x00\x1b\u2028"],
 )
 def test_a_justification_is_one_printable_line(why, is_valid):

@@ -91,11 +91,11 @@ def handshake(cluster, bank="HDFC"):
     store = BankStore.open(cluster.paths[bank], bank)
     divergence = DivergenceCheck(gateway)
     challenge = divergence.challenge(bank)
-    link = store.chain.head_at(challenge.checkpoint.number if challenge.checkpoint else 0)
+    head = store.chain.head_at(challenge.checkpoint.number if challenge.checkpoint else 0)
     checkpoint = store.chain.last_checkpoint("gateway")
     posted, ledger = store.newest_posted(), Ledger(store.load_account, store.holds())
     response = pb.CompareHeadsResponse(
-        entry=head_to_proto(link) if link else None,
+        entry=head_to_proto(head) if head else None,
         peer_checkpoint=head_to_proto(ChainHead(checkpoint.number, 0, checkpoint.hash)) if checkpoint else None,
         knows_committed=not challenge.committed or knows_committed(ledger, store, challenge.committed),
         posted=key_to_proto(posted) if posted else None,
@@ -122,7 +122,7 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
     assert report.findings == []
     assert report.money["INR"].is_conserved
     [recovery] = report.recoveries
-    assert (recovery.who, recovery.why, recovery.node) == ("eve", "disk lost", "HDFC")
+    assert (recovery.actor, recovery.reason, recovery.node) == ("eve", "disk lost", "HDFC")
     assert recovery.summary == "HDFC's ledger was rebuilt from the gateway's decisions"
     assert list(recovery.superseded()) == ["HDFC"]
 
@@ -471,8 +471,8 @@ def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
         (
             [
                 "INSERT INTO journal VALUES (NULL, zeroblob(16), 'bob', 1, 2, 0, 'bob', '@SBI/INR', 7, 'INR', 9)",
-                "UPDATE chain_link SET last_sequence = last_sequence + 1"
-                " WHERE number = (SELECT max(number) FROM chain_link)",
+                "UPDATE chain_head SET last_sequence = last_sequence + 1"
+                " WHERE number = (SELECT max(number) FROM chain_head)",
             ],
             "posted here, but the gateway has no decision on it",
         ),

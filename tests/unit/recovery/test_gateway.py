@@ -51,7 +51,7 @@ def recover(cluster, **options):
 
 
 def findings(cluster):
-    return sorted(str(found) for found in cluster.audit().findings_and_alarms)
+    return sorted(str(found) for found in cluster.audit().findings_and_warnings)
 
 
 def resend(store, payment_id, amount_minor, memo="rent"):
@@ -77,10 +77,10 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
     assert result.unknown == [f"{lost}: {bank} holds it for epoch 1" for bank in ("HDFC", "ICICI")]
     message = "on record: nothing: the gateway's records of it were lost"
     assert findings(cluster) == [
-        f"alarm: gateway: {lost}: {bank} holds it for epoch 1; {message}" for bank in ("HDFC", "ICICI")
+        f"warning: gateway: {lost}: {bank} holds it for epoch 1; {message}" for bank in ("HDFC", "ICICI")
     ]
     [recovery] = cluster.audit().recoveries
-    assert (recovery.who, recovery.why) == ("eve", "disk lost")
+    assert (recovery.actor, recovery.reason) == ("eve", "disk lost")
 
     store = GatewayStore.open(cluster.paths["gateway"])
     for payment_id, amount_minor in ((cluster.first, 100), (cluster.second, 7), (cluster.half, 8)):
@@ -97,7 +97,7 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
     ("forgery", "message"),
     [
         (
-            f"UPDATE peer_checkpoint SET number = {2**56} WHERE link = (SELECT max(link) FROM peer_checkpoint)",
+            f"UPDATE peer_checkpoint SET number = {2**56} WHERE entry = (SELECT max(entry) FROM peer_checkpoint)",
             "chain entry",
         ),
         (f"UPDATE journal SET epoch = {2**56} WHERE payment_id IS NOT NULL", "epoch"),
@@ -151,7 +151,7 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
     store.close()
 
 
-def test_a_heuristic_decision_that_overrules_a_receipt_is_an_alarm_but_no_finding(cluster, tmp_path):
+def test_a_heuristic_decision_that_overrules_a_receipt_is_a_warning_but_no_finding(cluster, tmp_path):
     """It is irreversible, so a finding would block every later backup."""
     cluster.paths["gateway"].unlink()
     recover(cluster)
@@ -161,7 +161,7 @@ def test_a_heuristic_decision_that_overrules_a_receipt_is_an_alarm_but_no_findin
     receipt = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
     report = cluster.audit((receipt,))
     assert report.findings == []
-    assert [found.message for found in report.alarms] == ["the client received committed; on record: declined"]
+    assert [found.message for found in report.warnings] == ["the client received committed; on record: declined"]
 
 
 def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(cluster):
@@ -169,9 +169,9 @@ def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(clus
     recover(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     [recovery] = store.recoveries()
-    assert recovery.link > max(checkpoint.number for checkpoint in recovery.superseded().values())
-    assert store.chain.head.number > recovery.link
-    assert store.chain.check_links(whole=True) == []
+    assert recovery.entry > max(checkpoint.number for checkpoint in recovery.superseded().values())
+    assert store.chain.head.number > recovery.entry
+    assert store.chain.check_entries(whole=True) == []
 
     def check(bank, checkpoint):
         return check_gateway_checkpoint(store.chain, [recovery], bank, checkpoint)
@@ -181,8 +181,8 @@ def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(clus
         assert check(bank, checkpoint) == ""
         assert check(bank, checkpoint._replace(hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
         assert "was truncated" in check(bank, checkpoint._replace(number=store.chain.head.number + 1))
-        link = store.chain.head_at(recovery.link)
-        assert check(bank, checkpoint._replace(number=link.number, hash=link.hash)) == ""
+        entry = store.chain.head_at(recovery.entry)
+        assert check(bank, checkpoint._replace(number=entry.number, hash=entry.hash)) == ""
     store.close()
 
 
@@ -218,8 +218,8 @@ def test_a_hold_of_a_later_epoch_is_reason_enough_to_recover(cluster):
     store.close()
 
 
-def test_recovered_epochs_clear_the_alarms_that_their_absence_had_raised(cluster):
-    """Starting the cluster without the lost database raises an alarm for each payment that was in flight."""
+def test_recovered_epochs_clear_the_warnings_that_their_absence_had_raised(cluster):
+    """Starting the cluster without the lost database raises a warning for each payment that was in flight."""
     leave_a_hold_of_epoch_9(cluster)
     message = (
         "INSERT INTO contradiction VALUES (NULL, zeroblob(16), 'bob', {0}, 'SBI holds epoch {0}', 'epoch 1', 7)"
@@ -255,8 +255,8 @@ def test_a_removed_bank_that_never_paid_is_not_needed_though_payments_with_it_we
     assert (result.committed, result.declined) == (1, 1)
 
 
-def test_a_resolved_payment_raises_no_alarm_after_another_recovery(cluster, tmp_path):
-    """No operator could clear that alarm, because no bank holds the payment any more."""
+def test_a_resolved_payment_raises_no_warning_after_another_recovery(cluster, tmp_path):
+    """No operator could clear that warning, because no bank holds the payment any more."""
     cluster.paths["gateway"].unlink()
     recover(cluster)
     shutil.copy(cluster.paths["gateway"], tmp_path / "copy.db")
@@ -303,10 +303,10 @@ def test_checkpoints_made_after_the_recovery_are_verified_again(cluster):
     store.close()
     before = findings(cluster)
     hdfc = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    hdfc.chain.add_checkpoint("gateway", ChainHead(recovery.link, 0, bytes(32)))
+    hdfc.chain.add_checkpoint("gateway", ChainHead(recovery.entry, 0, bytes(32)))
     hdfc.chain.append([], 10**12)
     hdfc.close()
-    message = f"its chain was rewritten: entry {recovery.link} does not match the checkpoint at HDFC"
+    message = f"its chain was rewritten: entry {recovery.entry} does not match the checkpoint at HDFC"
     assert [line for line in findings(cluster) if line not in before] == [f"checkpoint: gateway: {message}"]
 
 
@@ -436,7 +436,7 @@ def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
         recover(cluster)
 
 
-@pytest.mark.parametrize("altered", ["why = 'nothing happened'", "node = 'SBI'"])
+@pytest.mark.parametrize("altered", ["reason = 'nothing happened'", "node = 'SBI'"])
 def test_a_database_with_an_altered_recovery_record_is_not_served(cluster, altered):
     cluster.paths["gateway"].unlink()
     recover(cluster)

@@ -36,26 +36,26 @@ def test_a_chain_continues_after_a_restart(connection):
     assert chain.head_at(2) == chain.head
     assert chain.head_at(0) == genesis_head("HDFC")
     assert chain.head_at(3) is None
-    assert chain.check_links(whole=True) == []
+    assert chain.check_entries(whole=True) == []
 
 
 def test_a_record_that_bypassed_the_chain_is_found(connection):
     chain = open_chain(connection)
     write(connection, chain, "a")
     connection.execute("INSERT INTO note VALUES (NULL, zeroblob(16), 'planted', 0)")
-    assert chain.check_links() == ["records 2 to 2 were never chained"]
+    assert chain.check_entries() == ["records 2 to 2 were never chained"]
 
 
 def test_startup_verifies_the_end_of_the_chain_and_an_audit_all_of_it(connection, monkeypatch):
-    monkeypatch.setattr(chain_table, "_STARTUP_CHECK_LINKS", 3)
+    monkeypatch.setattr(chain_table, "_STARTUP_CHECK_ENTRIES", 3)
     chain = open_chain(connection)
     for word in "abcdef":
         write(connection, chain, word)
     connection.execute("UPDATE note SET at = 5 WHERE body = 'a'")
-    assert chain.check_links() == []
-    assert chain.check_links(whole=True) == ["records 1 to 1 were altered (chain entry 1)"]
+    assert chain.check_entries() == []
+    assert chain.check_entries(whole=True) == ["records 1 to 1 were altered (chain entry 1)"]
     connection.execute("UPDATE note SET at = 5 WHERE body = 'd'")
-    assert chain.check_links() == ["records 4 to 4 were altered (chain entry 4)"]
+    assert chain.check_entries() == ["records 4 to 4 were altered (chain entry 4)"]
 
 
 def stored(connection):
@@ -77,7 +77,7 @@ def test_a_checkpoint_is_known_at_once_and_stored_periodically(connection):
     chain.add_checkpoint("ICICI", HEAD._replace(number=6))
     write(connection, chain, "c", now_us=6_000_000)
     assert stored(connection) == [6]
-    assert chain.check_links(whole=True) == []
+    assert chain.check_entries(whole=True) == []
 
 
 def test_buffered_checkpoints_are_stored_at_shutdown(connection):
@@ -89,7 +89,7 @@ def test_buffered_checkpoints_are_stored_at_shutdown(connection):
     before = chain.head
     chain.flush_checkpoints()
     assert (stored(connection), chain.head) == ([5], before)
-    assert open_chain(connection).check_links(whole=True) == []
+    assert open_chain(connection).check_entries(whole=True) == []
 
 
 def test_a_clock_set_back_does_not_delay_checkpoints(connection):
@@ -108,7 +108,7 @@ def test_a_checkpoint_is_stored_once(connection):
     assert len(chain.checkpoints_between(0, 2)) == 1
 
 
-@pytest.mark.parametrize("table", ["chain_link", "peer_checkpoint"])
+@pytest.mark.parametrize("table", ["chain_head", "peer_checkpoint"])
 @pytest.mark.parametrize("statement", ["UPDATE {} SET number = 9", "DELETE FROM {}"])
 def test_the_database_itself_refuses_to_change_the_chain(connection, table, statement):
     chain = open_chain(connection)
@@ -120,7 +120,7 @@ def test_the_database_itself_refuses_to_change_the_chain(connection, table, stat
 
 def test_the_last_checkpoint_is_found_without_a_table_scan(connection):
     chain, banks = open_chain(connection), ["HDFC", "ICICI", "SBI"]
-    rows = [(node, link, link, bytes(32)) for node in banks for link in range(1, 300)]
+    rows = [(node, entry, entry, bytes(32)) for node in banks for entry in range(1, 300)]
     connection.executemany("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", rows)
     assert [chain.last_checkpoint(bank)[:2] for bank in banks] == [(bank, 299) for bank in banks]
     plan = [

@@ -12,7 +12,6 @@ import pytest
 from nodes.common.process import is_disk_failure
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.database import (
-    CommitCounter,
     DatabaseError,
     DatabaseInUse,
     copy_database,
@@ -22,6 +21,7 @@ from nodes.storage.sqlite.database import (
     resume_checkpoints,
     select_in,
 )
+from nodes.storage.sqlite.store import Store
 from tests.support.processes import DROP_CAPABILITIES
 
 SCHEMA = "CREATE TABLE item (number INTEGER) STRICT"
@@ -96,12 +96,12 @@ def test_a_clean_shutdown_saves_the_commits_of_a_removed_wal(tmp_path):
 def test_each_counted_commit_is_one_fsync_of_the_wal(tmp_path, syncs):
     connection = open_database(tmp_path / "item.db", SCHEMA, 1)
     connection.execute("INSERT INTO item VALUES (0)")  # starts the WAL, which takes one more fsync
-    commits, before = CommitCounter(connection), syncs.wal_syncs
+    store, before = Store(connection, None), syncs.wal_syncs
     for number in range(20):
         with connection:
             connection.execute("INSERT INTO item VALUES (?)", (number,))
     connection.execute("SELECT count(*) FROM item").fetchall()
-    assert commits.total == 20
+    assert store.commits == 20
     assert syncs.wal_syncs - before == 20
     connection.close()
 

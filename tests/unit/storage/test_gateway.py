@@ -103,7 +103,7 @@ RESOLVED = Resolution(b"x" * 16, "alice", 9, True, "eve", "restored", 5)
 def test_resolutions_are_kept_and_written_once(store):
     store.commit([], [], 0, [RESOLVED])
     assert store.resolutions() == [(1, RESOLVED)]
-    assert store.chain.check_links(whole=True) == []
+    assert store.chain.check_entries(whole=True) == []
     with pytest.raises(apsw.ConstraintError):
         store.commit([], [], 0, [RESOLVED._replace(commit=False)])
     for statement in ("UPDATE resolution SET is_commit = 0", "DELETE FROM resolution"):
@@ -124,7 +124,7 @@ def test_a_transaction_is_committed_by_its_own_decision_or_resolution_only(store
     ("statement", "error"),
     [
         ("UPDATE resolution SET is_commit = 0", "operator actions after record 0 were altered"),
-        ("UPDATE resolution SET why = 'a mistake'", "operator actions after record 0 were altered"),
+        ("UPDATE resolution SET reason = 'a mistake'", "operator actions after record 0 were altered"),
         ("DELETE FROM resolution", "operator actions after record 0 were altered"),
         ("INSERT INTO resolution VALUES (1, zeroblob(16), 'bob', 9, 0, 'eve', 'x', 5)", "operator actions"),
         (
@@ -152,7 +152,7 @@ def test_the_chain_continues_after_a_resolution(tmp_path):
     store.close()
     store = GatewayStore.open(tmp_path / "gateway.db")
     assert store.chain.head[:2] == (3, 2)
-    assert store.chain.check_links(whole=True) == []
+    assert store.chain.check_entries(whole=True) == []
     store.close()
 
 
@@ -175,9 +175,9 @@ def test_a_recovered_bank_is_checkpointed_at_its_new_chain_head(store):
     store.record_bank_recovery("eve", "disk lost", "HDFC", newer, 10**7)
     [recovery] = store.recoveries()
     assert recovery.superseded() == {"HDFC": PeerCheckpoint("HDFC", 9, older.hash)}
-    assert (recovery.node, recovery.link, recovery.follows) == ("HDFC", 2, 1)
+    assert (recovery.node, recovery.entry, recovery.follows) == ("HDFC", 2, 1)
     assert store.chain.checkpoints_between(1, 2) == [(2, PeerCheckpoint("HDFC", 3, newer.hash))]
-    assert store.chain.check_links(whole=True) == []
+    assert store.chain.check_entries(whole=True) == []
 
 
 def test_a_contradiction_is_kept_once_whatever_else_was_on_record(store):
@@ -209,7 +209,7 @@ ALTERATIONS = [
     ),
     (
         "the end is truncated",
-        "DELETE FROM decision WHERE sequence = 3; DELETE FROM chain_link WHERE number = 2",
+        "DELETE FROM decision WHERE sequence = 3; DELETE FROM chain_head WHERE number = 2",
         "3 decisions were counted, but the newest is number 2",
     ),
     ("a count", "UPDATE counters SET declined = 0", "2 decisions were counted, but the newest is number 3"),

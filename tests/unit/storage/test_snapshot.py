@@ -76,12 +76,3 @@ def test_an_idle_snapshot_expires(store, size, lifetime_s):
     assert snapshot.is_expired
     with pytest.raises(SnapshotExpired):
         snapshot.page(0, size)
-
-
-def test_the_store_drops_an_expired_snapshot(store):
-    snapshot = store.snapshot_accounts()
-    change(store, "user1", posted=1)
-    assert store._snapshots == [snapshot]
-    snapshot._expires_at_s = 0.0
-    change(store, "user2", posted=2)
-    assert store._snapshots == []

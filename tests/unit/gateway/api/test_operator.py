@@ -87,7 +87,7 @@ async def test_a_heuristic_decision_is_recorded_once(service, gateway):
     await resolve(service, "HDFC")
     with pytest.raises(FailedPrecondition):
         await resolve(service, "HDFC", commit=False)
-    assert [(each.commit, each.who) for _, each in gateway.store.resolutions()] == [(True, "eve")]
+    assert [(each.commit, each.actor) for _, each in gateway.store.resolutions()] == [(True, "eve")]
 
 
 async def test_a_bank_that_claims_more_than_the_payers_bank_holds_does_not_get_it(service, gateway):

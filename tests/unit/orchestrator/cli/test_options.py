@@ -31,7 +31,7 @@ def test_an_operator_without_a_user_name_is_recorded_by_uid(monkeypatch):
     monkeypatch.setattr(getpass, "getuser", lambda: {}["uid"])
     calls = []
     CliRunner().invoke(by_option(click.Command("settle", callback=lambda **options: calls.append(options))))
-    assert calls == [{"who": f"uid-{os.getuid()}"}]
+    assert calls == [{"actor": f"uid-{os.getuid()}"}]
 
 
 @pytest.mark.parametrize(

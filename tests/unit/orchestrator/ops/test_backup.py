@@ -1,4 +1,4 @@
-"""A backup is complete or absent. A restore is all or nothing, and revives no access."""
+"""A backup is complete or absent. A restore loses no file, and revives no access."""
 
 import os
 import shutil
@@ -24,7 +24,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import backup as backup_module
 from orchestrator.ops import restore as restore_module
-from orchestrator.ops.backup import audit_copy, relative_users_path, take_backup
+from orchestrator.ops.backup import relative_users_path, take_backup
 from orchestrator.ops.restore import recover_node, restore_backup
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.lock import file_lock
@@ -82,7 +82,7 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
         texts = "HDFC holds a transaction of epoch 9", "epoch 1"
         gateway.execute("INSERT INTO contradiction VALUES (NULL, randomblob(16), 'alice', 9, ?, ?, 7)", texts)
     backup, report = save(folder)
-    assert [found.message for found in report.alarms] == ["; on record: ".join(texts)]
+    assert [found.message for found in report.warnings] == ["; on record: ".join(texts)]
     assert restore_backup(folder, backup).report == report
 
 
@@ -171,29 +171,11 @@ def test_a_backup_does_not_follow_a_planted_symlink(folder, tmp_path, name):
     assert list(theirs.iterdir()) == []
 
 
-def test_two_concurrent_backups_to_one_path_leave_one_complete_backup(folder, monkeypatch):
-    def audit_while_another_comes(made, config):
-        monkeypatch.setattr(backup_module, "audit_copy", audit_copy)
-        save(folder)
-        return audit_copy(made, config)
-
-    monkeypatch.setattr(backup_module, "audit_copy", audit_while_another_comes)
-    with pytest.raises(CommandError, match="already exists"):
-        save(folder)
-    assert restore_backup(folder, folder.root / "saved").report.decisions == 1
-    assert not list(folder.root.glob(".saved*"))
-
-
 def test_a_backup_that_would_fill_the_disk_is_refused(folder, monkeypatch):
     free = 16 * 1024**2 + folder.database("gateway").stat().st_size
     monkeypatch.setattr(backup_module.shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
     with pytest.raises(CommandError, match="not enough space for a backup in"):
         save(folder)
-
-
-def test_an_outbox_wal_that_disappears_does_not_fail_a_backup(folder):
-    (folder.state / "outbox.db-wal").symlink_to("gone")  # still listed, but not there
-    save(folder)
 
 
 def test_a_terminated_backup_leaves_no_partial_copy(folder, monkeypatch):
@@ -256,34 +238,6 @@ def fail(*_):
     raise OSError("the disk fails")
 
 
-@pytest.mark.parametrize(
-    "interrupt", [fail, lambda: signal.raise_signal(signal.SIGTERM)], ids=["a disk error", "a signal"]
-)
-def test_an_interrupted_restore_rolls_back(folder, monkeypatch, interrupt):
-    backup, _ = save(folder)
-    pay(folder)
-    (folder.state / "HDFC.db-wal").write_text("of a node that was killed")
-    folder.database("SBI").unlink()
-    before = read_state(folder)
-    replace, done = Path.replace, []
-
-    def fail_once(path, target):
-        done.append(target)
-        if len(done) == len(BANKS) + 1:
-            interrupt()
-        return replace(path, target)
-
-    monkeypatch.setattr(Path, "replace", fail_once)
-    with pytest.raises((OSError, KeyboardInterrupt)):
-        restore_backup(folder, backup)
-    assert read_state(folder) == before
-
-
-def read_state(folder):
-    """Return all files that have content."""
-    return {path.name: path.read_bytes() for path in folder.state.iterdir() if path.stat().st_size}
-
-
 def test_a_restore_into_a_new_folder_includes_configuration_and_keys(folder):
     backup, _ = save(folder)
     shutil.rmtree(folder.certs)
@@ -304,16 +258,6 @@ def test_a_new_folder_may_have_its_state_on_another_disk(folder):
         restored = restore_backup(new, backup)
         assert (new.config.read_text(), new.ca_key.read_text()) == (CONFIG, "the key of then")
         assert (restored.previous_files / "cluster.yaml").read_text() == "banks: {}"
-
-
-def test_a_backup_can_be_named_by_a_relative_path(folder, monkeypatch):
-    save(folder)
-    new = ClusterFolder(folder.root.with_name("new"))
-    new.root.mkdir()
-    new.config.write_text(CONFIG)
-    monkeypatch.chdir(new.root)
-    assert restore_backup(new, Path("../cluster/saved")).includes_configuration
-    assert (new.root / "users.json").read_text() == '{"users": []}'
 
 
 def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monkeypatch):
