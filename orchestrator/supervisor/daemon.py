@@ -23,13 +23,16 @@ heal id (``*``: all faults and pauses)     once: what was healed
 """
 
 import asyncio
+import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
+from pathlib import Path
 
 import click
 
@@ -37,8 +40,7 @@ from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.tasks import cancel_all
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
-from orchestrator.supervisor.control import Message, program_fingerprint
-from orchestrator.supervisor.control_server import Responses, serve_control_socket
+from orchestrator.supervisor.control import Message, peer_credentials, program_fingerprint, short_socket_path
 from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
 from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
 from orchestrator.supervisor.lock import file_lock
@@ -52,6 +54,7 @@ _RENEWAL_INTERVAL_S = 12 * 3600.0
 _CLOCK_CHECK_INTERVAL_S = 5.0
 _DONE: Message = {"done": True}
 
+Responses = AsyncGenerator[Message, None]
 EventListener = Callable[[SupervisorEvent], None]
 
 
@@ -247,6 +250,58 @@ class Supervisor:
                 await asyncio.sleep(min(remaining_s, HEARTBEAT_S))
         finally:
             node.resume()
+
+
+async def serve_control_socket(path: Path, handle: Callable[[Message], Responses]) -> asyncio.Server:
+    """Listen at ``path``, replacing any socket there. The caller must hold the supervisor lock.
+
+    Only the daemon's own user is served: the socket has mode 0600, and the peer's user id is checked as well.
+    ``handle`` yields the responses to a request, and is closed as soon as the client disconnects. A
+    `CommandError` or ValueError from it becomes an error response.
+    """
+
+    async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError):
+            try:
+                # Read first: a client that is disconnected while it sends would conclude that no daemon runs.
+                line = await reader.readline()
+                _, uid = peer_credentials(writer.get_extra_info("socket"))
+                if uid != os.getuid():
+                    raise CommandError(f"user {uid} may not control this cluster")
+                await _respond(reader, writer, handle(json.loads(line)))
+            except (CommandError, ValueError) as error:
+                await _send(writer, {"error": str(error)})
+            finally:
+                writer.close()
+
+    path.unlink(missing_ok=True)  # noqa: ASYNC240 - one system call
+    listener = socket.socket(socket.AF_UNIX)
+    with short_socket_path(path) as address:
+        listener.bind(address)
+    path.chmod(0o600)  # noqa: ASYNC240 - nobody can connect before listen(2)
+    return await asyncio.start_server(on_connection, sock=listener)
+
+
+async def _respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Responses) -> None:
+    async def send_all() -> None:
+        async with aclosing(responses):
+            async for response in responses:
+                await _send(writer, response)
+
+    sending = asyncio.create_task(send_all())
+    disconnected = asyncio.create_task(reader.read())
+    try:
+        await asyncio.wait((sending, disconnected), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        disconnected.cancel()
+        sending.cancel()
+    with suppress(asyncio.CancelledError):
+        await sending
+
+
+async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
+    writer.write(json.dumps(message).encode() + b"\n")
+    await writer.drain()
 
 
 async def renew_periodically(command: Sequence[str], record: RecordEvent) -> None:
