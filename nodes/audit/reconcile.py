@@ -1,7 +1,7 @@
 """Reconciles individual payments: the gateway's decision against journal entries, holds and client receipts."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import NamedTuple
 
@@ -20,6 +20,8 @@ from nodes.core.records import (
 )
 from nodes.core.validation import format_payment_id
 
+_FINDINGS_SHOWN = 5
+
 
 class Finding(NamedTuple):
     """One discrepancy: the check that found it (see `nodes.audit`), the node, and the payment, if any."""
@@ -34,6 +36,12 @@ class Finding(NamedTuple):
         payment = f"payment {format_payment_id(self.key[0])} of {self.key[1]}: " if self.key else ""
         # Control characters in a faulty bank's account names could erase earlier findings from the terminal.
         return escape_unprintable(f"{self.check}: {self.node}: {payment}{self.message}")
+
+
+def summarize_findings(findings: Sequence[Finding]) -> str:
+    """Return the first findings of an audit as one line."""
+    more = f" (and {len(findings) - _FINDINGS_SHOWN} more)" if len(findings) > _FINDINGS_SHOWN else ""
+    return "; ".join(map(str, findings[:_FINDINGS_SHOWN])) + more
 
 
 class _Posting(NamedTuple):

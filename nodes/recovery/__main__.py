@@ -14,6 +14,7 @@ from nodes.core.records import GATEWAY
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecoveryResult, recover_gateway
 from nodes.recovery.rules import RecoveryError
+from nodes.storage.sqlite.database import CorruptDatabase
 
 _PATH = click.Path(path_type=Path)
 
@@ -55,6 +56,8 @@ def main(  # noqa: PLR0913 - one for each option
             raise click.UsageError(
                 "the gateway needs --bank for every bank; a bank needs its --bank and --accounts"
             )
+    except CorruptDatabase as error:
+        raise click.ClickException(f"{error}{error.hint}") from error
     except (RecoveryError, ConfigError, apsw.Error, OSError) as error:
         raise click.ClickException(str(error)) from error
     click.echo(json.dumps(result._asdict()))

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes.audit.checks import audit
+from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import Received, process_batch
 from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
@@ -26,7 +27,6 @@ from nodes.core.models import Decision, Outcome
 from nodes.core.participant import Participant
 from nodes.core.records import GATEWAY, last_gateway_recovery
 from nodes.gateway.batch import restore_resolutions
-from nodes.recovery.gateway import old_copy_is_optional, summarize_findings
 from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError
@@ -121,7 +121,7 @@ def _copy_old(bank: LostBank, staging: Path, gateway: GatewayStore) -> int:
     """
     if not bank.database.exists():
         return 0
-    with old_copy_is_optional(), closing(BankStore.open(bank.database, bank.name)) as old:
+    with closing(BankStore.open(bank.database, bank.name)) as old:
         entries = ((old.chain.head_at(each.number), each) for each in gateway.chain.checkpoints_of(bank.name))
         confirmed = next((entry.last_sequence for entry, each in entries if entry and entry.hash == each.hash), 0)
         if confirmed or old.holds() or len(old.openings(after=0)) < old.chain.head.last_sequence:

@@ -15,7 +15,7 @@ from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple
 
 from nodes.audit.checks import audit, check_journal
-from nodes.audit.reconcile import Finding
+from nodes.audit.reconcile import summarize_findings
 from nodes.core.hash_chain import PeerCheckpoint
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Outcome
@@ -23,13 +23,11 @@ from nodes.core.records import GATEWAY, BankRecords, RebuiltRecords, Recovery, e
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.recovery.rules import RecoveryError, Sort, rebuild_decisions
-from nodes.storage.sqlite.database import CorruptDatabase
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.reader import open_bank_databases, open_databases
 from nodes.storage.sqlite.swap import staging_path, swap_in
 from nodes.wire.validation import validate_ledger_records
 
-_FINDINGS_SHOWN = 5
 _SORT_RUN_LENGTH = 200_000
 """The number of items that a sort keeps in memory: about 100 MB."""
 _SORT_PAGE_LENGTH = 1000
@@ -56,7 +54,7 @@ def recover_gateway(
         with open_bank_databases(banks) as ledgers:
             _validate_ledgers(ledgers)
             if database.exists():
-                with old_copy_is_optional(), closing(GatewayStore.open(database)) as old:
+                with closing(GatewayStore.open(database)) as old:
                     old.copy_to(staging)
             with closing(GatewayStore.open(staging)) as store, external_sort(staging.parent) as sort:
                 rebuilt = _rebuild(store, ledgers, sort, actor, reason)
@@ -72,21 +70,6 @@ def recover_gateway(
         epoch=rebuilt.epoch,
         previous_file=str(previous) if previous else None,
     )
-
-
-@contextmanager
-def old_copy_is_optional() -> Iterator[None]:
-    """If the old copy opened within the block is corrupt, add to the error that recovery works without it."""
-    try:
-        yield
-    except CorruptDatabase as error:
-        raise RecoveryError(f"{error}, or move it away to rebuild everything from the other nodes") from error
-
-
-def summarize_findings(findings: Sequence[Finding]) -> str:
-    """Return the first findings of an audit as one line."""
-    more = f" (and {len(findings) - _FINDINGS_SHOWN} more)" if len(findings) > _FINDINGS_SHOWN else ""
-    return "; ".join(map(str, findings[:_FINDINGS_SHOWN])) + more
 
 
 def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:

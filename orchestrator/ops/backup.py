@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 from interbank import ClientError, Outbox
 from nodes.audit.checks import AuditReport
+from nodes.audit.reconcile import summarize_findings
 from nodes.storage.sqlite.database import fsync_directory
 from nodes.storage.sqlite.reader import copy_stopped_database
 from nodes.storage.sqlite.swap import clear_bank_addresses
@@ -28,7 +29,6 @@ from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.lock import cluster_read_lock
 
 _ATTEMPTS = 3
-_FINDINGS_SHOWN = 5
 _CHUNK_BYTES = 1024 * 1024
 
 
@@ -141,7 +141,7 @@ def audit_copy(copy: ClusterFolder, config: ClusterConfig) -> AuditReport:
 def require_clean(report: AuditReport, message: str) -> None:
     """Raise `CommandError` with ``message`` and the first findings, if the report has any."""
     if report.findings:
-        raise CommandError(f"{message}: {'; '.join(map(str, report.findings[:_FINDINGS_SHOWN]))}")
+        raise CommandError(f"{message}: {summarize_findings(report.findings)}")
 
 
 def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:

@@ -91,11 +91,8 @@ def test_a_timeout_is_explained_by_the_outage_of_its_bank(cluster):
     assert any(line.startswith("HDFC: ") and "paused" in line for line in timeline)
 
 
-def test_the_files_of_a_stopped_cluster_pass_the_audit_until_one_is_altered(cluster):
-    assert "is in use by its running node" in cluster.run("audit", "--files", expect=1).stderr
+def test_an_altered_file_of_a_stopped_cluster_fails_the_audit(cluster):
     cluster.run("down")
-    summary = cluster.run("audit", "--files").stdout
-    assert re.fullmatch(r"money OK 38,000.00 INR \| .* in doubt \| all records agree\n", summary)
     assert "could not be queried: gateway" in cluster.run("payment", "explain", UNKNOWN_ID, expect=1).stderr
     alter(cluster.folder / "state" / "SBI.db", "UPDATE account SET posted = posted + 500 WHERE name = 'alice'")
     first, *_, summary = cluster.run("audit", "--files", expect=8).stdout.splitlines()

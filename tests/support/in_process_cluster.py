@@ -1,5 +1,6 @@
 """A gateway and three banks without processes or a network: real batches on real files, in one thread."""
 
+import copy
 import shutil
 from pathlib import Path
 from uuid import UUID, uuid4
@@ -111,7 +112,7 @@ class InProcessCluster:
 
     def copy(self, folder: Path) -> "InProcessCluster":
         """Return a stopped cluster with copies of the files."""
-        copied = InProcessCluster.__new__(InProcessCluster)
+        copied = copy.copy(self)
         copied.paths = {name: Path(shutil.copy(path, folder)) for name, path in self.paths.items()}
         return copied
 

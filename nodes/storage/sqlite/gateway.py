@@ -173,7 +173,7 @@ class GatewayStore(Store):
 
     def begin_epoch(self) -> int:
         """Increment the epoch durably and return it. Call it once at startup, before serving."""
-        return self._select_int("UPDATE epoch SET number = number + 1 RETURNING number")
+        return int(self._execute("UPDATE epoch SET number = number + 1 RETURNING number").get)
 
     def commit(
         self,
@@ -278,7 +278,7 @@ class GatewayStore(Store):
 
     def epoch(self) -> int:
         """Return the current epoch."""
-        return self._select_int("SELECT number FROM epoch")
+        return int(self._execute("SELECT number FROM epoch").get)
 
     def decided_keys(self) -> Iterator[PaymentKey]:
         """Yield the keys of all decided payments. This scans the whole table."""
@@ -286,7 +286,7 @@ class GatewayStore(Store):
 
     def last_sequence(self) -> int:
         """Return the sequence of the newest decision, or 0 if there is none."""
-        return self._select_int("SELECT coalesce(max(sequence), 0) FROM decision")
+        return int(self._execute("SELECT coalesce(max(sequence), 0) FROM decision").get)
 
     def check_tampering(self) -> list[str]:
         """Return the signs of tampering that a quick check of the newest records finds."""
@@ -294,11 +294,10 @@ class GatewayStore(Store):
         decided = sum(self.counters())
         if decided != self.last_sequence():
             errors.append(f"{decided} decisions were counted, but the newest is number {self.last_sequence()}")
-        epoch = self._select_int(_NEWEST_DECISION_EPOCH)
+        epoch = int(self._execute(_NEWEST_DECISION_EPOCH).get)
         if epoch > self.epoch():
             errors.append(f"the newest decision is of epoch {epoch}, which has not started")
-        actions = "SELECT entry FROM resolution UNION ALL SELECT entry FROM recovery"
-        unchained = self._select_int(f"SELECT count(*) FROM ({actions}) WHERE entry > {self.chain.head.number}")  # noqa: S608
+        unchained = sum(entry > self.chain.head.number for entry in self._load_actions())
         if unchained:
             errors.append(f"{unchained} recorded operator actions are not covered by the hash chain")
         if not self._history.is_complete():
@@ -387,11 +386,6 @@ class GatewayStore(Store):
             for sequence in self._history.sequences(user, before, limit)
         )
         return [_decision_from_row(row) for row in found if row]
-
-    def _select_int(self, query: str) -> int:
-        [(number,)] = self._execute(query).fetchall()
-        assert isinstance(number, int)
-        return number
 
 
 def _decision_from_row(row: tuple[Any, ...]) -> Decision:

@@ -31,6 +31,8 @@ def applied(mutant: Mutant) -> Iterator[None]:
     module = mutant.owner if isinstance(mutant.owner, ModuleType) else inspect.getmodule(mutant.owner)
     assert module is not None
     namespace: dict[str, Any] = {}
+    # Outside its class statement, a method cannot call super() without arguments.
+    source = source.replace("super()", f"super({mutant.owner.__name__}, self)")
     exec(source.replace(mutant.right, mutant.wrong), vars(module), namespace)
     setattr(mutant.owner, mutant.function, namespace[mutant.function])
     try:

@@ -29,16 +29,17 @@ from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessClus
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
 
 
-@pytest.fixture
-def cluster(tmp_path):
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
     """Stop a cluster whose HDFC database was copied after the first of its payments, while it held two more.
 
     Alice's last payment takes everything that she has there. It needs every payment before it, in their order.
     """
-    cluster = InProcessCluster(tmp_path)
+    folder = tmp_path_factory.mktemp("original")
+    cluster = InProcessCluster(folder)
     cluster.pay(600, payer_bank="HDFC", payee_bank="ICICI")
     paid, declined = (cluster.pay(amount_minor, missed_by="HDFC").bytes for amount_minor in (5, 99_999))
-    cluster.banks["HDFC"].copy_to(tmp_path / "copy.db")
+    cluster.banks["HDFC"].copy_to(folder / "copy.db")
     cluster.send(
         "HDFC",
         [],
@@ -51,6 +52,12 @@ def cluster(tmp_path):
     cluster.pay(30, payer_bank="SBI", payee_bank="ICICI")
     cluster.stop()
     return cluster
+
+
+@pytest.fixture
+def cluster(original, tmp_path):
+    shutil.copy(original.paths["gateway"].with_name("copy.db"), tmp_path)
+    return original.copy(tmp_path)
 
 
 def lose(cluster, *banks):
@@ -508,11 +515,6 @@ def test_an_empty_database_created_after_the_loss_does_not_set_the_opening_balan
     store.close()
     assert recover(cluster).opened == 2
     assert read_accounts(cluster) == before
-
-
-def test_a_corrupt_database_must_be_moved_away(cluster):
-    alter(cluster.paths["HDFC"], "UPDATE journal SET reason = 7")
-    assert_refused(cluster, "restore the newest intact copy, or move it away to rebuild everything from")
 
 
 # -- afterwards -------------------------------------------------------------------

@@ -24,18 +24,25 @@ from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 
-@pytest.fixture
-def cluster(tmp_path):
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
     """Stop a cluster whose gateway database was copied after the first of its payments."""
-    cluster = InProcessCluster(tmp_path)
+    folder = tmp_path_factory.mktemp("original")
+    cluster = InProcessCluster(folder)
     cluster.first = cluster.pay()
-    cluster.gateway.copy_to(tmp_path / "copy.db")
+    cluster.gateway.copy_to(folder / "copy.db")
     cluster.second = cluster.pay(7)
     cluster.half = cluster.pay(8, missed_by="HDFC")
     cluster.declined = cluster.pay(99_999)
     cluster.lost = cluster.pay(9, missed_by="HDFC ICICI")
     cluster.stop()
     return cluster
+
+
+@pytest.fixture
+def cluster(original, tmp_path):
+    shutil.copy(original.paths["gateway"].with_name("copy.db"), tmp_path)
+    return original.copy(tmp_path)
 
 
 def banks(cluster):

@@ -38,6 +38,11 @@ def test_an_error_is_one_line(cluster):
     assert result.stderr == "Error: HDFC has payments with ICICI, whose database is needed as well\n"
 
 
+def test_a_corrupt_database_must_be_moved_away(cluster):
+    alter(cluster.paths["HDFC"], "UPDATE journal SET reason = 7")
+    assert "restore the newest intact copy, or move it away" in recover(cluster, "HDFC").stderr
+
+
 @pytest.mark.parametrize("option", ["--reason=", "--reason=two\nlines", "--by=not a name"])
 def test_an_invalid_operator_or_reason_is_a_usage_error(cluster, option):
     result = recover(cluster, "gateway", option)
