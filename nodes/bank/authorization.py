@@ -20,8 +20,6 @@ from nodes.security.tokens import LEEWAY_S, decode_token
 from nodes.security.users import Role
 
 _CACHED_TOKENS_MAX = 10_000
-_TOKEN_LENGTH_MAX = 4096
-"""In characters. The gateway's tokens have about 600."""
 _US_PER_S = 1_000_000
 
 
@@ -48,7 +46,7 @@ class TokenVerifier:
     def authorize(self, prepare: Prepare) -> bool:
         """Return whether the payer ordered exactly this payment, with a valid customer's token."""
         authorization = prepare.authorization
-        if authorization is None or len(authorization.token) > _TOKEN_LENGTH_MAX:
+        if authorization is None:
             return False
         return is_authorized(prepare.payment_fields, authorization, self._verify(authorization.token))
 

@@ -19,15 +19,22 @@ from nodes.audit.service import AuditService
 from nodes.bank.authorization import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
-from nodes.bank.provisioning import AccountsMismatch, Provisioner, parse_chunk, read_chunks
+from nodes.bank.provisioning import AccountsMismatch, load_accounts, open_accounts, verify_openings
 from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
-from nodes.common.parent_watch import exit_with_parent
-from nodes.common.process import FILE, NodeOptions, node_options, parse_address, run_node, run_or_die
+from nodes.common.file_watch import file_versions
+from nodes.common.process import (
+    FILE,
+    NodeOptions,
+    exit_with_parent,
+    node_options,
+    parse_address,
+    run_node,
+    run_or_die,
+)
 from nodes.common.tasks import cancel_all
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
-from nodes.rpc.transport import FailedHandshakes
 from nodes.security.tls import load_server_tls
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
@@ -101,15 +108,17 @@ class Bank:
     def __init__(self, options: BankOptions) -> None:
         self._options = options
         tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
-        chunks = read_chunks(options.accounts)
-        self._currency = parse_chunk(options.accounts, chunks[0]).currency
+        version, accounts = file_versions(options.accounts), load_accounts(options.accounts)
+        self._startup_accounts = {version: accounts}
+        """Saves the first reload from parsing an unchanged file again."""
+        self._currency = accounts.currency
         self._log = log = open_event_log(options.log, options.name)
         self._store = store = BankStore.open(options.database, options.name)
         failpoint("bank.start.before-provisioning")
-        self._provisioner, opened = Provisioner(options.accounts, store), 0
+        opened = 0
         # The bank can serve without the new accounts. The first reload reports the mismatch as a warning.
         with suppress(AccountsMismatch):
-            opened = sum(self._provisioner.open_accounts(chunks))
+            opened = sum(open_accounts(store, accounts))
         self._customers = store.count_customers()
 
         verifier = TokenVerifier(tls.identity.cluster)
@@ -134,7 +143,6 @@ class Bank:
             self._engine.run(),
             self._gateway.run(self._options.name, address, self._service.is_connected),
             self._server.watch.run(),
-            FailedHandshakes(self._log).run(),
             self._report_serving(),
         )
         tasks = [asyncio.create_task(run_or_die(coroutine)) for coroutine in background]
@@ -173,13 +181,14 @@ class Bank:
 
     def _reload_accounts(self) -> Iterator[None]:
         """Reload the accounts file in steps, between which payments continue."""
-        chunks = read_chunks(self._options.accounts)
-        for opened in self._provisioner.open_accounts(chunks):
+        path = self._options.accounts
+        accounts = self._startup_accounts.pop(file_versions(path), None) or load_accounts(path)
+        for opened in open_accounts(self._store, accounts):
             if opened:
                 self._customers += opened
                 self._log.info("accounts_opened", count=opened)
             yield
-        yield from self._provisioner.verify(chunks)
+        yield from verify_openings(self._store, accounts)
 
     def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
         """Fill in the fields of ``status`` that are specific to a bank."""

@@ -6,10 +6,9 @@ file is fixed.
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from nodes.common.errors import ConfigError, TransientError
 
@@ -40,14 +39,6 @@ def _version(path: Path) -> tuple[int, int, int] | None:
     return stat.st_ino, stat.st_ctime_ns, stat.st_size
 
 
-class OutputFile(Protocol):
-    """A file that a node writes, and whose failure does not stop the node."""
-
-    @property
-    def error(self) -> str:
-        """Why the file cannot be written; empty if it can."""
-
-
 @dataclass(slots=True)
 class _Watched:
     paths: tuple[Path, ...]
@@ -61,16 +52,13 @@ class FileWatch:
     """The watched files of one process. ``on_error`` is called once with each new error message."""
 
     def __init__(self, on_error: Callable[[str], None]) -> None:
-        self.outputs: Sequence[OutputFile] = ()
-        """Files whose write errors are included in `errors`."""
         self._on_error = on_error
         self._watched: list[_Watched] = []
 
     @property
     def errors(self) -> list[str]:
-        """A message for each watched file that is invalid, and for each output that cannot be written."""
-        errors = [watched.error for watched in self._watched] + [output.error for output in self.outputs]
-        return [error for error in errors if error]
+        """A message for each watched file that is invalid."""
+        return [watched.error for watched in self._watched if watched.error]
 
     def add(self, reload: Reload, *paths: Path, loaded: FileVersions | None = None) -> None:
         """Call ``reload`` whenever one of ``paths`` changes.

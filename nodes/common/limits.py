@@ -1,9 +1,6 @@
-"""Building blocks for rate limits and fair queuing."""
+"""Leaky buckets, on which all rate limits are built."""
 
-import asyncio
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Hashable
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Hashable
 
 from cachetools import LRUCache
 
@@ -19,9 +16,6 @@ class LeakyBuckets:
         self._leak_rate = leak_rate
         self._levels: LRUCache[Hashable, tuple[float, float]] = LRUCache(max_keys)
 
-    def __len__(self) -> int:
-        return len(self._levels)
-
     def add(self, key: Hashable, amount: float = 1.0) -> float:
         """Add ``amount`` to the bucket of ``key`` and return its level. A negative amount is a refund."""
         now = self._clock()
@@ -31,43 +25,3 @@ class LeakyBuckets:
         if level > 0:
             self._levels[key] = level, now
         return level
-
-
-class FairSemaphore:
-    """A semaphore that serves its waiters round-robin by key, so that one key cannot starve the others."""
-
-    def __init__(self, slots: int) -> None:
-        self._free = slots
-        self._waiters: dict[str, deque[asyncio.Future[None]]] = {}
-        """Ordered so that the key to be served next comes first."""
-
-    @asynccontextmanager
-    async def hold(self, key: str) -> AsyncIterator[None]:
-        """Wait for a slot, and hold it until the context exits."""
-        if self._free:
-            self._free -= 1
-        else:
-            granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiters.setdefault(key, deque()).append(granted)
-            try:
-                await granted
-            except asyncio.CancelledError:
-                if not granted.cancelled():
-                    self._release()
-                raise
-        try:
-            yield
-        finally:
-            self._release()
-
-    def _release(self) -> None:
-        while self._waiters:
-            key = next(iter(self._waiters))
-            queue = self._waiters.pop(key)
-            granted = queue.popleft()
-            if queue:
-                self._waiters[key] = queue
-            if not granted.cancelled():
-                granted.set_result(None)
-                return
-        self._free += 1

@@ -14,6 +14,7 @@ Source: sysexits.h.
 """
 
 import asyncio
+import ctypes
 import errno
 import gc
 import itertools
@@ -21,7 +22,10 @@ import os
 import re
 import resource
 import signal
+import sys
+import threading
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn, TypeVar
@@ -32,7 +36,6 @@ import click
 from interbank.names import is_address
 from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, TransientError, print_error
-from nodes.common.parent_watch import parse_descriptor
 
 EXIT_CRASHED = 70
 EXIT_TEMPFAIL = 75
@@ -42,6 +45,7 @@ _DURATION = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)(?P<unit>ms|s|m)")
 _DURATION_MIN_S = 0.001
 _DURATION_MAX_S = 24 * 60 * 60.0
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
+_PR_SET_PDEATHSIG = 1
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 _GC_THRESHOLDS = 100_000, 20, 50
 """Payments create no reference cycles, but so many objects that the defaults cost a sixth of the CPU time."""
@@ -106,7 +110,7 @@ _NODE_OPTIONS = (
     click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines)."),
     click.option("--audit", type=FILE, required=True, help="Audit log (JSON lines)."),
     click.option("--instance", default="", help="An id for this process, which its status reports."),
-    click.option("--lifeline-fd", type=parse_descriptor, metavar="FD", help="Exit when this pipe is closed."),
+    click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
     click.option("--failpoints", type=FILE, help="Trigger file for failpoints. For test clusters only."),
 )
 
@@ -116,6 +120,32 @@ def node_options(command: Command) -> Command:
     for option in reversed(_NODE_OPTIONS):
         command = option(command)
     return command
+
+
+def exit_with_parent(lifeline_fd: int | None) -> None:
+    """Exit when the parent dies. Call this first, in the main thread. Does nothing without a lifeline.
+
+    Two mechanisms are combined, because each has a gap. The kernel's parent-death signal exists only on Linux, and
+    is tied to the thread that started the process. The lifeline, a pipe whose write end only the parent holds,
+    closes when the parent dies, but a stopped process does not notice that.
+    """
+    if lifeline_fd is None:
+        return
+    os.set_inheritable(lifeline_fd, False)
+    os.set_blocking(lifeline_fd, True)
+    if sys.platform == "linux":
+        parent = os.getppid()
+        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(0)
+    threading.Thread(target=_exit_at_eof, args=(lifeline_fd,), daemon=True, name="lifeline").start()
+
+
+def _exit_at_eof(lifeline_fd: int) -> None:
+    with suppress(OSError):  # an unreadable pipe also means that the parent is gone
+        while os.read(lifeline_fd, 1):
+            pass
+    os._exit(0)
 
 
 def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:

@@ -20,15 +20,3 @@ async def cancel_all(*tasks: "asyncio.Task[object]") -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def is_cancelled() -> bool:
-    """Return whether the current task was cancelled, as opposed to only the call that it awaits."""
-    return this_task().cancelling() > 0
-
-
-def this_task() -> "asyncio.Task[object]":
-    """Return the current task. Must be called from a coroutine."""
-    task = asyncio.current_task()
-    assert task is not None
-    return task

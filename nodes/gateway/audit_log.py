@@ -19,9 +19,9 @@ class PaymentAuditLog(AuditLog):
 
     def record_payments(self, caller: Caller, payments: Iterable[Payment]) -> None:
         """Record that ``caller`` requested payments. Call this before they are queued in the engine."""
-        prefix = f'{{"at":"{self.now()}",{encode_actor(caller)},"action":"pay"'
+        prefix = f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"pay"'
         # Faster than json.dumps. Validated names and currencies need no escaping.
-        self.put(
+        self._put(
             f'{prefix},"payment_id":"{format_payment_id(payment_id)}","payer":"{payer}@{payer_bank}",'
             f'"payee":"{payee}@{payee_bank}","amount_minor":{amount_minor},"currency":"{currency}"}}\n'
             for payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ in payments
@@ -36,6 +36,6 @@ class PaymentAuditLog(AuditLog):
 
     def flush(self) -> None:
         """Write the buffered lines."""
-        if self.has_lines:
+        if self._pending:
             failpoint("gateway.audit-log.before-write")
         super().flush()

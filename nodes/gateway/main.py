@@ -16,8 +16,15 @@ from interbank.v1 import audit_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, re
 from nodes.audit.service import AuditService
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import file_versions
-from nodes.common.parent_watch import exit_with_parent
-from nodes.common.process import FILE, NodeOptions, node_options, parse_duration, run_node, run_or_die
+from nodes.common.process import (
+    FILE,
+    NodeOptions,
+    exit_with_parent,
+    node_options,
+    parse_duration,
+    run_node,
+    run_or_die,
+)
 from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Coordinator
 from nodes.gateway.api.operator import OperatorService
@@ -25,7 +32,7 @@ from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.auth.users import AccountHolders, load_users, load_users_incrementally
+from nodes.gateway.auth.users import load_users, load_users_incrementally
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.engine import PaymentEngine
@@ -34,7 +41,6 @@ from nodes.gateway.transaction_log import TransactionLog
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
-from nodes.rpc.transport import FailedHandshakes
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
 from nodes.security.tls import load_server_tls
 from nodes.security.tokens import TokenIssuer
@@ -138,24 +144,21 @@ class Gateway:
         self._server.on_renewal = self._banks.renew
         self._payments = PaymentService(sessions, engine, store, audit)
         self._balance_monitor = BalanceMonitor(engine.snapshots, log)
-        self._account_holders = AccountHolders(options.users)
-        self._account_holders.use_users(users)
         self._status = GatewayStatusReporter(
-            engine, store, self._balance_monitor, self._issuer, self._account_holders
+            engine, store, self._balance_monitor, self._issuer, self._transaction_log
         )
         self._add_services()
 
         watch = self._server.watch
         watch.add(self._reload_users, options.users, loaded=users_version)
         watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
-        watch.outputs = [self._transaction_log]
         guard_database(watch, options.database, store.copy_to)
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set. Then drain the clients' calls, and after them the banks' streams."""
         coordinator = self._engine.coordinator
         self._log.info("started", epoch=coordinator.epoch, decisions=coordinator.last_sequence)
-        background = self._engine, self._server.watch, self._balance_monitor, FailedHandshakes(self._log)
+        background = self._engine, self._server.watch, self._balance_monitor
         tasks = [asyncio.create_task(run_or_die(component.run())) for component in background]
         self._banks.start(self._store, self._options.banks)
         await self._server.start()
@@ -201,8 +204,6 @@ class Gateway:
         users = yield from load_users_incrementally(self._options.users)
         yield
         self._sessions.use_users(users)
-        yield
-        self._account_holders.use_users(users)
         self._log.info("users_reloaded", file=str(self._options.users))
 
     def _reload_token_keys(self) -> None:

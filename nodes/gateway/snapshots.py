@@ -3,7 +3,7 @@
 All payments pass through the engine's batches, and messages to a bank arrive in order. A barrier that is sent to
 every bank between two batches therefore splits each bank's work at the same decision. No payment waits for it.
 
-`nodes.gateway.barrier` is the state machine. This module adds timeouts, retries and sharing between callers.
+`nodes.gateway.barrier` is the state machine. This module adds timeouts and retries.
 
 Source: Chandy and Lamport, Distributed Snapshots (1985).
 """
@@ -59,34 +59,17 @@ class SnapshotManager(SnapshotBarrier):
         super().__init__(coordinator, chain, connections)
         self._wake_engine = wake_engine
         self._lock = asyncio.Lock()
-        self._next: asyncio.Task[Snapshot] | None = None
-        self._next_retains_state = self._next_pauses_checkpoints = False
 
     async def take(self, *, retain_state: bool = False, pause_checkpoints: bool = False) -> Snapshot:
-        """Take a snapshot, with the options of `CreateSnapshotRequest`. Raises `SnapshotUnavailable`.
-
-        All callers that arrive during a snapshot share the next one, since the current one may predate what they
-        have already seen.
-        """
-        if self._next is None:
-            self._next = asyncio.create_task(self._take_next())
-            # Retrieve the exception even if every caller is cancelled, or asyncio would log it.
-            self._next.add_done_callback(lambda task: task.cancelled() or task.exception())
-        self._next_retains_state |= retain_state
-        self._next_pauses_checkpoints |= pause_checkpoints
-        return await asyncio.shield(self._next)
-
-    async def _take_next(self) -> Snapshot:
+        """Take a snapshot, with the options of `CreateSnapshotRequest`. Raises `SnapshotUnavailable`."""
+        retrying = AsyncRetrying(
+            retry=retry_if_exception_type(SnapshotUnavailable),
+            stop=stop_after_delay(_RETRY_FOR_S),
+            wait=wait_fixed(_RETRY_INTERVAL_S),
+            reraise=True,
+        )
         async with self._lock:
-            options = self._next_retains_state, self._next_pauses_checkpoints
-            self._next, self._next_retains_state, self._next_pauses_checkpoints = None, False, False
-            retrying = AsyncRetrying(
-                retry=retry_if_exception_type(SnapshotUnavailable),
-                stop=stop_after_delay(_RETRY_FOR_S),
-                wait=wait_fixed(_RETRY_INTERVAL_S),
-                reraise=True,
-            )
-            return await retrying(self._attempt, *options)
+            return await retrying(self._attempt, retain_state, pause_checkpoints)
 
     async def _attempt(self, retain_state: bool, pause_checkpoints: bool) -> Snapshot:
         results: asyncio.Queue[tuple[list[pb.BankSnapshot], str]] = asyncio.Queue()

@@ -6,13 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
-from nodes.gateway.auth.users import AccountHolders
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.transaction_log import TransactionLog
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.sqlite.gateway import GatewayStore
-
-_BANK_ERROR_CHARS_MAX = 200
 
 
 @dataclass
@@ -23,7 +21,7 @@ class GatewayStatusReporter:
     store: GatewayStore
     balance_monitor: BalanceMonitor
     issuer: TokenIssuer
-    account_holders: AccountHolders
+    transaction_log: TransactionLog
     is_ready: bool = False
 
     def describe(self, status: pb.GetStatusResponse) -> None:
@@ -54,15 +52,8 @@ class GatewayStatusReporter:
     def _warnings(self) -> Iterator[str]:
         coordinator, connections = self.engine.coordinator, self.engine.connections.values()
         yield from sorted({each.divergence for each in connections if each.divergence})
-        for connection in connections:
-            if connection.has_stale_stream and connection.last_error:
-                error = connection.last_error[:_BANK_ERROR_CHARS_MAX]
-                yield (
-                    f"{connection.name} accepts no new connection ({error}) and still uses one from before the"
-                    " certificates changed: restart it, or, if you do not trust it, run"
-                    f" `cluster certs revoke {connection.name}`"
-                )
-        yield from self.account_holders.check_banks(coordinator.connected)
+        if self.transaction_log.error:
+            yield self.transaction_log.error
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
         unresolved = {transaction[:2] for transaction in coordinator.unresolved}
         conflicts = Counter(bank for key, bank in coordinator.contradicted.items() if key not in unresolved)

@@ -1,9 +1,8 @@
 """The transaction log, logs/transactions.json: one JSON line for every committed or declined payment.
 
 The file is a view of the database for people and their tools, not a second source of truth, so it is never synced
-and no payment waits for it. Lines that are missing after a crash, a full disk or the removal of the file are
-restored from the database. A torn last line is truncated. A file that belongs to another database is renamed,
-never overwritten.
+and no payment waits for it. Missing lines are restored from the database, at start-up and after a failed write.
+A torn last line is truncated. A file that belongs to another database is renamed, never overwritten.
 """
 
 import json
@@ -19,14 +18,13 @@ from nodes.common.errors import ConfigError, print_error
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.telemetry.log_file import is_same_file
 from nodes.telemetry.logs import format_time
 
 _OUTCOMES = {outcome: json.dumps(outcome.name.lower()) for outcome in Outcome}
 _REASONS = {reason: json.dumps(reason.name.lower() if reason else None) for reason in Reason}
 _TAIL_BYTES = 64 * 1024
 _CHUNK_LINES = 10_000
-_CHECK_INTERVAL_S = 1.0
+_RETRY_INTERVAL_S = 1.0
 
 
 class TransactionLog:
@@ -39,8 +37,8 @@ class TransactionLog:
         self._store = store
         self._file: FileIO | None = None
         self._is_behind = True
-        self._next_check_s = 0.0
-        """When to continue catching up, or else to check that the file has not been moved."""
+        self._next_attempt_s = 0.0
+        """When to continue catching up."""
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             while self._is_behind:
@@ -50,35 +48,24 @@ class TransactionLog:
 
     def append(self, decisions: Iterable[Decision]) -> None:
         """Write a line for each of these durable decisions, or continue to catch up if the file is behind."""
-        now_s = time.monotonic()
-        is_due = now_s >= self._next_check_s
         try:
-            if is_due and not self._is_behind:
-                self._next_check_s = now_s + _CHECK_INTERVAL_S
-                self._is_behind = self._was_moved()
             if not self._is_behind:
                 self._write(decisions)
-            elif is_due:
+            elif (started_s := time.monotonic()) >= self._next_attempt_s:
                 self._catch_up()
-                if self._is_behind:
-                    # Leave as much time for payments as this chunk took.
-                    self._next_check_s = 2 * time.monotonic() - now_s
+                # Leave as much time for payments as this chunk took.
+                self._next_attempt_s = 2 * time.monotonic() - started_s
         except OSError as error:
             if not self.error:
                 self.error = f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
                 print_error(f"warning: {self.error}")
             self._is_behind = True
-            self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
+            self._next_attempt_s = time.monotonic() + _RETRY_INTERVAL_S
 
     def close(self) -> None:
         """Close the file."""
         if self._file is not None:
             self._file.close()
-
-    def _was_moved(self) -> bool:
-        """Return whether the file was removed or replaced. If its whole directory was moved, it stays in use."""
-        assert self._file is not None
-        return self._path.parent.exists() and not is_same_file(self._path, self._file.fileno())
 
     def _write(self, decisions: Iterable[Decision]) -> None:
         assert self._file is not None

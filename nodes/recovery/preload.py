@@ -15,7 +15,7 @@ import click
 
 from nodes.bank.provisioning import load_accounts
 from nodes.common.errors import ConfigError
-from nodes.common.parent_watch import exit_with_parent, parse_descriptor
+from nodes.common.process import exit_with_parent
 from nodes.core.ledger import Ledger
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.core.participant import Participant
@@ -86,7 +86,7 @@ def _write_history(
 )
 @click.option("--payees", type=click.IntRange(1), required=True, help="Open empty accounts payee-0, payee-1, ...")
 @click.option("--payments", type=click.IntRange(0), default=0, help="The number of payments from users to payees.")
-@click.option("--lifeline-fd", type=parse_descriptor, help="A pipe; this program exits when it closes.")
+@click.option("--lifeline-fd", type=int, help="A pipe; this program exits when it closes.")
 def main(
     *,
     gateway: Path,

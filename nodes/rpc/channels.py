@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, NamedTuple, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -17,7 +17,6 @@ from structlog.contextvars import get_contextvars
 
 from interbank.connection import REQUEST_ID_KEY
 from interbank.names import Identity
-from nodes.common.tasks import is_cancelled
 from nodes.rpc.context import Metadata
 from nodes.telemetry.logs import EventLog, describe, peer_name, truncate
 
@@ -44,12 +43,6 @@ class _GuardedChannel:
         self._peer = peer
         self.close = channel.close
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
     def unary_unary(self, method: str, **options: Any) -> Callable[..., Awaitable[Message]]:
         options["response_deserializer"] = partial(
             _decode, options["response_deserializer"], _UNARY_RESPONSE_BYTES_MAX
@@ -71,7 +64,8 @@ class _GuardedChannel:
                 request, metadata=[(REQUEST_ID_KEY, request_id)] if request_id else None, **options
             )
         except (grpc.aio.UsageError, asyncio.CancelledError) as error:
-            if is_cancelled():
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
                 raise
             raise ConnectionError("the connection was closed") from error
         if response is None:

@@ -17,12 +17,11 @@ Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
 
 class Principal(NamedTuple):
-    """An authenticated user. ``role`` is an interbank.v1.Role; ``expires_at`` is in seconds since 1970."""
+    """An authenticated user. ``role`` is an interbank.v1.Role."""
 
     user: str
     role: int
     token_id: str
-    expires_at: float
 
 
 class Caller(NamedTuple):

@@ -18,9 +18,10 @@ class RpcError(Exception):
     from them, as with a wrong password.
     """
 
+    code = grpc.StatusCode.INTERNAL
+
     def __init__(
         self,
-        code: grpc.StatusCode,
         message: str,
         violations: Sequence[FieldViolation] = (),
         retry_after_s: float | None = None,
@@ -28,7 +29,6 @@ class RpcError(Exception):
         about: str = "",
     ) -> None:
         super().__init__(message)
-        self.code = code
         self.message = message
         self.violations = violations
         self.retry_after_s = retry_after_s
@@ -49,69 +49,61 @@ class RpcError(Exception):
         return tuple(rpc_status.to_status(status).trailing_metadata or ()) if status.details else ()
 
 
-class _StandardError(RpcError):
-    """An error whose class determines its status code."""
-
-    def __init__(
-        self,
-        message: str,
-        violations: Sequence[FieldViolation] = (),
-        retry_after_s: float | None = None,
-        *,
-        about: str = "",
-    ) -> None:
-        super().__init__(self.code, message, violations, retry_after_s, about=about)
-
-
-class InvalidArgument(_StandardError):
+class InvalidArgument(RpcError):
     """The request is invalid, whatever the state of the node."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
-class Unauthenticated(_StandardError):
+class Unauthenticated(RpcError):
     """The call has no valid token or password."""
 
     code = grpc.StatusCode.UNAUTHENTICATED
 
 
-class PermissionDenied(_StandardError):
+class PermissionDenied(RpcError):
     """The caller may not do this."""
 
     code = grpc.StatusCode.PERMISSION_DENIED
 
 
-class NotFound(_StandardError):
+class NotFound(RpcError):
     """The requested item does not exist, or the caller may not know that it does."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
-class FailedPrecondition(_StandardError):
+class FailedPrecondition(RpcError):
     """The request conflicts with the node's state. A retry fails in the same way."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
 
-class Aborted(_StandardError):
+class Aborted(RpcError):
     """The caller must restart the sequence of calls that this one belongs to."""
 
     code = grpc.StatusCode.ABORTED
 
 
-class ResourceExhausted(_StandardError):
+class ResourceExhausted(RpcError):
     """A limit is reached. The caller may retry if ``retry_after_s`` is set."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-class Unavailable(_StandardError):
+class Unavailable(RpcError):
     """The node cannot serve the request now. The caller may retry."""
 
     code = grpc.StatusCode.UNAVAILABLE
 
 
-class DataLoss(_StandardError):
+class Unimplemented(RpcError):
+    """The node does not offer this method."""
+
+    code = grpc.StatusCode.UNIMPLEMENTED
+
+
+class DataLoss(RpcError):
     """Records are lost or contradict each other. An operator must intervene."""
 
     code = grpc.StatusCode.DATA_LOSS

@@ -6,12 +6,11 @@ keep the node from reporting that it serves, and from shutting down.
 
 import asyncio
 
-import grpc
 from grpc_health.v1 import health_pb2 as pb
 from grpc_health.v1 import health_pb2_grpc
 
 from nodes.rpc.context import Context
-from nodes.rpc.errors import NotFound, RpcError
+from nodes.rpc.errors import NotFound, Unimplemented
 
 _SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 _NOT_SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.NOT_SERVING)
@@ -45,7 +44,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     async def List(self, request: object, context: Context) -> None:
         """Reject the call: a node has a single status."""
-        raise RpcError(grpc.StatusCode.UNIMPLEMENTED, "use Check")
+        raise Unimplemented("use Check")
 
     async def Watch(self, request: pb.HealthCheckRequest, context: Context) -> None:
         """Send the status now and after each change."""

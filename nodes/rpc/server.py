@@ -21,7 +21,7 @@ from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
-from nodes.rpc.transport import resolve_listen_address, server_options
+from nodes.rpc.transport import require_free_address, server_options
 from nodes.security.tls import ServerCertificate, reload_server_tls
 from nodes.telemetry.audit_log import Denial
 from nodes.telemetry.logs import EventLog
@@ -54,12 +54,12 @@ class NodeServer:
         self.port = 0
         self.tls = tls
         """The node's latest valid certificate, with the CAs and revocations in force."""
-        self.certificate = ServerCertificate(tls, log)
         self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
         """Reloads the certificate files. The node adds its other files, and runs it."""
         self.watch.add(self._reload_tls, *tls.files.paths)
         self.on_renewal: Callable[[Tls, Tls], None] = lambda _old, _new: None
         """Called after each change of `tls` on disk."""
+        self._certificate = ServerCertificate(tls)
         self._listen = listen
         self._log = log
         self._authenticate = authenticate
@@ -79,7 +79,7 @@ class NodeServer:
     async def start(self) -> None:
         """Start serving. Raises `ConfigError` if a method has no access rule or the address is unusable."""
         rules = load_access_rules(handler.service_name() for handler in self._services.handlers)
-        address = await resolve_listen_address(self._listen)
+        require_free_address(self._listen)
         self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate)
         interceptors = [
             LoggingInterceptor(self._log, _MONITORING_METHODS),
@@ -94,12 +94,12 @@ class NodeServer:
             options=server_options(self._max_message_bytes),
         )
         try:
-            self.port = server.add_secure_port(address, self.certificate.credentials())
+            self.port = server.add_secure_port(self._listen, self._certificate.credentials())
         except RuntimeError as error:
             raise TransientError(f"cannot listen on {self._listen}: another process listens there") from error
         self._server = server
         await server.start()
-        self._log.info("listening", address=self._listen, port=self.port, serial=self.certificate.serial)
+        self._log.info("listening", address=self._listen, port=self.port, serial=self.tls.serial)
 
     async def stop(self, grace_s: float) -> None:
         """Report NOT_SERVING, give calls in flight up to ``grace_s`` seconds to finish, then stop."""
@@ -119,7 +119,7 @@ class NodeServer:
     def renew(self, tls: Tls) -> None:
         """Present ``tls`` in later handshakes, apply its CAs and revocations, and end streams that they deny."""
         self.tls = tls
-        self.certificate.replace(tls)
+        self._certificate.replace(tls)
         if self._authentication is not None:
             self._authentication.update(tls)
 

@@ -1,28 +1,19 @@
-"""The transport of a node's server: gRPC's own limits, the listening address, and failed TLS handshakes.
+"""The transport of a node's server: gRPC's own limits, and the listening address.
 
 gRPC buffers a request before any interceptor knows the caller. The memory that callers can occupy is therefore
 bounded only by connections x streams per connection x message size, all three of which are set here.
 """
 
-import asyncio
 import errno
-import os
-import re
 import resource
 import socket
-import stat
-from collections import Counter
-from contextlib import suppress
 from typing import Any
 
 from interbank.tls import MESSAGE_BYTES_MAX, PING_OPTIONS
-from nodes.common.errors import ConfigError, TransientError
-from nodes.telemetry.logs import EventLog
+from nodes.common.errors import TransientError
 
 _CONNECTIONS_MAX = 1024
 """For each address that the server listens on; a host name may have an IPv4 and an IPv6 address."""
-_CONNECTIONS_MIN = 32
-"""Enough for the supervisor, the other nodes and some clients."""
 _ADDRESSES = 2
 _RESERVED_DESCRIPTORS = 128
 """For the database, logs, and connections to other nodes."""
@@ -31,7 +22,7 @@ _METADATA_BYTES_MAX = 16 * 1024
 
 
 def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
-    """Return the channel arguments of a server. Raises `ConfigError` if the process may open too few files."""
+    """Return the channel arguments of a server."""
     return [
         # Otherwise two servers can share a port without an error, and each gets half of the calls.
         ("grpc.so_reuseport", 0),
@@ -69,28 +60,17 @@ def _connection_limit() -> int:
     if soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    connections = min(_CONNECTIONS_MAX, (soft - _RESERVED_DESCRIPTORS) // _ADDRESSES)
-    if connections < _CONNECTIONS_MIN:
-        raise ConfigError(
-            f"a node needs more than the {soft} open files that its limit allows: `ulimit -n {wanted}`"
-        )
-    return connections
+    return min(_CONNECTIONS_MAX, (soft - _RESERVED_DESCRIPTORS) // _ADDRESSES)
 
 
-# -- the listening address --------------------------------------------------------
+def require_free_address(listen: str) -> None:
+    """Raise `TransientError` unless ``listen`` (host:port) names this machine, and is free on all its addresses.
 
-
-async def resolve_listen_address(listen: str) -> str:
-    """Return the address to give gRPC for ``listen`` (host:port).
-
-    Raises `TransientError` unless the host is this machine and the port is free on all its addresses. gRPC would
-    be content with one of them, and callers of the other would reach a stranger.
+    gRPC would be content with one of them, and callers of the other would reach a stranger.
     """
     host, _, port = listen.rpartition(":")
     try:
-        resolved = await asyncio.get_running_loop().getaddrinfo(
-            host.strip("[]"), int(port), type=socket.SOCK_STREAM
-        )
+        resolved = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise TransientError(f"cannot listen on {listen}: the host {host} is unknown; correct its name") from error
     failures = []
@@ -110,61 +90,3 @@ async def resolve_listen_address(listen: str) -> str:
     # Some failures are normal: a name may have an IPv6 address on a machine without IPv6.
     if len(failures) == len(resolved):
         raise TransientError(f"cannot listen on {listen}: {failures[0]}; use an address of this machine")
-    if len(resolved) > 1 or host == "localhost":
-        return listen
-    # Given any other name, gRPC waits for DNS to answer for IPv6, even if /etc/hosts has the name.
-    ip = str(resolved[0][4][0])
-    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
-
-
-# -- failed handshakes ------------------------------------------------------------
-
-_HANDSHAKE_POLL_INTERVAL_S = 1.0
-_STDERR_READ_MAX = 1024 * 1024
-_HANDSHAKE_FAILED = re.compile(
-    rb"Handshake failed with error [^\n]*?OPENSSL_internal:([A-Z0-9_]{1,80}(?:: [a-z ]{1,80}(?=\n))?)"
-)
-"""Captures OpenSSL's name for the error and its reason. Neither comes from the peer."""
-
-
-class FailedHandshakes:
-    """Logs the number and reasons of failed TLS handshakes, at most once a second.
-
-    gRPC reports them only on stderr, without the client's address. So the node reads its own stderr, provided that
-    it is a file, as it is under the supervisor.
-    """
-
-    def __init__(self, log: EventLog, descriptor: int = 2) -> None:
-        self._log = log
-        self._descriptor = descriptor
-        status = os.fstat(descriptor)
-        self._is_file = stat.S_ISREG(status.st_mode)
-        self._offset = status.st_size
-
-    async def run(self) -> None:
-        """Poll until cancelled. Returns at once if stderr is not a file."""
-        while self._is_file:
-            await asyncio.sleep(_HANDSHAKE_POLL_INTERVAL_S)
-            with suppress(OSError):
-                self.poll()
-
-    def poll(self) -> None:
-        """Log the failures since the previous poll."""
-        reasons = Counter(reason.decode() for reason in _HANDSHAKE_FAILED.findall(self._read_new_lines()))
-        if reasons:
-            self._log.warning("handshakes_failed", count=reasons.total(), reasons=dict(reasons.most_common()))
-
-    def _read_new_lines(self) -> bytes:
-        size = os.fstat(self._descriptor).st_size
-        start, self._offset = max(self._offset, size - _STDERR_READ_MAX), size
-        if size <= start:
-            return b""
-        # Stderr itself is open only for writing.
-        reader = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            content = os.pread(reader, size - start, start)
-        finally:
-            os.close(reader)
-        lines = content[: content.rfind(b"\n") + 1]
-        self._offset = start + len(lines)
-        return lines

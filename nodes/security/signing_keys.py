@@ -28,7 +28,6 @@ from cryptography.hazmat.primitives.serialization import (
 from nodes.common.errors import ConfigError
 
 _HOW_TO_REPLACE = "delete it and let `cluster up` create another (all users must log in again)"
-_UNIX_TIME_MAX = 2**40
 
 
 class RetiredKey(NamedTuple):
@@ -59,10 +58,8 @@ def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Read the signing key (PEM, P-256); raises `ConfigError`, also if other users can read it."""
     try:
         pem, mode = path.read_bytes(), path.stat().st_mode
-    except FileNotFoundError as error:
-        raise ConfigError(f"the token key {path} is missing: `cluster up` creates it") from error
     except OSError as error:
-        raise ConfigError(f"cannot read the token key {path}: {error.strerror}") from error
+        raise ConfigError(f"cannot read the token key {path}: {error.strerror}; run `cluster up`") from error
     if mode & 0o077:
         raise ConfigError(f"the token key {path} can be read by others: chmod 600 it, or {_HOW_TO_REPLACE}")
     try:
@@ -77,12 +74,11 @@ def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
 def load_retired_keys(path: Path) -> tuple[RetiredKey, ...]:
     """Read the retired keys; there are none if the file does not exist. Raises `ConfigError`."""
     try:
-        return tuple(map(_parse_retired_key, json.loads(path.read_bytes())["retired"]))
+        rows = json.loads(path.read_bytes())["retired"]
+        return tuple(RetiredKey(public_key_from_pem(str(row["public_key"])), int(row["until"])) for row in rows)
     except FileNotFoundError:
         return ()
-    except OSError as error:
-        raise ConfigError(f"cannot read the retired token keys {path}: {error.strerror}") from error
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+    except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
             f"{path} is not a list of retired token keys: {error!r}; delete it (some users must log in again)"
         ) from error
@@ -116,13 +112,6 @@ def key_id(key: ec.EllipticCurvePublicKey) -> str:
     x, y = (_base64url(number.to_bytes(32)) for number in (numbers.x, numbers.y))
     canonical = json.dumps({"crv": "P-256", "kty": "EC", "x": x, "y": y}, separators=(",", ":"))
     return _base64url(hashlib.sha256(canonical.encode()).digest())
-
-
-def _parse_retired_key(row: object) -> RetiredKey:
-    match row:
-        case {"public_key": str(pem), "until": int(until)} if 0 < until < _UNIX_TIME_MAX:
-            return RetiredKey(public_key_from_pem(pem), until)
-    raise ValueError("each entry must have a 'public_key', and a Unix time in 'until'")
 
 
 def _base64url(content: bytes) -> str:

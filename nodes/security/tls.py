@@ -3,7 +3,6 @@
 `interbank.tls` loads and validates certificates and the revocation list, for clients and servers alike.
 """
 
-import asyncio
 import math
 import time
 from collections.abc import Iterable, Mapping
@@ -27,7 +26,6 @@ from interbank.tls import (
     load_tls,
 )
 from nodes.common.errors import ConfigError, TransientError
-from nodes.telemetry.logs import EventLog
 
 _SWAP_DELAY_S = 0.005
 _PEERS_CACHED = 4096
@@ -54,21 +52,15 @@ def reload_server_tls(tls: Tls) -> Tls:
 class ServerCertificate:
     """The certificate that a server presents. It can be replaced while the server runs.
 
-    Use it from one event loop. gRPC calls back on its own threads before each handshake.
+    gRPC calls back on its own threads before each handshake.
     """
 
-    def __init__(self, tls: Tls, log: EventLog) -> None:
-        self._latest = self._served = tls
-        self._log = log
-
-    @property
-    def serial(self) -> str:
-        """The serial number of the latest certificate that a handshake has presented."""
-        return self._served.serial
+    def __init__(self, tls: Tls) -> None:
+        self._latest = tls
 
     def credentials(self) -> grpc.ServerCredentials:
         """Return the credentials for one port. They require a trusted client certificate."""
-        loop, presented = asyncio.get_running_loop(), self._latest
+        presented = self._latest
 
         def fetch_configuration() -> grpc.ServerCertificateConfiguration | None:
             # A new configuration frees the previous TLS state in gRPC's core, which crashes a handshake that has
@@ -80,7 +72,6 @@ class ServerCertificate:
                 return None
             time.sleep(_SWAP_DELAY_S)
             presented = latest
-            loop.call_soon_threadsafe(self._record_served, latest)
             return _server_configuration(latest)
 
         return grpc.dynamic_ssl_server_credentials(
@@ -93,11 +84,6 @@ class ServerCertificate:
         """Present ``tls`` and trust its CAs from the next handshake on."""
         if (tls.certificate_pem, tls.ca_pem) != (self._latest.certificate_pem, self._latest.ca_pem):
             self._latest = tls
-
-    def _record_served(self, tls: Tls) -> None:
-        if tls is not self._served:
-            self._served = tls
-            self._log.info("certificate_served", serial=tls.serial, authorities=tls.authorities)
 
 
 def _server_configuration(tls: Tls) -> grpc.ServerCertificateConfiguration:
@@ -114,11 +100,7 @@ class Peer:
     identity: Identity | None
     """None if ``uri`` does not name a member of a cluster."""
     thumbprint: str
-    """Empty if there is no certificate.
-
-    Apply limits by identity instead: a client keeps its old certificates after a renewal, and can derive a second
-    thumbprint from each, because an ECDSA signature (r, s) is equally valid as (r, -s).
-    """
+    """Empty if there is no certificate."""
     valid_from: float
     """Unix time, like ``valid_until``."""
     valid_until: float = math.inf

@@ -11,7 +11,7 @@ An error names its place by a path such as ``users[2].role``, and never contains
 
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
@@ -27,7 +27,6 @@ from nodes.security.passwords import validate_password_hash
 
 _USERS_PER_STEP = 500
 _AMOUNT_LENGTH_MAX = 40
-_NAMES_SHOWN_MAX = 3
 _KEY_SHOWN_MAX = 30
 _PLAIN_KEY = re.compile(rf"[A-Za-z_][A-Za-z0-9_-]{{0,{_KEY_SHOWN_MAX}}}")
 _DUPLICATE = object()
@@ -113,27 +112,6 @@ def parse_user_batches(text: str, currency: str | None = None, *, file: object) 
     yield batch
     if issues:
         raise ConfigError.from_issues(file, issues)
-
-
-def users_by_bank(users: Iterable[User]) -> dict[str, list[str]]:
-    """Return, for each bank, the names of the users who have an account there."""
-    names: dict[str, list[str]] = {}
-    for user in users:
-        for bank in user.banks:
-            names.setdefault(bank, []).append(user.name)
-    return names
-
-
-def describe_unknown_banks(by_bank: Mapping[str, Sequence[str]], known: Collection[str]) -> list[str]:
-    """Return a clause such as "bob has an account at SBI" for each bank in ``by_bank`` that is not ``known``."""
-    return [_describe_accounts(names, bank) for bank, names in by_bank.items() if bank not in known]
-
-
-def _describe_accounts(names: Sequence[str], bank: str) -> str:
-    if len(names) == 1:
-        return f"{names[0]} has an account at {bank}"
-    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
-    return f"{', '.join(names[:_NAMES_SHOWN_MAX])}{more} have accounts at {bank}"
 
 
 # The schema

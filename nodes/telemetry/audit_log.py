@@ -58,7 +58,7 @@ class AuditLog:
     def record(self, actor: Actor, action: str, /, **fields: object) -> None:
         """Write a line for an action at once. ``fields`` may contain untrusted text."""
         truncated = {name: truncate(value) if isinstance(value, str) else value for name, value in fields.items()}
-        self._pending.append(_encode({"at": self.now(), **actor.audit_fields, "action": action, **truncated}))
+        self._pending.append(_encode({"at": self._now(), **actor.audit_fields, "action": action, **truncated}))
         self.flush()
 
     def deny(self, denial: Denial) -> None:
@@ -68,7 +68,7 @@ class AuditLog:
             self._suppressed += 1
             return
         line = {
-            "at": self.now(),
+            "at": self._now(),
             "certificate": denial.peer,
             "thumbprint": denial.thumbprint,
             "action": "denied",
@@ -79,18 +79,13 @@ class AuditLog:
         }
         if self._suppressed:
             line["suppressed"], self._suppressed = self._suppressed, 0
-        self.put([_encode(line)])
+        self._put([_encode(line)])
 
-    def put(self, lines: Iterable[str]) -> None:
+    def _put(self, lines: Iterable[str]) -> None:
         """Queue encoded lines. They are written together when the current iteration of the event loop ends."""
         if not self._pending:
             asyncio.get_running_loop().call_soon(self.flush)
         self._pending.extend(lines)
-
-    @property
-    def has_lines(self) -> bool:
-        """Whether lines are queued."""
-        return bool(self._pending)
 
     def flush(self) -> None:
         """Write the queued lines."""
@@ -103,14 +98,14 @@ class AuditLog:
         self.flush()
         self._file.close()
 
-    def now(self) -> str:
+    def _now(self) -> str:
         """Return the current time as the value of ``at``."""
         return format_time(round(self._clock() * 1_000_000))
 
 
 @lru_cache(maxsize=4096)
 def encode_actor(actor: Actor) -> str:
-    """Return the JSON members that identify ``actor``, without braces, for lines given to `AuditLog.put`."""
+    """Return the JSON members that identify ``actor``, without braces, for lines that a subclass formats."""
     return _encode(actor.audit_fields)[1:-2]
 
 

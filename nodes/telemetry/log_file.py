@@ -37,7 +37,6 @@ class LogFile:
         """Why lines cannot be written now; empty if they can."""
         self._path = path
         self._max_bytes = max_bytes
-        self._lost_lines = 0
         self._next_check_s = 0.0
         self._rotation = RotatingFileHandler(path, backupCount=1 if keep_all else _BACKUP_COUNT, delay=True)
         if keep_all:
@@ -59,16 +58,11 @@ class LogFile:
         try:
             self._append(b"\n" + lines if self._ends_mid_line else lines)
         except OSError as error:
-            self.error = (
-                f"cannot write the log {self._path} ({error.strerror}): lines are lost until this is fixed"
-            )
-            if not self._lost_lines:
+            if not self.error:
+                self.error = f"cannot write the log {self._path} ({error.strerror}): lines are being lost"
                 print_error(f"warning: {self.error}")
-            self._lost_lines += lines.count(b"\n")
-            return
-        if self._lost_lines:
-            print_error(f"warning: the log {self._path} can be written again; {self._lost_lines} lines were lost")
-            self._lost_lines, self.error = 0, ""
+        else:
+            self.error = ""
 
     def flush(self) -> None:
         """Do nothing, since there is no buffer. structlog calls this after each line."""
@@ -99,7 +93,7 @@ class LogFile:
 
     def _reopen_if_moved(self) -> None:
         with suppress(OSError):
-            if not is_same_file(self._path, self._descriptor):
+            if not self._path.exists() or not os.path.samestat(self._path.stat(), os.fstat(self._descriptor)):
                 self._path.parent.mkdir(mode=0o700, exist_ok=True)
                 self._reopen()
 
@@ -116,8 +110,3 @@ class LogFile:
 def log_errors() -> list[str]:
     """Return a message for each log of this process that cannot be written now."""
     return sorted(file.error for file in _open_files if file.error)
-
-
-def is_same_file(path: Path, descriptor: int) -> bool:
-    """Return whether ``path`` still names the open file, which may have been moved or replaced."""
-    return path.exists() and os.path.samestat(path.stat(), os.fstat(descriptor))

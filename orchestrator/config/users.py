@@ -4,7 +4,7 @@ import json
 
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.security.passwords import verify_password
-from nodes.security.users import User, describe_unknown_banks, parse_users, read_users_file, users_by_bank
+from nodes.security.users import User, parse_users, read_users_file
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 
@@ -17,8 +17,12 @@ def read_users(config: ClusterConfig) -> tuple[User, ...]:
     """Read users.json, with opening balances in minor units. Raises `ConfigError` with every issue."""
     name = config.users.name
     users = parse_users(read_users_file(config.users), config.currency, file=name)
-    if unknown := describe_unknown_banks(users_by_bank(users), config.banks):
-        raise ConfigError.from_issues(name, [ConfigIssue("", f"{each}, {_UNKNOWN_BANK}") for each in unknown])
+    unknown: dict[str, str] = {}
+    for user in users:
+        for bank in sorted(user.accounts.keys() - config.banks):
+            unknown.setdefault(bank, f"{user.name} has an account at {bank}, {_UNKNOWN_BANK}")
+    if unknown:
+        raise ConfigError.from_issues(name, [ConfigIssue("", message) for message in unknown.values()])
     return users
 
 

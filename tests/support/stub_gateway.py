@@ -43,8 +43,6 @@ class StubPayments(payment_pb2_grpc.PaymentServiceServicer):
 
     async def Pay(self, request, context):
         self.callers.append(current_caller())
-        if request.memo == "abort":
-            await context.abort(CODE.NOT_FOUND, "aborted by the method")
         return payment_pb2.PayResponse(payment_id=request.payment_id)
 
     async def PayMany(self, request_iterator, context):
@@ -80,7 +78,7 @@ class StubGateway:
     def _authenticate(self, token, thumbprint):
         if token != "valid":
             raise Unauthenticated("log in again")
-        return Principal("alice", self.role, "id", 2e9)
+        return Principal("alice", self.role, "id")
 
     def channel(self, kind=PeerKind.CLIENT, name="shell"):
         return dial(self.address, self.authority.tls(kind, name), self.identity)

@@ -338,8 +338,6 @@ class _PaymentStream:
         self._user_window.acquire(len(requests))
         now_us = time.time_ns() // 1000
         accepted: list[Begin] = []
-        # Equal errors share one message: thousands of a kilobyte each may wait for a client that does not read.
-        errors: dict[str, pb.PayError] = {}
         for request in requests:
             payment_id = request.payment_id[:_ECHOED_ID_MAX]
             try:
@@ -349,9 +347,7 @@ class _PaymentStream:
             except RpcError as error:
                 if isinstance(error, PermissionDenied):
                     self._audit.deny_payment(self._caller, payment_id, error.message)
-                if error.message not in errors:
-                    errors[error.message] = error_to_proto(error)
-                self._reply(payment_id, errors[error.message])
+                self._reply(payment_id, error_to_proto(error))
             else:
                 authorization = _payer_authorization(self._caller, payment, now_us)
                 accepted.append(make(Begin, (payment, partial(self._reply, payment_id), authorization)))

@@ -1,29 +1,19 @@
 """The service for banks: registration and inquiries. A bank can act only under the name in its certificate."""
 
-import time
-
 from interbank.names import is_address
 from interbank.v1 import bank_pb2, registry_pb2_grpc
 from interbank.v1 import registry_pb2 as pb
 from nodes.common.failpoints import failpoint
-from nodes.common.limits import LeakyBuckets
 from nodes.core.models import TransactionKey
 from nodes.core.validation import INQUIRY_MAX
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import PermissionDenied, ResourceExhausted, invalid_fields
-from nodes.rpc.interceptors.limits import ConcurrencyLimit
+from nodes.rpc.errors import PermissionDenied, invalid_fields
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import rows_to_proto
-
-_INQUIRIES_MAX = 16
-"""Concurrent inquiries per bank. A bank needs one, or two when an operator requests another."""
-_ADDRESS_CHANGE_BURST = 10
-_ADDRESS_CHANGE_INTERVAL_S = 2.0
-_BANKS_MAX = 1000
 
 
 class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
@@ -34,10 +24,6 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self._store = store
         self._audit = audit
         self._banks = banks
-        self._inquiries = ConcurrencyLimit("inquiries", per_identity=_INQUIRIES_MAX)
-        self._address_changes = LeakyBuckets(
-            time.monotonic, leak_rate=1 / _ADDRESS_CHANGE_INTERVAL_S, max_keys=_BANKS_MAX
-        )
 
     async def RegisterBank(self, request: pb.RegisterBankRequest, context: Context) -> pb.RegisterBankResponse:
         """Store the calling bank's address durably, and connect to it."""
@@ -47,7 +33,6 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         if not is_address(request.address):
             raise invalid_fields(("address", "must be host:port with a port of 1 to 65535"))
         if self._store.banks().get(bank) != request.address:
-            self._limit_address_changes(bank)
             self._store.save_bank(bank, request.address)
             self._audit.record(current_caller(), "register", address=request.address)
         failpoint("gateway.register.before-connect")
@@ -59,10 +44,9 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         bank = self._calling_bank()
         if len(request.transactions) > INQUIRY_MAX:
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
-        with self._inquiries.hold(bank):
-            transactions = keys_from_request(request.transactions)
-            self._require_participant(bank, transactions)
-            decisions = await self._engine.inquire(bank, transactions)
+        transactions = keys_from_request(request.transactions)
+        self._require_participant(bank, transactions)
+        decisions = await self._engine.inquire(bank, transactions)
         return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decisions))
 
     def _calling_bank(self) -> str:
@@ -71,15 +55,6 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         if not self._engine.is_allowed(bank):
             raise PermissionDenied(f"{bank} is not among the banks of this cluster")
         return bank
-
-    def _limit_address_changes(self, bank: str) -> None:
-        """Apply a rate limit, because each change costs an fsync and a new connection."""
-        if self._address_changes.add(bank) > _ADDRESS_CHANGE_BURST:
-            self._address_changes.add(bank, -1)
-            message = (
-                f"{bank} changes its address too often; the limit is once in {_ADDRESS_CHANGE_INTERVAL_S:g} s"
-            )
-            raise ResourceExhausted(message, retry_after_s=_ADDRESS_CHANGE_INTERVAL_S)
 
     def _require_participant(self, bank: str, transactions: list[TransactionKey]) -> None:
         """Deny an inquiry about a transaction between other banks."""

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from interbank.names import USER_NAME_RULE, is_user_name
-from nodes.common.limits import FairSemaphore
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.users import Users
 from nodes.rpc.context import Caller, Principal
@@ -86,7 +85,7 @@ class SessionManager:
         )
         # One login runs at a time. Two would triple the 99th percentile of payment latency. Also, the rate limit
         # counts a running login as failed, and could reject another because of it.
-        self._running = FairSemaphore(1)
+        self._running = asyncio.Lock()
         self._hashing = ThreadPoolExecutor(1, thread_name_prefix="password", initializer=_lower_thread_priority)
         self._overrides = store.load_overrides()
         self._sessions: dict[str, dict[str, Session]] = {}
@@ -120,7 +119,7 @@ class SessionManager:
             or self._deadlines[claims.token_id] <= self._monotonic()
         ):
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
-        return Principal(claims.user, claims.role, claims.token_id, claims.expires_at)
+        return Principal(claims.user, claims.role, claims.token_id)
 
     async def log_in(self, name: str, password: str, caller: Caller, new_password: str = "") -> LoginResult:
         """Create a session that is bound to the certificate of ``caller``.
@@ -135,7 +134,7 @@ class SessionManager:
         client = caller.identity.uri
         self._limiter.check(name, client)
         with self._in_flight.hold(client):
-            async with self._running.hold(client):
+            async with self._running:
                 if new_password:
                     # Validate it first. Otherwise this error would confirm a guess without an audit log entry.
                     await self._validate_new_password(name, new_password)

@@ -1,18 +1,15 @@
 """Loads users.json for the gateway, at start-up and whenever the file changes."""
 
 import stat
-import time
-from collections.abc import Callable, Collection, Generator, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from nodes.common.errors import ConfigError, TransientError
-from nodes.security.users import User, describe_unknown_banks, parse_user_batches, read_users_file, users_by_bank
+from nodes.security.users import User, parse_user_batches, read_users_file
 
 Users = Mapping[str, User]
 """The users by name."""
-
-_REGISTRATION_GRACE_S = 10.0
 
 
 def load_users(path: Path) -> Users:
@@ -48,28 +45,3 @@ def load_users_incrementally(path: Path) -> Generator[None, None, Users]:
     except ConfigError as error:
         raise ConfigError.from_issues(path, error.issues, shown_max=1) from error
     return users
-
-
-class AccountHolders:
-    """Finds accounts in the users file at banks that have never registered, which may be typing errors.
-
-    ``clock`` returns monotonic seconds. Banks that start with the gateway get ten seconds to register.
-    """
-
-    def __init__(self, path: Path, clock: Callable[[], float] = time.monotonic) -> None:
-        self._file = path.name
-        self._clock = clock
-        self._grace_ends_s = clock() + _REGISTRATION_GRACE_S
-        self._users_by_bank: Mapping[str, list[str]] = {}
-
-    def use_users(self, users: Users) -> None:
-        """Replace the users."""
-        self._users_by_bank = users_by_bank(users.values())
-
-    def check_banks(self, registered: Collection[str]) -> list[str]:
-        """Return a warning for each bank that has accounts but is not ``registered``."""
-        if self._clock() < self._grace_ends_s:
-            return []
-        advice = "which has never registered here: correct the name, remove the account, or start that bank"
-        unknown = describe_unknown_banks(self._users_by_bank, registered)
-        return [f"{self._file}: {accounts}, {advice}" for accounts in unknown]

@@ -44,7 +44,6 @@ _FLAPPING_BACKOFF = wait_exponential(multiplier=0.1, max=2)
 """For a bank whose streams fail at once. A registration does not shorten it: opening messages are expensive."""
 _STABLE_AFTER_S = 1.0
 _RENEWAL_BACKOFF = wait_fixed(1)
-_BALANCE_COOLDOWN_S = 2.0
 _TOTALS_TIMEOUT_S = 60.0
 _REVOKED = "the bank still uses a revoked certificate"
 
@@ -81,7 +80,6 @@ class BankConnection:
         self._renewal_requested = asyncio.Event()
         self._is_stale = False
         self._revocation_count = 0
-        self._cooldown_until_s = 0.0
 
     @property
     def is_connected(self) -> bool:
@@ -130,17 +128,11 @@ class BankConnection:
     # -- queries: each sees all earlier decisions, and raises ConnectionError if the bank is unavailable ------
 
     async def get_balances(self, user: str) -> pb.GetBalancesResponse:
-        """Return a user's balance. After a failure, calls fail fast for a moment (a circuit breaker)."""
-        if time.monotonic() < self._cooldown_until_s:
-            raise ConnectionError(f"{self.name} is unavailable")
-        try:
-            async with self._query() as stub:
-                response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=CALL_TIMEOUT_S)
-                validate_balances(self.name, user, response)
-                return response
-        except ConnectionError:
-            self._cooldown_until_s = time.monotonic() + _BALANCE_COOLDOWN_S
-            raise
+        """Return a user's balance."""
+        async with self._query() as stub:
+            response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=CALL_TIMEOUT_S)
+            validate_balances(self.name, user, response)
+            return response
 
     async def get_transactions(self, payment_id: bytes) -> pb.GetTransactionsResponse:
         """Return the bank's transactions with a payment id."""
@@ -256,7 +248,7 @@ class BankConnection:
     def _activate(self, stream: BankStream, opening: pb.TransactResponse) -> None:
         failpoint("gateway.bank-stream.opened")
         self._log.info("bank_connected", address=self.address, in_doubt=len(opening.in_doubt))
-        self._stream, self.last_error, self._cooldown_until_s = stream, "", 0.0
+        self._stream, self.last_error = stream, ""
         self._is_stale = self._renewal_requested.is_set()
         self.attempted.set()
         self._engine.bank_connected(self.name, opening)

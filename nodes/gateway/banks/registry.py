@@ -6,14 +6,14 @@ bank list, a JSON file such as ``{"HDFC": "localhost:60051", "SBI": null}`` that
 
 import asyncio
 import contextvars
-import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import grpc
+from pydantic import TypeAdapter, ValidationError
 
-from interbank.names import Identity, PeerKind, is_address, is_bank_name
+from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, expected_server_name
 from nodes.common.errors import ConfigError
 from nodes.common.process import run_or_die
@@ -25,6 +25,7 @@ from nodes.rpc.server import NodeServer
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.logs import EventLog
 
+_BANK_LIST = TypeAdapter(dict[str, str | None])
 _STARTUP_TIMEOUT_S = 2.0
 _FLUSH_TIMEOUT_S = 0.5
 _REVOCATION_GRACE_S = 0.4
@@ -102,12 +103,6 @@ class BankRegistry:
 def load_bank_list(path: Path) -> dict[str, str | None]:
     """Return the listed addresses by bank name; None if only the bank knows its address. Raises `ConfigError`."""
     try:
-        banks = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(f"cannot read the bank list {path}: {error}; `cluster up` writes it again") from error
-    if not isinstance(banks, dict) or not all(
-        is_bank_name(name) and (address is None or (isinstance(address, str) and is_address(address)))
-        for name, address in banks.items()
-    ):
-        raise ConfigError(f'{path} must map bank names to addresses, such as {{"HDFC": "localhost:60051"}}')
-    return banks
+        return _BANK_LIST.validate_json(path.read_bytes())
+    except (OSError, ValidationError) as error:
+        raise ConfigError(f"the bank list {path} is missing or invalid; `cluster up` writes it again") from error

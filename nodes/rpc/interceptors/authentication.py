@@ -14,7 +14,6 @@ from google.protobuf.message import Message
 from interbank.errors import CERTIFICATE_FIELD
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
-from nodes.common.errors import ConfigError
 from nodes.rpc.context import Caller, Metadata, Principal
 from nodes.rpc.errors import PermissionDenied, Unauthenticated
 from nodes.rpc.interceptors.authorization import DENY_ALL, AccessRule
@@ -26,12 +25,10 @@ Authenticate = Callable[[str, str], Principal]
 
 
 class AuthenticationInterceptor(Interceptor):
-    """Sets `Call.caller`. Raises `ConfigError` if a rule requires a session and ``authenticate`` is None."""
+    """Sets `Call.caller`. ``authenticate`` may be None if no rule requires a session."""
 
     def __init__(self, tls: Tls, rules: Mapping[str, AccessRule], authenticate: Authenticate | None) -> None:
         super().__init__()
-        if authenticate is None and any(rule.roles for rule in rules.values()):
-            raise ConfigError("a method requires a session, but this server cannot authenticate users")
         self._tls = tls
         self._has_ca_changed = False
         self._rules = rules
@@ -80,10 +77,8 @@ class AuthenticationInterceptor(Interceptor):
 
     def _verify_certificate(self, peer: Peer) -> Identity:
         identity, cluster = peer.identity, self._tls.identity.cluster
-        if not peer.uri:
-            problem = "the certificate must have exactly one URI, a SPIFFE ID"
-        elif identity is None:
-            problem = f"not a SPIFFE ID of a payment cluster: {peer.uri[:200]!r}"
+        if identity is None:
+            problem = "the certificate must have exactly one URI, a SPIFFE ID of a payment cluster"
         elif identity.cluster != cluster:
             problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
         elif peer.valid_until < time.time():

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from interbank.names import PeerKind
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
-from nodes.rpc.errors import PermissionDenied, Unauthenticated
+from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 
 _HEALTH_SERVICE = "grpc.health.v1.Health"
@@ -39,25 +39,19 @@ class AuthorizationInterceptor(Interceptor):
         self._rules = rules
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Check the method's rule now, and again for each request of a stream, since a user's role can change."""
-        self._authorize(call)
-        call.for_each_request(lambda _: self._authorize(call))
-        return await proceed(call)
-
-    def _authorize(self, call: Call) -> None:
+        """Check the method's rule. Once is enough for a stream, because a change of role ends the session."""
         rule, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
         if caller.identity.kind not in rule.peers:
             raise PermissionDenied(f"the certificate of {caller.identity.path} may not call {_name(call)}")
-        if not rule.roles:
-            return
-        if caller.principal is None:
-            raise Unauthenticated("log in first")
-        user, role = caller.principal.user, caller.principal.role
-        if role not in rule.roles:
-            allowed = " or ".join(sorted(map(_role_name, rule.roles)))
-            raise PermissionDenied(
-                f"{_name(call)} needs the role {allowed}; {user} has the role {_role_name(role)}"
-            )
+        if rule.roles:
+            assert caller.principal is not None
+            user, role = caller.principal.user, caller.principal.role
+            if role not in rule.roles:
+                allowed = " or ".join(sorted(map(_role_name, rule.roles)))
+                raise PermissionDenied(
+                    f"{_name(call)} needs the role {allowed}; {user} has the role {_role_name(role)}"
+                )
+        return await proceed(call)
 
 
 def load_access_rules(services: Iterable[str]) -> dict[str, AccessRule]:

@@ -167,5 +167,5 @@ def _try_decode(decode: Callable[[bytes], Message], encoded: bytes) -> Message |
 def _require_decoded(request: Message | None) -> Message:
     if request is None:
         # gRPC's status code specification prescribes INTERNAL for a request that cannot be parsed.
-        raise RpcError(grpc.StatusCode.INTERNAL, "the request cannot be decoded")
+        raise RpcError("the request cannot be decoded")
     return request

@@ -15,7 +15,6 @@ import grpc
 from google.protobuf.message import Message
 
 from nodes.common.process import die
-from nodes.common.tasks import this_task
 from nodes.rpc.context import Context, peer_host
 from nodes.rpc.errors import RpcError
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
@@ -41,10 +40,6 @@ class ErrorInterceptor(Interceptor):
             return await proceed(call)
         except RpcError as error:
             call.error = error
-        except grpc.aio.AbortError:
-            # The method has sent a status itself.
-            call.error = RpcError(call.context.code(), call.context.details())
-            raise
         except Exception as error:
             call.error = self._internal_error(call, error)
         if call.error.code in _DENIED:
@@ -58,7 +53,7 @@ class ErrorInterceptor(Interceptor):
         )
         if isinstance(error, DISK_FAILURES):
             die(error)
-        return RpcError(grpc.StatusCode.INTERNAL, f"internal error {error_id}")
+        return RpcError(f"internal error {error_id}")
 
 
 def _denial(call: Call, error: RpcError) -> Denial:
@@ -76,23 +71,6 @@ def _denial(call: Call, error: RpcError) -> Denial:
 async def _abort(context: Context, error: RpcError) -> NoReturn:
     try:
         await context.abort(error.code, error.message, error.trailing_metadata())
-    except grpc.aio.AbortError as aborted:
-        _drop_tracebacks_when_done(aborted, error)
-        raise
     except grpc.aio.InternalError:
         # The caller has left. gRPC would print a traceback on stderr for anything but a cancellation.
         raise asyncio.CancelledError from None
-
-
-def _drop_tracebacks_when_done(*errors: BaseException) -> None:
-    """Free the request and metadata of a failed call as soon as it ends.
-
-    The call refers to its errors, and their tracebacks refer to the call. The garbage collector may take thousands
-    of calls to find that cycle.
-    """
-
-    def drop(_: object) -> None:
-        for error in errors:
-            error.__traceback__ = error.__context__ = error.__cause__ = None
-
-    this_task().add_done_callback(drop)

@@ -314,14 +314,6 @@ class BankStore(Store):
         query = "SELECT key, value FROM json_each(?) WHERE NOT EXISTS (SELECT 1 FROM account WHERE name = key)"
         return dict(self._execute(query, (json.dumps(opening_minor),)))
 
-    def openings_of(self, users: Iterable[str]) -> dict[str, int]:
-        """Return the opening balances, in minor units, of those users' accounts that were opened with money."""
-        query = (
-            "SELECT payer, sum(amount_minor) FROM json_each(?) CROSS JOIN journal"
-            " ON payment_id IS NULL AND payer = value GROUP BY payer"
-        )
-        return dict(self._execute(query, (json.dumps(list(users)),)))
-
     def all_openings(self) -> Iterator[dict[str, int]]:
         """Yield the opening balances of all accounts that were opened with money, a few thousand at a time."""
         query = (

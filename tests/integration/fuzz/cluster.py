@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -45,7 +44,6 @@ from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.auth.users import AccountHolders
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
@@ -88,7 +86,7 @@ BANKS = ("HDFC", "ICICI")
 AUDITOR = "eve"
 _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR}
 _PASSWORD_HASH = hash_password("alice123")
-_ACCOUNT_HOLDERS = AccountHolders(Path("users.json"))
+_TRANSACTION_LOG: Any = SimpleNamespace(error="")
 _COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
 SERVICES = {
     "gateway": [
@@ -99,6 +97,10 @@ SERVICES = {
     ],
     "bank": ["interbank.v1.BankService", *_COMMON_SERVICES],
 }
+
+
+class _CallerLeft(BaseException):
+    """Ends a call as a cancellation does, which no interceptor catches."""
 
 
 class FakeContext:
@@ -131,7 +133,7 @@ class FakeContext:
     async def write(self, _: Message) -> None:
         """Act as a caller that leaves after one response: a method that writes its own never returns."""
         self.status = grpc.StatusCode.OK, ""
-        raise grpc.aio.AbortError
+        raise _CallerLeft
 
     async def abort(self, code: grpc.StatusCode, details: str = "", _: Any = ()) -> None:
         self.status = code, details
@@ -250,7 +252,7 @@ async def _call_unary(handler: Any, content: bytes, context: FakeContext) -> Non
             handler.response_serializer(*context.responses)
         else:
             await handler.unary_stream(content, context)
-    except grpc.aio.AbortError:
+    except (grpc.aio.AbortError, _CallerLeft):
         assert context.status is not None
 
 
@@ -439,7 +441,7 @@ class FuzzCluster:
         )
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(
-            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _ACCOUNT_HOLDERS
+            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _TRANSACTION_LOG
         )
         _add_monitoring(services, status.describe)
         return services

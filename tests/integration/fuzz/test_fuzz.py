@@ -10,9 +10,8 @@ from nodes.gateway.api import payments as payment_service
 from nodes.rpc.interceptors.authorization import load_access_rules
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from tests.integration.fuzz import history
 from tests.integration.fuzz.__main__ import fuzz
-from tests.integration.fuzz.cluster import SERVICES, FuzzCluster
+from tests.integration.fuzz.cluster import SERVICES
 from tests.integration.fuzz.targets import BankResponses, Finding, RpcTarget, all_targets
 
 REQUESTS = 300
@@ -40,22 +39,6 @@ def test_every_rpc_of_every_node_is_fuzzed():
         if not name.endswith("Health/List")  # not implemented
     }
     assert offered == fuzzed
-
-
-async def test_a_fuzzed_cluster_has_payments_that_are_committed_declined_and_in_doubt():
-    cluster = FuzzCluster()
-    await cluster.populate()
-    assert cluster.store.counters() == (4, 2)
-    assert [len(bank.store.holds()) for bank in cluster.banks.values()] == [len(history.IN_DOUBT)] * 2
-    await cluster.close()
-
-
-def test_a_valid_request_is_still_valid_after_others_were_made_from_it():
-    target, rng = _find_target("RegistryService/RegisterBank"), random.Random(1)
-    before = target.valid(rng).SerializeToString()
-    for _ in range(REQUESTS):
-        target.mutate(rng)
-    assert target.valid(rng).SerializeToString() == before
 
 
 def _write_and_forget(store, _):

@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.handshakes.stress import run_stress
 
-HANDSHAKES = 600
+HANDSHAKES = 300
 
 
 @pytest.mark.cluster

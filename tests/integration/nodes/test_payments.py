@@ -1,13 +1,11 @@
 """A gateway and three banks as real processes: payments, history and balances."""
 
-import uuid
-
 import grpc
 import pytest
 
 from interbank.v1 import payment_pb2 as pb
 from orchestrator.config.ports import reserve_port
-from tests.support.running_nodes import RunningNodes, read_lines
+from tests.support.running_nodes import RunningNodes
 
 pytestmark = pytest.mark.cluster
 
@@ -38,14 +36,6 @@ def test_received_money_can_be_spent_at_once(nodes):
         for _ in range(5):
             assert charlie.pay("bob@HDFC", all_of_it, payer="charlie@SBI").outcome == pb.OUTCOME_COMMITTED
             assert bob.pay("charlie@SBI", all_of_it, payer="bob@HDFC").outcome == pb.OUTCOME_COMMITTED
-
-
-def test_a_decision_travels_with_the_next_prepares(nodes):
-    with nodes.client("alice") as alice:
-        for _ in range(50):
-            assert alice.pay("bob@HDFC", 1).outcome == pb.OUTCOME_COMMITTED
-    lines = read_lines(nodes.folder / "HDFC.log")
-    assert any(line.get("prepares") and line.get("decisions") for line in lines)
 
 
 def test_an_overdraft_is_declined_and_only_its_payer_sees_it(nodes):
@@ -98,29 +88,3 @@ def test_of_two_payments_under_one_id_each_user_sees_their_own_first(nodes):
         for caller, amount_minor in ((alice, 100), (bob, 70)):
             payment = caller.stub.GetPayment(request, timeout=5, metadata=caller.metadata).payment
             assert (payment.direction, payment.amount_minor) == (pb.DIRECTION_OUTGOING, amount_minor)
-
-
-def test_history_is_paginated(nodes):
-    with nodes.client("alice") as alice:
-        for _ in range(5):
-            alice.pay("bob@HDFC", 1)
-        first = alice.history(page_size=3)
-        second = alice.history(page_size=3, page_token=first.next_page_token)
-        ids = [payment.payment_id for payment in (*first.payments, *second.payments)]
-        assert len(set(ids)) == 6
-        assert second.payments == alice.history(page_size=6).payments[3:]
-        # A sequence number would reveal how many payments other users make.
-        assert first.next_page_token == f"alice/{first.payments[-1].payment_id}"
-        for token in (first.next_page_token.replace("alice", "bob"), f"alice/{uuid.uuid4()}"):
-            with pytest.raises(grpc.RpcError) as rejected:
-                alice.history(page_token=token)
-            assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-
-
-def test_a_node_reports_how_many_commits_it_has_made(nodes):
-    with nodes.client("alice") as alice:
-        before = {name: nodes.status(name).commits for name in ("gateway", "ICICI", "HDFC")}
-        assert alice.pay("bob@HDFC", 100).outcome == pb.OUTCOME_COMMITTED
-    assert nodes.status("gateway").commits == before["gateway"] + 1  # the decision
-    for bank in ("ICICI", "HDFC"):
-        assert nodes.status(bank).commits > before[bank]  # the vote, at least

@@ -9,8 +9,6 @@ import hmac
 import json
 import signal
 import ssl
-import subprocess
-import sys
 import threading
 import time
 import warnings
@@ -47,7 +45,6 @@ from tests.support.raw_http2 import (
     call_headers,
     frame,
 )
-from tests.support.running_nodes import ROOT, read_lines
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -275,25 +272,6 @@ def test_an_attack_is_rejected_and_changes_nothing(target, attack, code):
     assert target.state() == before
 
 
-def test_failed_handshakes_are_logged_with_their_reasons(target):
-    no_certificate(target)
-    custom_certificate(days=(-10, -1))(target)
-    certificate_of_another_authority(target)
-    no_tls(target)
-
-    def reasons() -> set[str]:
-        lines = read_lines(target.nodes.folder / "gateway.log")
-        return {reason for line in lines if line["event"] == "handshakes_failed" for reason in line["reasons"]}
-
-    expected = {
-        "PEER_DID_NOT_RETURN_A_CERTIFICATE",
-        "CERTIFICATE_VERIFY_FAILED: certificate has expired",
-        "CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate",
-        "WRONG_VERSION_NUMBER",
-    }
-    wait_until(lambda: expected <= reasons(), "a line for each reason")
-
-
 # -- attacks with more than one call -------------------------------------------
 
 
@@ -398,16 +376,6 @@ def test_a_malleated_certificate_shares_its_limits(target):
     twin = target.authority.twin(guesser)
     assert target.call("grpc.health.v1.Health/Check", files=twin).code is CODE.OK
     assert guess(target, "charlie", twin) is CODE.RESOURCE_EXHAUSTED
-
-
-def test_a_bank_with_a_path_as_its_name_does_not_start(target):
-    flags = [flag for flag in target.nodes.flags("SBI") if not flag.startswith("--name")]
-    for name in ("../SBI", "SBI\n"):
-        command = [sys.executable, "-m", "nodes.bank", *flags, f"--name={name}"]
-        environment = {"PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}"}
-        process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=30, check=False)
-        assert process.returncode == 2
-        assert "Invalid value for '--name'" in process.stderr
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])

@@ -1,7 +1,6 @@
 """A compromised bank, with its own certificate and key, stops no other node and is trusted only about itself."""
 
 import asyncio
-import json
 from contextlib import asynccontextmanager
 
 import grpc
@@ -125,51 +124,6 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
         await asyncio.to_thread(
             wait_until, lambda: event(target, "bank_unavailable", BANK), "the end of the stream"
         )
-        assert await asyncio.to_thread(is_alive, target)
-
-
-async def test_a_bank_that_keeps_changing_its_address_is_rejected_and_leaves_few_lines(target):
-    async with serving(target, CompromisedBank()):
-        codes = []
-        for number in range(200):
-            request = registry_pb2.RegisterBankRequest(name=BANK, address=f"localhost:{1 + number % 2}")
-            files = target.leaf(PeerKind.BANK, BANK)
-            result = await asyncio.to_thread(target.call, "RegistryService/RegisterBank", request, files=files)
-            codes.append(result.code)
-        # After an error the next call names the current address, and is no move.
-        assert codes.count(CODE.RESOURCE_EXHAUSTED) > len(codes) / 4
-        assert set(codes) == {CODE.OK, CODE.RESOURCE_EXHAUSTED}
-        assert await asyncio.to_thread(is_alive, target)
-    audited = map(json.loads, (target.nodes.folder / "audit.log").read_text().splitlines())
-    assert (
-        len([line for line in audited if line["action"] == "register" and f"/{BANK}" in line["certificate"]]) < 100
-    )
-
-
-async def test_a_bank_that_keeps_using_the_gateways_old_certificate_is_named(target):
-    """`certs rotate gateway --revoke` waits until no bank uses it, but one that stole its key always does."""
-
-    class Clinging(CompromisedBank):
-        streams = 0
-
-        async def Transact(self, request_iterator, context):
-            self.streams += 1
-            if self.streams > 1:
-                await context.abort(CODE.UNAVAILABLE, "one is enough " * 200)
-            async for response in super().Transact(request_iterator, context):
-                yield response
-
-    def warnings():
-        return [
-            warning for warning in target.nodes.status("gateway").warnings if f"certs revoke {BANK}`" in warning
-        ]
-
-    async with serving(target, Clinging()):
-        target.authority.replace_leaf(target.authority.identity(PeerKind.GATEWAY), target.nodes.leafs["gateway"])
-        await asyncio.to_thread(wait_until, warnings, "a warning")
-        [warning] = await asyncio.to_thread(warnings)
-        assert warning.startswith(f"{BANK} accepts no new connection (UNAVAILABLE: one is enough ")
-        assert len(warning) < 500, "`status` would truncate the remedy"
         assert await asyncio.to_thread(is_alive, target)
 
 

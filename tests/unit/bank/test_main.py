@@ -28,3 +28,10 @@ def test_a_bank_that_listens_on_a_wildcard_address_must_advertise_another(monkey
     assert (result.exit_code, "--advertise is required" in result.output) == (
         (0, False) if is_valid else (2, True)
     )
+
+
+@pytest.mark.parametrize("name", ["../SBI", "SBI\n"])
+def test_a_bank_with_an_invalid_name_does_not_start(name):
+    result = CliRunner().invoke(main_module.main, [*OPTIONS.split(), "--listen=localhost:1", f"--name={name}"])
+    assert result.exit_code == 2
+    assert "Invalid value for '--name'" in result.output

@@ -23,7 +23,7 @@ from interbank.errors import (
     Unavailable,
     from_rpc_error,
 )
-from nodes.rpc.errors import RpcError
+from nodes.rpc import errors as server_errors
 from tests.unit.client.failed import Failed
 
 CODE = grpc.StatusCode
@@ -109,15 +109,15 @@ def test_a_host_without_an_address_is_named_and_nothing_was_started():
 
 
 def test_an_error_keeps_its_violations_and_its_retry_hint():
-    refused = RpcError(CODE.INVALID_ARGUMENT, "amount", [("amount_minor", "must be more than 0")], None)
+    refused = server_errors.InvalidArgument("amount", [("amount_minor", "must be more than 0")], None)
     error = from_rpc_error(Failed(refused.code, refused.message, refused.trailing_metadata()))
     assert error.violations == [("amount_minor", "must be more than 0")]
-    busy = RpcError(CODE.RESOURCE_EXHAUSTED, "later", (), 0.5)
+    busy = server_errors.ResourceExhausted("later", (), 0.5)
     assert from_rpc_error(Failed(busy.code, busy.message, busy.trailing_metadata())).retry_after_s == 0.5
 
 
 def test_a_rejected_certificate_is_not_a_rejected_payment():
-    revoked = RpcError(CODE.PERMISSION_DENIED, "it was revoked", [(CERTIFICATE_FIELD, "it was revoked")])
+    revoked = server_errors.PermissionDenied("it was revoked", [(CERTIFICATE_FIELD, "it was revoked")])
     error = from_rpc_error(Failed(revoked.code, revoked.message, revoked.trailing_metadata()))
     assert (type(error), str(error)) == (TlsError, "it was revoked")
 

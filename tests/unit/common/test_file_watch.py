@@ -54,14 +54,6 @@ def test_a_file_with_a_known_version_is_reloaded_only_if_it_has_changed(reader, 
     assert reader.read == read
 
 
-def test_each_change_is_loaded_once(watch, reader):
-    watch.poll()
-    reader.path.write_text("two, longer")
-    watch.poll()
-    watch.poll()
-    assert reader.read == ["one", "two, longer"]
-
-
 def test_a_replaced_file_is_noticed_even_if_its_size_and_time_are_the_same(watch, reader, tmp_path):
     watch.poll()
     other = tmp_path / "other"

@@ -9,7 +9,7 @@ import pytest
 
 _CHILD = """
 import sys, threading
-from nodes.common.parent_watch import exit_with_parent
+from nodes.common.process import exit_with_parent
 exit_with_parent(int(sys.argv[1]))
 print("ready", flush=True)
 threading.Event().wait()

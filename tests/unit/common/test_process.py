@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import apsw
@@ -15,7 +14,6 @@ import pytest
 from click.testing import CliRunner
 
 from nodes.common.errors import ConfigError, TransientError
-from nodes.common.parent_watch import parse_descriptor
 from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED, EXIT_TEMPFAIL, node_options, parse_duration, run_node
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse
 
@@ -31,16 +29,6 @@ def test_a_duration_needs_a_unit(text, seconds):
 def test_an_invalid_duration_is_rejected_with_an_example(text):
     with pytest.raises(ValueError, match="write"):
         parse_duration(text)
-
-
-def test_a_lifeline_must_be_an_open_descriptor():
-    read_end, write_end = os.pipe()
-    with closing(os.fdopen(write_end)):
-        assert parse_descriptor(str(read_end)) == read_end
-        os.close(read_end)
-        for text in (str(read_end), "-1", "x", "9" * 30):
-            with pytest.raises(ValueError, match="is not an open descriptor"):
-                parse_descriptor(text)
 
 
 def test_an_invalid_option_is_named():

@@ -4,5 +4,5 @@ from interbank.names import Identity, PeerKind
 from nodes.rpc.context import Caller, Principal
 
 ALICE = Caller(
-    Identity("payments.test", PeerKind.CLIENT, "shell"), "thumbprint", Principal("alice", 1, "session-1", 2e9)
+    Identity("payments.test", PeerKind.CLIENT, "shell"), "thumbprint", Principal("alice", 1, "session-1")
 )

@@ -135,18 +135,3 @@ async def test_a_bank_may_disconnect_after_it_acknowledges(gateway):
     gateway.manager.bank_disconnected("SBI")
     gateway.acknowledge("HDFC")
     assert (await taking).number == 1
-
-
-async def test_callers_during_a_snapshot_share_the_next_with_all_their_options(gateway):
-    first = await gateway.start()
-    cancelled = await gateway.start()
-    sharing = [await gateway.start(retain_state=True), await gateway.start(pause_checkpoints=True)]
-    cancelled.cancel()
-    gateway.acknowledge(*BANKS)
-    await run_ready_tasks()
-    gateway.acknowledge(*BANKS)
-    assert [(await each).number for each in (first, *sharing)] == [1, 2, 2]
-    last = await gateway.start()
-    gateway.acknowledge(*BANKS)
-    await last
-    assert gateway.barriers == [(1, False, False), (2, True, True), (3, False, False)]

@@ -19,8 +19,8 @@ def reporter():
     state = {"is_connected": True, "has_stale_stream": False, "divergence": "", "last_error": ""}
     engine.add_bank(SimpleNamespace(name="HDFC", address="localhost:1", **state))
     monitor = SimpleNamespace(latest=None, error="")
-    no_accounts = SimpleNamespace(check_banks=lambda _: [])
-    return GatewayStatusReporter(engine, store, monitor, SimpleNamespace(key_id="key"), no_accounts, is_ready=True)
+    log = SimpleNamespace(error="")
+    return GatewayStatusReporter(engine, store, monitor, SimpleNamespace(key_id="key"), log, is_ready=True)
 
 
 def describe(reporter):
@@ -41,17 +41,10 @@ def test_the_latest_balance_check_is_reported_with_the_reason_why_it_was_not_rep
     assert (gateway.balance_check, gateway.balance_check_error) == ("OK 1.00 INR", "HDFC is unavailable")
 
 
-@pytest.mark.parametrize(
-    ("state", "warning"),
-    [
-        ({"divergence": "HDFC's database is stale"}, "HDFC's database is stale"),
-        ({"has_stale_stream": True, "last_error": "reset"}, "HDFC accepts no new connection (reset)"),
-    ],
-)
-def test_a_problem_with_a_connection_is_a_warning(reporter, state, warning):
-    vars(reporter.engine.connections["HDFC"]).update(state)
-    [shown] = describe(reporter).warnings
-    assert shown.startswith(warning)
+def test_a_stale_database_and_an_unwritable_transaction_log_are_warnings(reporter):
+    reporter.engine.connections["HDFC"].divergence = "HDFC's database is stale"
+    reporter.transaction_log.error = "cannot write"
+    assert describe(reporter).warnings == ["HDFC's database is stale", "cannot write"]
 
 
 def test_payments_that_a_bank_contradicts_are_a_warning(reporter):

@@ -135,7 +135,7 @@ def test_a_file_without_a_valid_line_is_set_aside(path, store):
 
 
 def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store, monkeypatch):
-    monkeypatch.setattr(transaction_log, "_CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(transaction_log, "_RETRY_INTERVAL_S", 0.0)
     file = TransactionLog(path, store)
     for sequence in (1, 2, 3, 4):
         store.commit(decisions(sequence), [], 0)
@@ -144,23 +144,6 @@ def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, sto
             file.append(decisions(sequence))
     file.close()
     assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [1, 2, 3, 4]
-
-
-def test_a_file_that_is_removed_or_moved_while_it_is_used_is_written_again(path, store, monkeypatch):
-    monkeypatch.setattr(transaction_log, "_CHECK_INTERVAL_S", 0.0)
-    file = TransactionLog(path, store)
-    for sequence, remove in ((1, path.unlink), (2, lambda: path.rename(path.with_suffix(".old"))), (3, str)):
-        store.commit(decisions(sequence), [], 0)
-        file.append(decisions(sequence))
-        assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [
-            *range(1, sequence + 1)
-        ]
-        remove()
-    path.parent.rename(path.parent.with_name("moved"))
-    store.commit(decisions(4), [], 0)
-    file.append(decisions(4))
-    file.close()
-    assert (file.error, path.exists()) == ("", False)
 
 
 def test_a_file_that_cannot_be_written_at_startup_is_named(path, store):

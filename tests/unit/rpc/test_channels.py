@@ -17,7 +17,8 @@ from tests.support.stub_gateway import eventually, login, pay
 
 
 async def test_a_call_forwards_the_id_of_the_request_that_caused_it(gateway):
-    async with guard_channel(gateway.channel(), gateway.identity) as channel:
+    async with gateway.channel() as unguarded:
+        channel = guard_channel(unguarded, gateway.identity)
         with bound_contextvars(request_id="outer-1"):
             await login(channel)
     assert [line["request_id"] for line in await gateway.lines("rpc")] == ["outer-1"]
@@ -36,14 +37,16 @@ async def test_a_call_on_a_closed_channel_raises_connection_error(gateway):
 
 async def test_an_undecodable_response_raises_connection_error(gateway, monkeypatch):
     monkeypatch.setattr(payment_pb2.LoginResponse, "FromString", payment_pb2.GetPaymentResponse.FromString)
-    async with guard_channel(gateway.channel(), gateway.identity) as channel:
+    async with gateway.channel() as unguarded:
+        channel = guard_channel(unguarded, gateway.identity)
         with pytest.raises(ConnectionError, match="sent an unreadable response"):
             await login(channel)
 
 
 async def test_an_oversized_response_raises_connection_error(gateway, monkeypatch):
     monkeypatch.setattr("nodes.rpc.channels._UNARY_RESPONSE_BYTES_MAX", 5)
-    async with guard_channel(gateway.channel(), gateway.identity) as channel:
+    async with gateway.channel() as unguarded:
+        channel = guard_channel(unguarded, gateway.identity)
         with pytest.raises(ConnectionError, match="sent an unreadable response"):
             await login(channel)
 

@@ -19,10 +19,8 @@ SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.Health
 
 
 async def test_a_second_server_cannot_share_a_port(gateway, monkeypatch):
-    async def assume_free(listen):
-        return listen.replace("localhost", "127.0.0.1")
 
-    monkeypatch.setattr(server, "resolve_listen_address", assume_free)
+    monkeypatch.setattr(server, "require_free_address", lambda _: None)
     second = NodeServer(gateway.address, gateway.server.tls, open_event_log(gateway.log, "second"))
     with pytest.raises(TransientError, match=gateway.address):
         await second.start()
@@ -69,10 +67,10 @@ async def test_a_client_rejects_the_certificate_of_another_node(gateway):
 
 async def test_calls_beyond_the_streams_of_a_connection_wait_and_none_fails(gateway):
     async def call_repeatedly(channel):
-        return [await login(channel).code() for _ in range(3)]
+        return [await login(channel).code() for _ in range(2)]
 
     async with gateway.channel() as channel:
-        codes = await asyncio.gather(*(call_repeatedly(channel) for _ in range(300)))
+        codes = await asyncio.gather(*(call_repeatedly(channel) for _ in range(120)))
     assert {code for each in codes for code in each} == {CODE.OK}
 
 

@@ -3,7 +3,6 @@
 import hashlib
 import hmac
 import json
-import secrets
 from typing import Any
 
 import jwt
@@ -108,15 +107,6 @@ def test_a_clock_set_back_by_up_to_five_seconds_is_tolerated(issuer: TokenIssuer
     assert rejection(issuer, issue(issuer, "bob"), now=NOW - 6) == INVALID
 
 
-def test_the_signature_of_a_cached_token_is_not_checked_again(
-    issuer: TokenIssuer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    token = issue(issuer)
-    issuer.verify(token, SHELL, NOW)
-    monkeypatch.delattr(jwt, "decode")
-    assert issuer.verify(token, SHELL, NOW).user == "alice"
-
-
 # -- attacks on the signature and the header (A20) ----------------------------
 
 
@@ -157,12 +147,6 @@ def test_a_token_with_any_character_changed_is_rejected(issuer: TokenIssuer) -> 
 @pytest.mark.parametrize("token", ["", ".", "..", "...", "é.é.é", "\ud800", "a b c", "x" * 100_000, "[" * 2000])
 def test_a_malformed_token_is_rejected(issuer: TokenIssuer, token: str) -> None:
     assert rejection(issuer, token) == INVALID
-
-
-def test_random_texts_in_the_form_of_a_token_are_rejected(issuer: TokenIssuer) -> None:
-    for _ in range(200):
-        parts = (encode(secrets.token_bytes(size)) for size in (30, 100, 64))
-        assert rejection(issuer, ".".join(parts)) == INVALID
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 
 from nodes.common.errors import ConfigError
 from nodes.security.passwords import verify_password
-from nodes.security.users import Role, describe_unknown_banks, parse_users, read_users_file
+from nodes.security.users import Role, parse_users, read_users_file
 
 SUPPLIED = Path(__file__).parents[3] / "users.json"
 HASH = "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU"
@@ -137,15 +137,3 @@ def test_an_unreadable_file_is_named_with_the_remedy(tmp_path):
     path.write_bytes(b'{"users": [\xff]}')
     with pytest.raises(ConfigError, match="not UTF-8 text at byte 11"):
         read_users_file(path)
-
-
-@pytest.mark.parametrize(
-    ("names", "expected"),
-    [
-        (["ann"], "ann has an account at SBI"),
-        (["ann", "ben", "cid"], "ann, ben, cid have accounts at SBI"),
-        (["ann", "ben", "cid", "dan", "eli"], "ann, ben, cid and 2 more have accounts at SBI"),
-    ],
-)
-def test_an_unknown_bank_takes_one_line_however_many_accounts_it_has(names, expected):
-    assert describe_unknown_banks({"HDFC": names, "SBI": names}, ["HDFC"]) == [expected]

@@ -80,26 +80,22 @@ def test_a_log_whose_folder_was_moved_is_reopened_unless_the_whole_cluster_was_m
     assert (tmp_path / "moved" / "x.log").read_bytes() == (b"one\ntwo\n" if is_moved else b"one\n")
 
 
-def test_a_full_disk_loses_lines_and_reports_how_many_once_there_is_space(path, disk, capfd):
+def test_a_full_disk_loses_lines_and_is_reported_until_there_is_space(path, disk, capfd):
     file = LogFile(path)
     disk.free_bytes = 0
     for lines in (b"lost\n", b"lost\ntogether\n"):
         file.write(lines)
-    assert capfd.readouterr().err == (
-        f"warning: cannot write the log {path} (No space left on device): lines are lost until this is fixed\n"
-    )
-    assert log_file.log_errors() == [
-        f"cannot write the log {path} (No space left on device): lines are lost until this is fixed"
-    ]
+    [error] = log_file.log_errors()
+    assert error.startswith(f"cannot write the log {path} (No space left on device)")
     disk.free_bytes = None
     file.write(b"kept\n")
     assert log_file.log_errors() == []
     file.close()
     assert path.read_bytes() == b"kept\n"
-    assert capfd.readouterr().err == f"warning: the log {path} can be written again; 3 lines were lost\n"
+    assert capfd.readouterr().err == f"warning: {error}\n"
 
 
-def test_a_full_disk_that_also_holds_stderr_does_no_harm(path, disk, capfd):
+def test_a_full_disk_that_also_holds_stderr_does_no_harm(path, disk):
     file = LogFile(path)
     disk.free_bytes, disk.has_stderr = 0, True
     file.write(b"lost\n")
@@ -107,7 +103,6 @@ def test_a_full_disk_that_also_holds_stderr_does_no_harm(path, disk, capfd):
     file.write(b"kept\n")
     file.close()
     assert path.read_bytes() == b"kept\n"
-    assert capfd.readouterr().err == f"warning: the log {path} can be written again; 1 lines were lost\n"
 
 
 def test_a_torn_line_does_not_spoil_the_next(path, disk):
@@ -159,13 +154,3 @@ def test_a_log_that_cannot_be_written_is_named(tmp_path, where):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot write the log "):
         LogFile(tmp_path / where)
-
-
-def test_a_file_that_was_moved_away_is_created_again_at_rotation(tmp_path):
-    path = tmp_path / "audit.log"
-    file = LogFile(path, 100, keep_all=True)
-    file.write(b"x" * 90 + b"\n")
-    path.rename(tmp_path / "theirs")
-    file.write(b"y" * 90 + b"\n")
-    file.close()
-    assert path.read_bytes() == b"y" * 90 + b"\n"

@@ -1,6 +1,5 @@
 """The banks' service: a bank acts only under its own name, and learns only of its own transactions."""
 
-import asyncio
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +10,7 @@ from nodes.core.models import UNKNOWN_USER, Payment, Reason
 from nodes.gateway.api.registry import RegistryService
 from nodes.gateway.batch import Begin
 from nodes.rpc.context import Caller, set_caller
-from nodes.rpc.errors import InvalidArgument, PermissionDenied, ResourceExhausted
+from nodes.rpc.errors import InvalidArgument, PermissionDenied
 from nodes.wire.codec import key_to_proto
 
 PAYMENT = Payment(bytes(16), "alice", "ICICI", "bob", "SBI", 1, "INR", "")
@@ -62,21 +61,6 @@ async def test_only_listed_banks_register_and_only_themselves(
     with pytest.raises(error):
         await register(service, caller, name, address)
     assert (gateway.store.banks(), banks.dial.called) == ({}, False)
-
-
-async def test_address_changes_are_rate_limited_but_repeated_registrations_are_not(service):
-    for _ in range(50):
-        await register(service, "HDFC", "HDFC", "localhost:1")
-    with pytest.raises(ResourceExhausted):
-        _ = [await register(service, "HDFC", "HDFC", f"localhost:{port}") for port in range(2, 1000)]
-
-
-async def test_concurrent_inquiries_are_limited_for_each_bank(service):
-    *own, other = await asyncio.gather(
-        *(inquire(service, bank) for bank in ["HDFC"] * 17 + ["SBI"]), return_exceptions=True
-    )
-    assert [type(result) for result in own] == [list] * 16 + [ResourceExhausted]
-    assert other == await inquire(service, "HDFC") == [False]
 
 
 async def test_an_unlisted_bank_and_an_invalid_key_are_rejected(service):

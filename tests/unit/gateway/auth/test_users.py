@@ -5,7 +5,7 @@ import json
 import pytest
 
 from nodes.common.errors import ConfigError, TransientError
-from nodes.gateway.auth.users import AccountHolders, load_users, load_users_incrementally
+from nodes.gateway.auth.users import load_users, load_users_incrementally
 from nodes.security.passwords import hash_password
 
 ALICE = {"name": "alice", "role": "customer", "password_hash": hash_password("x"), "accounts": {"HDFC": "1"}}
@@ -43,15 +43,3 @@ def test_a_large_file_is_read_in_many_steps_whether_or_not_it_is_valid(write, ro
     steps = load_users_incrementally(write(*(ALICE | {"name": f"u{n}", "role": role} for n in range(3_000))))
     for _ in range(6):
         next(steps)
-
-
-def test_accounts_at_a_bank_that_has_not_registered_within_ten_seconds_are_reported(write, clock):
-    path = write(ALICE | {"accounts": {"HDFC": "1", "HDCF": "2"}})
-    holders = AccountHolders(path, clock)
-    holders.use_users(load_users(path))
-    clock.now_s += 9
-    assert holders.check_banks(["HDFC"]) == []
-    clock.now_s += 1
-    [warning] = holders.check_banks(["HDFC"])
-    assert warning.startswith("users.json: alice has an account at HDCF, which has never registered here: correct")
-    assert holders.check_banks(["HDFC", "HDCF"]) == []

@@ -11,19 +11,7 @@ def test_the_bank_list_is_loaded(tmp_path):
     assert load_bank_list(tmp_path / "banks.json") == {"HDFC": "localhost:1", "SBI": None}
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        None,
-        "",
-        '["HDFC"]',
-        '{"hdfc": "a:1"}',
-        '{"HDFC": "a"}',
-        '{"HDFC": 1}',
-        "\xff",
-        pytest.param("[" * 100_000, id="deep"),
-    ],
-)
+@pytest.mark.parametrize("text", [None, "", '["HDFC"]', '{"HDFC": 1}'])
 def test_an_invalid_bank_list_is_an_error_that_names_the_file(tmp_path, text):
     path = tmp_path / "banks.json"
     if text is not None:

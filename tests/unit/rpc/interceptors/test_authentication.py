@@ -6,14 +6,11 @@ from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
 
-import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import PeerKind
 from interbank.tls import dial
 from interbank.v1 import payment_pb2
-from nodes.common.errors import ConfigError
-from nodes.rpc import server
 from nodes.rpc.context import Caller
 from tests.support.raw_http2 import (
     END_HEADERS,
@@ -27,7 +24,6 @@ from tests.support.raw_http2 import (
 from tests.support.stub_gateway import (
     BEARER,
     CODE,
-    StubGateway,
     eventually,
     exchange,
     fails,
@@ -56,11 +52,6 @@ async def test_a_call_needs_exactly_one_valid_bearer_token(gateway):
             assert (await fails(pay(channel, *metadata))).code() is CODE.UNAUTHENTICATED
         await pay(channel, BEARER)
     assert [caller.principal.user for caller in gateway.payments.callers] == ["alice"]
-
-
-async def test_a_server_that_cannot_verify_tokens_does_not_serve_methods_that_need_one(tmp_path):
-    with pytest.raises(ConfigError, match="cannot authenticate users"):
-        await StubGateway(tmp_path, authenticate=None).server.start()
 
 
 async def test_a_certificate_that_expires_after_its_handshake_is_denied(gateway, monkeypatch):
@@ -94,15 +85,3 @@ async def test_a_revocation_ends_a_stream_that_is_blocked_in_a_write(gateway):
         await eventually(lambda: gateway.denials)
         connection.send(frame(WINDOW_UPDATE, (1000).to_bytes(4)))
         assert await asyncio.to_thread(any, (b"was revoked" in payload for _, payload in connection.frames()))
-
-
-async def test_a_revocation_during_start_up_takes_effect(tmp_path, monkeypatch):
-    gateway = StubGateway(tmp_path)
-
-    async def resolve_slowly(listen):
-        revoke_shell(gateway)
-        return listen
-
-    monkeypatch.setattr(server, "resolve_listen_address", resolve_slowly)
-    async with gateway, gateway.channel() as channel:
-        assert (await fails(login(channel))).code() is CODE.PERMISSION_DENIED

@@ -13,7 +13,7 @@ from nodes.rpc.context import Caller
 from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.interceptors.authorization import AuthorizationInterceptor
 from tests.support.credentials import CLUSTER
-from tests.support.stub_gateway import BEARER, CODE, StubGateway, exchange, fails, open_stream, pay
+from tests.support.stub_gateway import BEARER, CODE, StubGateway, fails, pay
 
 
 async def test_a_certificate_of_the_wrong_kind_is_denied_whatever_its_token(gateway):
@@ -31,14 +31,6 @@ async def test_a_user_with_the_wrong_role_is_denied(gateway):
         error = await fails(pay(channel, BEARER))
     assert error.code() is CODE.PERMISSION_DENIED
     assert error.details() == "Pay needs the role customer; alice has the role operator"
-
-
-async def test_a_user_who_loses_the_role_is_denied_at_the_next_message_of_a_stream(gateway):
-    async with gateway.channel() as channel:
-        stream = open_stream(channel)
-        await exchange(stream)
-        gateway.role = access_pb2.ROLE_AUDITOR
-        assert (await fails(exchange(stream))).code() is CODE.PERMISSION_DENIED
 
 
 @pytest.mark.parametrize("kind", PeerKind)

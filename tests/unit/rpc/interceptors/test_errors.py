@@ -52,14 +52,6 @@ async def test_an_error_carries_its_violations_and_retry_delay(gateway):
     assert retry_info.retry_delay.ToMilliseconds() == 250
 
 
-async def test_an_abort_by_the_method_passes_through_and_is_logged(gateway):
-    async with gateway.channel() as channel:
-        error = await fails(pay(channel, BEARER, memo="abort"))
-    assert (error.code(), error.details()) == (CODE.NOT_FOUND, "aborted by the method")
-    [line] = await gateway.lines("rpc")
-    assert (line["code"], line["details"]) == ("NOT_FOUND", "aborted by the method")
-
-
 async def test_a_denial_is_reported_with_its_user_and_masked_request(gateway):
     gateway.role = access_pb2.ROLE_AUDITOR
     async with gateway.channel() as channel:
