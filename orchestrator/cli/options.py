@@ -207,7 +207,7 @@ by_option = click.option(
     show_default="your user name",
     help="Who decided this; recorded with the reason.",
 )
-"""``--by NAME``; the command receives it as ``who``."""
+"""``--by NAME``; the command receives it as ``actor``."""
 
 output_option = click.option(
     "-o", "--output", type=click.Choice(["table", "wide", "json"]), default="table", show_default=True

@@ -63,7 +63,7 @@ def _require_private(directory: Path) -> None:
 def _trust_bundle(config: ClusterConfig) -> bytes:
     """Return the CA certificates for the bank. An old CA is included only while a local node still needs it."""
     authority = load_authority(config.folder)
-    local = [leaf for leaf in list_leaves(config) if not leaf.is_elsewhere]
+    local = [leaf for leaf in list_leaves(config) if not leaf.is_remote]
     if (
         authority is None
         or config.folder.next_authority.exists()

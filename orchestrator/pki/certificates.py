@@ -72,7 +72,7 @@ class LeafSpec(NamedTuple):
     key: Path
     address: str
     """Where its node listens; empty for a client."""
-    is_elsewhere: bool
+    is_remote: bool
     """Whether its node runs on another host, to which the operator copies the files."""
     revoked_before: int
     """Its entry in the revocation list, or 0."""
@@ -122,7 +122,7 @@ def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
             address=config.addresses.get(name, ""),
-            is_elsewhere=name in config.remote_banks,
+            is_remote=name in config.remote_banks,
             revoked_before=revoked.get(identity, 0),
         )
         for name, identity in identities.items()
@@ -216,7 +216,7 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     if authority.load_authority(folder) is None and not diagnose_leaf(leaf, ca):
         return f"to renew it, put {folder.ca_key} back and run `cluster certs renew`"
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
-    return f"replaced; {export_hint(leaf.name)}" if leaf.is_elsewhere and problem != _MISSING else "replaced"
+    return f"replaced; {export_hint(leaf.name)}" if leaf.is_remote and problem != _MISSING else "replaced"
 
 
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:

@@ -94,7 +94,7 @@ class Rollout:
         is_resumable: bool = False,
     ) -> None:
         self._folder = config.folder
-        self._elsewhere = config.remote_banks
+        self._remote_banks = config.remote_banks
         self._list_nodes = list_nodes
         self._timeout_s = timeout_s
         self._resume = _RUN_AGAIN if is_resumable else ""
@@ -108,10 +108,10 @@ class Rollout:
 
         self._wait([leaf.name], is_served, "does not use its new certificate")
 
-    def wait_trusted(self, serials: set[str], *, only_elsewhere: bool = False) -> None:
+    def wait_trusted(self, serials: set[str], *, only_remote: bool = False) -> None:
         """Wait until every node, or every node on another host, trusts exactly these CAs."""
         self._wait(
-            self._elsewhere if only_elsewhere else self._names(),
+            self._remote_banks if only_remote else self._names(),
             lambda node: set(node["certificate"].get("authorities", ())) == serials,
             f"does not trust the authorities in {self._folder.ca_certificate}",
         )
@@ -126,22 +126,24 @@ class Rollout:
         """Wait until every node that ``identity`` may call has loaded this revocation."""
         calls_banks = identity.kind in (PeerKind.GATEWAY, PeerKind.OPERATOR)
         self._wait(
-            [name for name in self._names() if calls_banks or name not in self._elsewhere],
+            [name for name in self._names() if calls_banks or name not in self._remote_banks],
             lambda node: node["certificate"].get("revoked", {}).get(identity.uri, 0) >= before,
             f"has not loaded {self._folder.revoked}",
         )
 
     def _running(self) -> dict[str, NodeReport]:
         nodes = self._list_nodes()
-        return {node["name"]: node for node in nodes if node["pid"] is not None or node["name"] in self._elsewhere}
+        return {
+            node["name"]: node for node in nodes if node["pid"] is not None or node["name"] in self._remote_banks
+        }
 
     def _names(self) -> Iterable[str]:
-        return dict.fromkeys([*self._running(), *self._elsewhere])
+        return dict.fromkeys([*self._running(), *self._remote_banks])
 
     def _wait(self, names: Iterable[str], is_done: Callable[[NodeReport], bool], problem: str) -> None:
         for name in names:
-            is_elsewhere = name in self._elsewhere
-            advice = export_hint(name) + self._resume if is_elsewhere else f"see `cluster doctor`{_RUN_AGAIN}"
+            is_remote = name in self._remote_banks
+            advice = export_hint(name) + self._resume if is_remote else f"see `cluster doctor`{_RUN_AGAIN}"
             deadline_s = time.monotonic() + self._timeout_s
             while (node := self._running().get(name)) is not None and not is_done(node):
                 if time.monotonic() >= deadline_s:
@@ -149,7 +151,7 @@ class Rollout:
                         f"{name} {problem} after {self._timeout_s:g} s; everything replaced so far works: {advice}"
                     )
                 time.sleep(_POLL_INTERVAL_S)
-            if node is None and is_elsewhere:
+            if node is None and is_remote:
                 raise CommandError(
                     f"{name} runs elsewhere, and only a running cluster can check it: `cluster up`"
                     f" (after `cluster down`, if cluster.yaml has changed){self._resume}"
@@ -172,10 +174,10 @@ def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Ro
     """Replace certificates and their keys; yield each step once it is complete. Raises `CommandError`."""
     ca = _require_signing_ca(config)
     for leaf in leaves:
-        if not leaf.is_elsewhere:
+        if not leaf.is_remote:
             yield _wait_served(leaf, issue_leaf(leaf, ca), rollout)
     # Issue these together and last: the wait ends only when the operator has copied them to their hosts.
-    issued = [(leaf, issue_leaf(leaf, ca)) for leaf in leaves if leaf.is_elsewhere]
+    issued = [(leaf, issue_leaf(leaf, ca)) for leaf in leaves if leaf.is_remote]
     for leaf, certificate in issued:
         yield _wait_served(leaf, certificate, rollout)
 
@@ -214,9 +216,9 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
     yield from rotate_leaves(config, [leaf for leaf in leaves if diagnose_leaf(leaf, ca)], rollout)
     # An earlier run may have issued the certificate of a bank on another host that has not received it yet.
     for leaf in leaves:
-        if leaf.is_elsewhere and (certificate := load_certificate(leaf.certificate)):
+        if leaf.is_remote and (certificate := load_certificate(leaf.certificate)):
             rollout.wait_served(leaf, serial_of(certificate))
-            rollout.wait_trusted({serial}, only_elsewhere=True)
+            rollout.wait_trusted({serial}, only_remote=True)
     authority.drop_old(folder)
     rollout.wait_trusted({serial})
     effect = "every other certificate that it signed is invalid, for clients from their next connection on"

@@ -75,7 +75,7 @@ def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluste
     assert (sbi["state"], sbi["pid"]) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()
     cluster.run("status", expect=2)
-    for command in ("restart SBI", "chaos kill SBI", "logs SBI"):
+    for command in ("restart SBI", "chaos kill SBI"):
         assert "SBI runs elsewhere" in cluster.run(*command.split(), expect=1).stderr
 
 

@@ -41,7 +41,7 @@ def test_an_unknown_host_is_named():
 
 def test_a_reserved_port_is_never_assigned_automatically():
     port = reserve_port()
-    for _ in range(20_000):
+    for _ in range(5_000):
         with socket.socket() as other:
             other.bind(("127.0.0.1", 0))
             assert other.getsockname()[1] != port

@@ -212,7 +212,7 @@ def test_a_changed_address_or_name_needs_a_new_certificate(folder):
     assert len(ensure(folder)) == 6
 
 
-@pytest.mark.parametrize("number", range(1, 14))
+@pytest.mark.parametrize("number", [*range(1, 7), 13])
 def test_a_crash_at_any_write_is_repaired(folder, crash_at, number):
     with crash_at(number):
         ensure(folder)

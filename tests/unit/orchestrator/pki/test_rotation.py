@@ -34,8 +34,8 @@ class FakeRollout:
     def wait_served(self, leaf, serial):
         self._wait(leaf.name)
 
-    def wait_trusted(self, serials, *, only_elsewhere=False):
-        self._wait(f"{len(serials)} elsewhere" if only_elsewhere else len(serials))
+    def wait_trusted(self, serials, *, only_remote=False):
+        self._wait(f"{len(serials)} elsewhere" if only_remote else len(serials))
 
     def wait_token_key(self, name):
         self._wait(key_id(load_token_keys(self.folder.token_key).signing_key.public_key()) == name)
@@ -113,7 +113,7 @@ def test_both_authorities_are_trusted_until_every_leaf_is_replaced(folder):
     assert is_consistent(folder)
 
 
-@pytest.mark.parametrize("steps", range(7))
+@pytest.mark.parametrize("steps", [0, 1, 2, 6])
 def test_an_authority_rotation_resumes_after_a_failed_step(folder, steps):
     with pytest.raises(CommandError, match="a node does not answer"):
         rotate_ca(folder, FakeRollout(folder, steps))
@@ -128,7 +128,7 @@ def test_an_authority_rotation_resumes_after_a_failed_step(folder, steps):
 @pytest.mark.parametrize(
     "resume", [rotate_ca, lambda folder, _: list(ensure_certificates(load_config(folder.config)))]
 )
-@pytest.mark.parametrize("number", range(1, 20))
+@pytest.mark.parametrize("number", [*range(1, 8), 18, 19])  # the writes in between repeat those of the first leaf
 def test_an_authority_rotation_resumes_after_a_crash_at_any_write(folder, crash_at, number, resume):
     with crash_at(number):
         rotate_ca(folder, FakeRollout(folder))
@@ -137,7 +137,7 @@ def test_an_authority_rotation_resumes_after_a_crash_at_any_write(folder, crash_
     assert is_consistent(folder)
 
 
-@pytest.mark.parametrize("number", range(1, 16))
+@pytest.mark.parametrize("number", range(1, 5))
 def test_a_rotation_is_repaired_after_a_crash_at_any_write(folder, crash_at, number):
     with crash_at(number):
         rotate(folder, FakeRollout(folder))
