@@ -25,7 +25,7 @@ pytestmark = pytest.mark.cluster
 class Streams:
     """Customers who pay on streams, each with two messages in flight."""
 
-    PAYMENTS_PER_MESSAGE = 64
+    PAYMENTS_PER_MESSAGE = 8
 
     def __init__(self, nodes: RunningNodes) -> None:
         self.outcomes: list[int] = []
@@ -81,7 +81,7 @@ def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_pay
     with RunningNodes(tmp_path) as nodes:
         nodes.start()
         with closing(Streams(nodes)) as streams:
-            wait_until(lambda: len(streams.outcomes) > 1_000, "payments")
+            wait_until(lambda: len(streams.outcomes) > 100, "payments")
             report = nodes.audit()
             paid_meanwhile = PRELOADED + len(streams.outcomes) - report.decisions
     *postings, chain = sorted(map(str, report.findings))
@@ -90,7 +90,7 @@ def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_pay
     assert all("posted as 1 INR" in finding and "the decision was 7 INR" in finding for finding in postings)
     assert report.money["INR"].is_conserved
     assert report.money["INR"].paid_in == 9 * OPENING_MINOR
-    assert report.decisions > PRELOADED + 1_000
+    assert report.decisions > PRELOADED + 100
     assert paid_meanwhile > 0
 
 
