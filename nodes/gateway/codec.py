@@ -1,5 +1,6 @@
 """Converts between protobuf messages and the records of `nodes.core`, for messages that only the gateway uses."""
 
+import math
 from collections.abc import Iterable, Sequence
 from itertools import repeat
 
@@ -116,5 +117,5 @@ def error_to_proto(error: RpcError) -> payment_pb2.PayError:
         code=error.code.value[0],
         message=error.message,
         violations=[payment_pb2.FieldViolation(field=field, description=text) for field, text in error.violations],
-        retry_after_ms=int((error.retry_after_s or 0) * 1000),
+        retry_after_ms=math.ceil((error.retry_after_s or 0) * 1000),
     )

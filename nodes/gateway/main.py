@@ -49,6 +49,8 @@ from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.swap import guard_database
 from nodes.telemetry.logs import log_contradiction, open_event_log
 
+_EXEMPT_FROM_LIMITS = frozenset({"/interbank.v1.PaymentService/Logout"})
+"""Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session."""
 _SHUTDOWN_GRACE_S = 2.5
 
 
@@ -137,7 +139,7 @@ class Gateway:
             log,
             authenticate=sessions.authenticate,
             denied=audit.deny,
-            limits=Limits(options.max_concurrent_calls, options.rate_limit),
+            limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
             max_message_bytes=REQUEST_BYTES_MAX,
         )
         self._banks = BankRegistry(engine, self._server, log, self._issuer.public_keys)

@@ -34,7 +34,7 @@ _RAISE_EXIT_TIMEOUT_S = 3.0
 class Scenario(StrEnum):
     """What drives a process to a failpoint."""
 
-    LOAD = "payments run, and some are declined"
+    LOAD = "payments run"
     STREAM = "many payments are sent on one stream"
     RESTART = "the node is killed and restarted"
     STOP = "the node is shut down cleanly and restarted"

@@ -221,7 +221,7 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
             rollout.wait_trusted({serial}, only_remote=True)
     authority.drop_old(folder)
     rollout.wait_trusted({serial})
-    effect = "every other certificate that it signed is invalid, for clients from their next connection on"
+    effect = "every other certificate that it signed is invalid, except for the open sessions of clients"
     yield RotationStep("ca", serial, f"ca: the old authority is no longer trusted; {effect}")
 
 

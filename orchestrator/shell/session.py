@@ -19,6 +19,7 @@ from interbank import (
     OutboxError,
     OutboxItem,
     OutboxState,
+    Overloaded,
     Page,
     PaymentRequest,
     PaymentView,
@@ -164,6 +165,8 @@ class ShellSession:
             info = self._client.log_in(user, password)
         except Unauthenticated:
             self._passwords.invalidate()
+            raise
+        except Overloaded:
             raise
         except UNREACHABLE:
             self._untried_password = password

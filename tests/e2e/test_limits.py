@@ -19,21 +19,23 @@ async def pay_until_rejected(cluster):
     files = TlsFiles(certs / "ca/ca.crt", certs / "client/shell.crt", certs / "client/shell.key")
     async with AsyncClient(f"localhost:{cluster.gateway_port}", load_tls(files, kind=PeerKind.CLIENT)) as client:
         await client.log_in("alice", "alice123")
-        # One message on a stream uses up the limit for 100 seconds.
         payments = [PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR") for _ in range(200)]
-        assert {result.outcome for result in await asyncio.gather(*map(client.pay, payments))} == {"committed"}
-        with pytest.raises(Overloaded) as rejected:
-            await client.pay(PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR"))
-    return rejected.value
+        results = await asyncio.gather(*map(client.pay, payments), return_exceptions=True)
+        await client.log_out()
+    return [result for result in results if isinstance(result, Overloaded)]
 
 
 def test_a_client_over_its_rate_limit_is_told_when_to_retry_and_the_operator_sees_it(tmp_path):
     with RunningCluster(tmp_path) as cluster:
         config = tmp_path / "cluster.yaml"
-        config.write_text(re.sub("# limits: .*", "limits: {rate_limit: 2}", config.read_text()))
+        config.write_text(re.sub("# limits: .*", "limits: {rate_limit: 5}", config.read_text()))
         cluster.run("up")
-        assert asyncio.run(pay_until_rejected(cluster)).retry_after_s > 30
-        line = "client/shell: 1 request rejected by rate_limit"
+        rejected = asyncio.run(pay_until_rejected(cluster))
+        assert 195 <= len(rejected) < 200
+        assert all(0 < error.retry_after_s <= 1 for error in rejected)
+        line = f"client/shell: {len(rejected)} requests rejected by rate_limit"
         wait_until(lambda: line in cluster.run("status").stdout, "the rejection in the status")
-        sample = 'interbank_rejected_requests_total{identity="client/shell",limit="rate_limit"} 1.0'
+        sample = (
+            f'interbank_rejected_requests_total{{identity="client/shell",limit="rate_limit"}} {len(rejected)}.0'
+        )
         assert sample in cluster.run("metrics").stdout

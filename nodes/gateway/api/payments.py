@@ -46,6 +46,7 @@ from nodes.rpc.errors import (
     Unavailable,
     invalid_fields,
 )
+from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.sqlite.gateway import GatewayStore
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
@@ -338,7 +339,12 @@ class _PaymentStream:
         self._user_window.acquire(len(requests))
         now_us = time.time_ns() // 1000
         accepted: list[Begin] = []
-        for request in requests:
+        admitted, over_limit = admit_items(len(requests))
+        if over_limit is not None:
+            rejection = error_to_proto(over_limit)
+            for request in requests[admitted:]:
+                self._reply(request.payment_id[:_ECHOED_ID_MAX], rejection)
+        for request in requests[:admitted]:
             payment_id = request.payment_id[:_ECHOED_ID_MAX]
             try:
                 if self._stopping.is_set():
@@ -373,7 +379,8 @@ def _parse_own_payment(request: pb.PayRequest, user: str) -> Payment:
 
 def _payer_authorization(caller: Caller, payment: Payment, now_us: int) -> PayerAuthorization:
     """Record what was requested with which token, for the banks to verify (`nodes.bank.authorization`)."""
-    return make(PayerAuthorization, (caller.token, fingerprint(payment[:-1]), now_us))
+    without_memo = payment[:-1]
+    return make(PayerAuthorization, (caller.token, fingerprint(without_memo), now_us))
 
 
 def _rejection_error(answer: Answer) -> RpcError:

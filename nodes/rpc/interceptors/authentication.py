@@ -18,7 +18,6 @@ from nodes.rpc.context import Caller, Metadata, Principal
 from nodes.rpc.errors import PermissionDenied, Unauthenticated
 from nodes.rpc.interceptors.authorization import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
-from nodes.security.tls import Peer
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
@@ -37,7 +36,7 @@ class AuthenticationInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Verify the certificate, and the bearer token if the method requires a session."""
-        identity = self._verify_certificate(call.peer)
+        identity = self._verify_certificate(call)
         rule = self._rules.get(call.method, DENY_ALL)
         # A certificate that may not call the method is denied by the next interceptor, whatever its token.
         if rule.roles and identity.kind in rule.peers:
@@ -54,7 +53,7 @@ class AuthenticationInterceptor(Interceptor):
         self._tls = tls
         for call, scope in self._streams.items():
             try:
-                self._verify_certificate(call.peer)
+                self._verify_certificate(call)
             except PermissionDenied:
                 if not scope.expired():
                     scope.reschedule(0)
@@ -65,7 +64,7 @@ class AuthenticationInterceptor(Interceptor):
             async with asyncio.timeout(None) as self._streams[call]:
                 return await proceed(call)
         except TimeoutError:
-            self._verify_certificate(call.peer)
+            self._verify_certificate(call)
             raise
         finally:
             del self._streams[call]
@@ -75,7 +74,8 @@ class AuthenticationInterceptor(Interceptor):
         thumbprint = call.peer.thumbprint
         call.caller = Caller(identity, thumbprint, self._authenticate(token, thumbprint), token)
 
-    def _verify_certificate(self, peer: Peer) -> Identity:
+    def _verify_certificate(self, call: Call) -> Identity:
+        peer = call.peer
         identity, cluster = peer.identity, self._tls.identity.cluster
         if identity is None:
             problem = "the certificate must have exactly one URI, a SPIFFE ID of a payment cluster"
@@ -83,7 +83,7 @@ class AuthenticationInterceptor(Interceptor):
             problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
         elif peer.valid_until < time.time():
             problem = f"the certificate of {identity.path} has expired: use a new one"
-        elif not self._has_trusted_issuer(identity, peer):
+        elif not self._has_trusted_issuer(identity, call):
             problem = (
                 f"the certificate of {identity.path} is signed by an authority no longer trusted: use a new one"
             )
@@ -94,12 +94,14 @@ class AuthenticationInterceptor(Interceptor):
         # Naming the field lets a client tell a rejected certificate from a rejected request.
         raise PermissionDenied(problem, [(CERTIFICATE_FIELD, problem)])
 
-    def _has_trusted_issuer(self, identity: Identity, peer: Peer) -> bool:
-        # Clients keep their open connections through a CA rotation, because their tokens are bound to the old
-        # certificate.
-        if not self._has_ca_changed or identity.kind is PeerKind.CLIENT:
+    def _has_trusted_issuer(self, identity: Identity, call: Call) -> bool:
+        if not self._has_ca_changed:
             return True
-        return peer.is_signed_by_any(self._tls.ca_pem)
+        # A client's session outlasts a CA rotation, because its token is bound to the old certificate. That
+        # certificate cannot start another session.
+        if identity.kind is PeerKind.CLIENT and self._rules.get(call.method, DENY_ALL).roles:
+            return True
+        return call.peer.is_signed_by_any(self._tls.ca_pem)
 
 
 def _bearer_token(metadata: Metadata) -> str:

@@ -10,7 +10,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 from google.protobuf.message import Message
 
@@ -18,7 +21,6 @@ from interbank.names import PeerKind
 from nodes.common.limits import LeakyBuckets
 from nodes.rpc.errors import ResourceExhausted
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
-from nodes.telemetry.logs import count_items
 
 _RETRY_AFTER_S = 0.5
 _CLIENTS_TRACKED = 10_000
@@ -31,7 +33,24 @@ class Limits:
     max_concurrent_calls: int = 256
     """Unary calls and open streams together."""
     rate_limit: int | None = None
-    """Requests per second, in bursts of up to as many. A call is one request, and so is each item on a stream."""
+    """Requests per second, in bursts of up to as many. A call is one request, and so is each item of a batch."""
+    exempt_methods: frozenset[str] = frozenset()
+    """Methods, as ``/package.Service/Method``, that no limit applies to."""
+
+
+class Admission(NamedTuple):
+    """The first ``admitted`` requests are within the rate limit. ``error`` rejects any others."""
+
+    admitted: int
+    error: ResourceExhausted | None = None
+
+
+_admit: ContextVar[Callable[[int], Admission]] = ContextVar("admit", default=Admission)
+
+
+def admit_items(count: int) -> Admission:
+    """Charge the ``count`` items of a batch to the rate limit of the current call's client."""
+    return _admit.get()(count)
 
 
 class LimitsInterceptor(Interceptor):
@@ -41,6 +60,7 @@ class LimitsInterceptor(Interceptor):
         super().__init__()
         self.rejections: Counter[tuple[str, str]] = Counter()
         """The number of rejections by identity and by the name of the limit in `Limits`."""
+        self._exempt_methods = limits.exempt_methods
         self._concurrency = ConcurrencyLimit("calls", per_identity=limits.max_concurrent_calls)
         self._rate = limits.rate_limit or 0
         self._buckets = LeakyBuckets(clock, leak_rate=self._rate, max_keys=_CLIENTS_TRACKED)
@@ -48,7 +68,7 @@ class LimitsInterceptor(Interceptor):
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Admit a client's call if it is within both limits."""
         identity = call.authenticated_caller.identity
-        if identity.kind is not PeerKind.CLIENT:
+        if identity.kind is not PeerKind.CLIENT or call.method in self._exempt_methods:
             return await proceed(call)
         client = identity.path
         try:
@@ -58,25 +78,24 @@ class LimitsInterceptor(Interceptor):
             raise
         try:
             if self._rate:
-                self._charge(client, 1, needs=1)
-                # A message may overdraw the bucket, or one with more items than the burst could never pass.
-                call.for_each_request(lambda message: self._charge(client, _cost(message), needs=0))
+                if error := self._charge(client, 1).error:
+                    raise error
+                _admit.set(partial(self._charge, client))
             return await proceed(call)
         finally:
             self._concurrency.release(client)
 
-    def _charge(self, client: str, cost: int, *, needs: int) -> None:
-        """Take ``cost`` tokens from the client's token bucket, provided that it holds at least ``needs``."""
-        missing = self._buckets.add(client, 0) + needs - self._rate
-        if missing > 0:
-            self.rejections[client, "rate_limit"] += 1
-            message = f"{client} exceeds its rate limit of {self._rate} requests per second; retry later"
-            raise ResourceExhausted(message, retry_after_s=missing / self._rate)
-        self._buckets.add(client, cost)
-
-
-def _cost(message: Message) -> int:
-    return max(1, sum(count_items(message).values()))
+    def _charge(self, client: str, count: int) -> Admission:
+        """Admit as many of ``count`` requests as fit into the client's bucket."""
+        admitted = min(count, int(self._rate - self._buckets.add(client, 0)))
+        level = self._buckets.add(client, admitted)
+        if admitted == count:
+            return Admission(count)
+        self.rejections[client, "rate_limit"] += count - admitted
+        message = f"{client} exceeds its rate limit of {self._rate} requests per second; retry later"
+        # Until the rejected requests fit, or as many of them as ever can.
+        excess = level + min(count - admitted, self._rate) - self._rate
+        return Admission(admitted, ResourceExhausted(message, retry_after_s=excess / self._rate))
 
 
 class ConcurrencyLimit:

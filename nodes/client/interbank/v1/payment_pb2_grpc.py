@@ -117,8 +117,7 @@ class PaymentServiceServicer(object):
         payment does not affect the others. The stream ends once the client has closed its side
         and every payment has a result. If it ends earlier, with any code, the outcome of the
         payments without a result is unknown: retry them. Each payment counts towards the client's
-        rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
-        after the results of the earlier messages.
+        rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

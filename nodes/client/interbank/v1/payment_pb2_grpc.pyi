@@ -84,8 +84,7 @@ class PaymentServiceStub:
     payment does not affect the others. The stream ends once the client has closed its side
     and every payment has a result. If it ends earlier, with any code, the outcome of the
     payments without a result is unknown: retry them. Each payment counts towards the client's
-    rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
-    after the results of the earlier messages.
+    rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
     """
     GetPayment: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
@@ -120,8 +119,7 @@ class PaymentServiceAsyncStub(PaymentServiceStub):
     payment does not affect the others. The stream ends once the client has closed its side
     and every payment has a result. If it ends earlier, with any code, the outcome of the
     payments without a result is unknown: retry them. Each payment counts towards the client's
-    rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
-    after the results of the earlier messages.
+    rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
     """
     GetPayment: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]  # type: ignore[assignment]
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
@@ -183,8 +181,7 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
         payment does not affect the others. The stream ends once the client has closed its side
         and every payment has a result. If it ends earlier, with any code, the outcome of the
         payments without a result is unknown: retry them. Each payment counts towards the client's
-        rate limit. A message over that limit ends the stream with RESOURCE_EXHAUSTED and RetryInfo,
-        after the results of the earlier messages.
+        rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
         """
 
     @_abc_1.abstractmethod

@@ -12,6 +12,7 @@ from interbank.names import PeerKind
 from interbank.tls import dial
 from interbank.v1 import payment_pb2
 from nodes.rpc.context import Caller
+from tests.support.credentials import Authority
 from tests.support.raw_http2 import (
     END_HEADERS,
     HEADERS,
@@ -85,3 +86,11 @@ async def test_a_revocation_ends_a_stream_that_is_blocked_in_a_write(gateway):
         await eventually(lambda: gateway.denials)
         connection.send(frame(WINDOW_UPDATE, (1000).to_bytes(4)))
         assert await asyncio.to_thread(any, (b"was revoked" in payload for _, payload in connection.frames()))
+
+
+async def test_a_client_of_a_replaced_ca_keeps_its_session_but_cannot_start_another(gateway, tmp_path):
+    async with gateway.channel() as channel:
+        await login(channel)
+        gateway.server.renew(replace(gateway.server.tls, ca_pem=Authority(tmp_path / "new").ca.read_bytes()))
+        await pay(channel, BEARER)
+        assert (await fails(login(channel))).code() is CODE.PERMISSION_DENIED

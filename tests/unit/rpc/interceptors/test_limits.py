@@ -11,7 +11,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from interbank.names import Identity, PeerKind
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import ResourceExhausted
-from nodes.rpc.interceptors.limits import ConcurrencyLimit, Limits, LimitsInterceptor
+from nodes.rpc.interceptors.limits import ConcurrencyLimit, Limits, LimitsInterceptor, admit_items
 from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream
 
@@ -48,21 +48,27 @@ async def test_nodes_and_operators_have_no_limits(tmp_path, kind, name):
         await asyncio.gather(*(watch.read() for watch in watches))
 
 
-async def test_payments_on_a_stream_count_towards_the_rate_limit(tmp_path):
-    async with StubGateway(tmp_path, limits=Limits(rate_limit=1)) as gateway, gateway.channel() as channel:
-        stream = open_stream(channel)
-        assert len((await exchange(stream, 1000)).results) == 1000
-        for error in (await fails(exchange(stream)), await fails(login(channel))):
-            assert error.code() is CODE.RESOURCE_EXHAUSTED
-            assert retry_delay_ms(error) > 900_000
-        assert gateway.server.rejections == {("client/shell", "rate_limit"): 2}
+async def admit(interceptor, name="shell", method="Pay", items=0):
+    async def proceed(_):
+        return admit_items(items)
 
-
-async def admit(interceptor, name="shell"):
     caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, name), "", None)
-    await interceptor.intercept(
-        SimpleNamespace(authenticated_caller=caller, for_each_request=lambda _: None), lambda _: asyncio.sleep(0)
-    )
+    return await interceptor.intercept(SimpleNamespace(authenticated_caller=caller, method=method), proceed)
+
+
+async def test_a_batch_is_admitted_only_as_far_as_the_rate_limit_allows(clock):
+    interceptor = LimitsInterceptor(Limits(rate_limit=10), clock)
+    admitted, error = await admit(interceptor, items=1000)
+    assert (admitted, error.retry_after_s) == (9, 1.0)
+    assert interceptor.rejections == {("client/shell", "rate_limit"): 991}
+    clock.now_s += error.retry_after_s
+    assert await admit(interceptor, items=9) == (9, None)
+
+
+async def test_an_exempt_method_is_served_when_the_quota_is_used_up(clock):
+    interceptor = LimitsInterceptor(Limits(rate_limit=1, exempt_methods=frozenset({"Logout"})), clock)
+    await admit(interceptor)
+    await admit(interceptor, method="Logout")
 
 
 async def test_the_rate_limit_allows_a_burst_and_then_its_rate(clock):
