@@ -72,9 +72,8 @@ bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC
 bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.fairness $(OPTIONS)
 
-torture: setup ## more than 500 kills under load, with a report; SEED=n
-	nice $(PY) -m orchestrator chaos run --for 30m --only kill --only kill-all --only kill-client --only kill-supervisor \
-		--seed $(or $(SEED),1) --report $(or $(REPORT),torture)
+torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
+	nice $(PY) -m orchestrator.chaos.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
 soak: setup ## an hour of all faults under load, with a report; SEED=n
 	nice $(PY) -m orchestrator chaos run --for 1h --every 8s --seed $(or $(SEED),1) --report $(or $(REPORT),soak)

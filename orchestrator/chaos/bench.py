@@ -27,11 +27,11 @@ import psutil
 
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
-from orchestrator.chaos.harness.generator import CallStyle, GeneratorConfig, LoadGenerator, Window
+from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
-from orchestrator.ops.audit import audit_files, bank_databases
+from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.proxy.addresses import GATEWAY
@@ -90,17 +90,17 @@ class BenchLoad:
         balances = {f"payer-{number}": _OPENING_BALANCE for number in range(self.payers)}
         return ClusterSpec(banks, balances, "liveness: {hung_after: 5m}", "bench.local")
 
-    def generator_config(self, cluster: ClusterHandle) -> GeneratorConfig:
-        """Configure the generator for a cluster of `cluster_spec`."""
+    def generator_config(self, cluster: ClusterHandle, user: str = "") -> GeneratorConfig:
+        """Configure the generator for a cluster of `cluster_spec`, or for ``user`` in any running cluster."""
         spec, config = self.cluster_spec, cluster.config
         return GeneratorConfig(
             address=config.gateway.address,
             tls_files=cluster.tls_files,
             password=cluster.password,
             currency=config.currency,
-            banks=spec.banks,
-            payers=list(spec.opening_balances),
-            payees=self.payees,
+            banks=cluster.require_payer(user) if user else spec.banks,
+            payers=[user] if user else list(spec.opening_balances),
+            payees=0 if user else self.payees,
             style=self.style,
             callers=self.callers,
             batch=self.batch,
@@ -189,12 +189,15 @@ class BenchResult:
         return percentile(self.window.latencies_ms, percent)
 
 
-def measure(cluster: ClusterHandle, load: BenchLoad, for_s: float, progress: Callable[[str], None]) -> BenchResult:
-    """Put a load on a cluster from `bench_cluster`, then stop and audit it.
+def measure(
+    cluster: ClusterHandle, load: BenchLoad, for_s: float, progress: Callable[[str], None], user: str = ""
+) -> BenchResult:
+    """Put a load on a serving cluster, then audit it. Raises `CommandError` and `interbank.ClientError`.
 
-    Raises `CommandError` and `interbank.ClientError`.
+    With ``user``, that user pays between their own accounts. Otherwise the cluster must come from
+    `bench_cluster`, and is stopped for the audit, which is faster on the files.
     """
-    config = load.generator_config(cluster)
+    config = load.generator_config(cluster, user)
     recorded = checker.count_committed(cluster)
     progress("logging in")
     with closing(_CostMeter(cluster)) as meter, LoadGenerator(config) as generator:
@@ -223,18 +226,23 @@ def measure(cluster: ClusterHandle, load: BenchLoad, for_s: float, progress: Cal
     findings += checker.check_recorded(
         samples.outcomes.pop(COMMITTED, 0), checker.count_committed(cluster) - recorded
     )
-    cluster.down()
-    report = audit_files(cluster.folder, bank_databases(cluster.config, {}))
+    if user:
+        report = audit_running(cluster.config)
+    else:
+        cluster.down()
+        report = audit_files(cluster.folder, bank_databases(cluster.config, {}))
     findings += checker.all_findings(checker.check_audit(report))
     return BenchResult(load, samples.window(*span), costs, dict(samples.outcomes), findings)
 
 
 class _CostMeter:
-    """Reads the counters of the nodes and of the generator."""
+    """Reads the counters of the nodes on this host, and of the generator."""
 
     def __init__(self, cluster: ClusterHandle) -> None:
         config = cluster.config
-        self._pids: dict[str, int] = {name: node["pid"] for name, node in cluster.nodes().items()}
+        self._pids: dict[str, int] = {
+            name: node["pid"] for name, node in cluster.nodes().items() if node.get("pid")
+        }
         self._clients = {
             name: connect_gateway(config) if name == GATEWAY else connect_bank(config, name) for name in self._pids
         }
@@ -290,7 +298,9 @@ def summary_rows(results: Sequence[BenchResult]) -> list[tuple[str, ...]]:
     """Return a table with a header and a row for each load."""
 
     def row(result: BenchResult) -> tuple[str, ...]:
-        largest_rss = (max(c.rss_bytes for c in result.costs if c.role == role) for role in _ROLES[:2])
+        largest_rss = (
+            max((c.rss_bytes for c in result.costs if c.role == role), default=0) for role in _ROLES[:2]
+        )
         return (
             result.load.title,
             f"{result.window.payments_per_s:,.0f}",
@@ -302,6 +312,23 @@ def summary_rows(results: Sequence[BenchResult]) -> list[tuple[str, ...]]:
         )
 
     return [_HEADER, *map(row, results)]
+
+
+def process_rows(result: BenchResult) -> list[tuple[str, ...]]:
+    """Return a table with a header and a row for each process of a load."""
+    payments = result.window.payments or 1
+    rows = (
+        (
+            cost.name,
+            f"{cost.cpu_s * 1e6 / payments:.1f}",
+            f"{cost.cpu_s / result.window.duration_s:.0%}",
+            f"{cost.rss_bytes / _MB:.0f}",
+            *((f"{cost.fsyncs:,}", f"{payments / cost.fsyncs:.1f}") if cost.fsyncs else ("-", "-")),
+            f"{cost.written_bytes / payments:,.0f}",
+        )
+        for cost in result.costs
+    )
+    return [("PROCESS", "CPU US/PAYMENT", "CPU", "MB", "FSYNCS", "PAYMENTS/FSYNC", "BYTES/PAYMENT"), *rows]
 
 
 def list_problems(results: Sequence[BenchResult]) -> list[str]:
@@ -342,6 +369,8 @@ def _result_to_json(result: BenchResult) -> dict[str, Any]:
             for cost in result.costs
         ],
         "audit": {"is_clean": not result.findings, "findings": result.findings},
+        "latency_curve_ms": [(round(result.latency_ms(each), 3), round(each / 100, 3)) for each in _PERCENTS],
+        "payments_by_tenth_of_second": window.timeline,
     }
 
 
@@ -357,7 +386,13 @@ def write_report(folder: Path, results: Sequence[BenchResult], machine: dict[str
         cpu_us={title: list(map(result.cpu_us_per_payment, _ROLES)) for title, result in by_title.items()},
         percents=_PERCENTS,
         latencies_ms={title: [each.latency_ms(p) or None for p in _PERCENTS] for title, each in by_title.items()},
+        timelines={title: _rates_over_time(result.window) for title, result in by_title.items()},
     )
     (folder / "bench.json").write_text(json.dumps(results_to_json(results, machine), indent=1) + "\n")
     (folder / "bench.html").write_text(page, encoding="utf-8")
     return folder / "bench.html"
+
+
+def _rates_over_time(window: Window) -> tuple[list[float], list[int]]:
+    times_s = [slot / SLOTS_PER_S for slot in range(len(window.timeline))]
+    return times_s, [payments * SLOTS_PER_S for payments in window.timeline]

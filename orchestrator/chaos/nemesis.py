@@ -32,7 +32,12 @@ import psutil
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
-from orchestrator.supervisor.control import SupervisorNotRunning, fetch_supervisor, stream_command
+from orchestrator.supervisor.control import (
+    SupervisorNotRunning,
+    SupervisorTimeout,
+    fetch_supervisor,
+    stream_command,
+)
 
 NODE_KINDS = ("kill", "restart", "pause", "disk-full")
 LINK_KINDS = ("cut", "partition", "delay", "drop", "reset")
@@ -50,6 +55,7 @@ _LINK_PARAMETERS = {"delay": {"delay_s": 0.2, "jitter_s": 0.1}, "drop": {"loss":
 _FULL_DISK_BYTES = 4096
 """Writes beyond this file size fail, which simulates a full disk without root."""
 _HEARTBEAT_TIMEOUT_S = 5.0
+_RECOVERY_TIMEOUT_S = 20.0
 _EXIT_TIMEOUT_S = 2.0
 
 
@@ -74,12 +80,13 @@ class FaultStep:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The faults of a run."""
+    """The faults of a run. With ``awaits_recovery``, each step first waits until all nodes serve."""
 
     seed: int
     for_s: float
     banks: tuple[str, ...]
     steps: tuple[FaultStep, ...]
+    awaits_recovery: bool = False
 
     @classmethod
     def draw(cls, seed: int, for_s: float, banks: Sequence[str], kinds: Sequence[str], every_s: float) -> Self:
@@ -109,7 +116,9 @@ class Schedule:
             banks = tuple(fields["banks"])
             for step in steps:
                 _validate_step(step, banks)
-            return cls(int(fields["seed"]), float(fields["for_s"]), banks, steps)
+            return cls(
+                int(fields["seed"]), float(fields["for_s"]), banks, steps, bool(fields.get("awaits_recovery"))
+            )
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise CommandError(f"this is not a schedule of faults: {error}") from error
 
@@ -143,6 +152,8 @@ class FaultEvent:
     started_s: float
     ended_s: float
     error: str = ""
+    killed_s: float | None = None
+    """When the killed nodes were certainly dead, so that no later payment was served by an old process."""
 
 
 class Nemesis:
@@ -155,41 +166,54 @@ class Nemesis:
         self._now_s = now_s
         self._kill_client = kill_client
         self._healing = threading.Event()
+        self._threads: list[threading.Thread] = []
 
     def run(self, schedule: Schedule, log: Callable[[str], None]) -> list[FaultEvent]:
         """Execute all steps. Returns, or raises, only after every fault has healed."""
-        events, threads = [], []
+        events = []
         try:
             for step in schedule.steps:
                 self._sleep_until(step.at_s)
+                if schedule.awaits_recovery:
+                    self._await_recovery()
                 events.append(event := FaultEvent(step, self._now_s(), self._now_s()))
-                threads.append(thread := threading.Thread(target=self._execute, args=(event,)))
+                self._threads.append(thread := threading.Thread(target=self._execute, args=(event,)))
                 thread.start()
                 log(f"{event.started_s:5.1f} s  {step}")
             self._sleep_until(schedule.for_s)
         finally:
             self._healing.set()
-            for thread in threads:
+            for thread in self._threads:
                 thread.join()
         return events
 
     def _sleep_until(self, at_s: float) -> None:
         self._healing.wait(max(0.0, at_s - self._now_s()))
 
+    def _await_recovery(self) -> None:
+        """Wait for the earlier steps and for all nodes. The checker reports a node that never recovers."""
+        for thread in self._threads:
+            thread.join()
+        with suppress(SupervisorTimeout):
+            poll(lambda: all(node["is_ready"] for node in self._cluster.nodes().values()), _RECOVERY_TIMEOUT_S)
+
     def _execute(self, event: FaultEvent) -> None:
         try:
-            self._inject(event.step)
+            self._inject(event)
         except Exception as error:  # Whatever went wrong, the fault was not injected and must not count.
             event.error = str(error) or type(error).__name__
         event.ended_s = self._now_s()
 
-    def _inject(self, step: FaultStep) -> None:
+    def _inject(self, event: FaultEvent) -> None:
+        step = event.step
         match step.kind:
             case "kill" | "kill-all":
                 for node in [step.target] if step.target else self._running_nodes():
                     self._cluster.control("kill", node)
+                event.killed_s = self._now_s()
             case "kill-supervisor":
                 self._kill_supervisor()
+                event.killed_s = self._now_s()
                 self._cluster.up()
             case "kill-client":
                 self._kill_client(int(step.at_s * 100))

@@ -13,10 +13,11 @@ Sources: Jepsen (bank test, histories, nemeses), TigerBeetle's Vortex, etcd's ro
 import json
 import shlex
 import shutil
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -26,7 +27,7 @@ from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec
 from orchestrator.chaos.harness.outbox_client import OutboxClients
-from orchestrator.chaos.harness.report import percentile, render_page
+from orchestrator.chaos.harness.report import percentile, render_junit, render_page
 from orchestrator.chaos.harness.workload import (
     COMMITTED,
     DECLINED,
@@ -43,8 +44,9 @@ from orchestrator.chaos.harness.workload import (
     new_request,
 )
 from orchestrator.chaos.nemesis import FaultEvent, Nemesis, Schedule
-from orchestrator.ops.audit import bank_databases
-from orchestrator.ops.logs import LogFilter, read_last
+from orchestrator.config.cluster_yaml import require_test_profile
+from orchestrator.ops.audit import audit_running, bank_databases
+from orchestrator.ops.logs import LogFilter, parse_since, read_last
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
@@ -81,6 +83,17 @@ class Interval:
 
 
 @dataclass(frozen=True, slots=True)
+class RecoveryTime:
+    """The time from a kill until a new payment through its victim committed; None if none did."""
+
+    victim: str
+    at_s: float
+    took_s: float | None
+    is_isolated: bool
+    """Whether no other fault was active meanwhile."""
+
+
+@dataclass(frozen=True, slots=True)
 class RunStats:
     """The statistics of a run. A payment counts once, however often it was sent."""
 
@@ -101,7 +114,13 @@ class RunStats:
     faults: dict[str, int]
     """The injected faults by kind."""
     skipped_faults: int
+    recoveries: list[RecoveryTime]
     intervals: list[Interval]
+
+    @property
+    def recovery_s(self) -> list[float]:
+        """The isolated recovery times in ascending order."""
+        return sorted(each.took_s for each in self.recoveries if each.took_s is not None and each.is_isolated)
 
 
 def compute_stats(history: Sequence[Attempt], events: Sequence[FaultEvent], duration_s: float) -> RunStats:
@@ -133,8 +152,29 @@ def compute_stats(history: Sequence[Attempt], events: Sequence[FaultEvent], dura
         p99_ms=percentile(ordered_ms, 99),
         faults=dict(Counter(event.step.kind for event in injected).most_common()),
         skipped_faults=len(events) - len(injected),
+        recoveries=_recovery_times(commits, injected),
         intervals=_intervals(latencies, duration_s),
     )
+
+
+def _recovery_times(commits: Sequence[Attempt], events: Sequence[FaultEvent]) -> list[RecoveryTime]:
+    commits = sorted(commits, key=lambda each: each.sent_s)
+    recoveries = []
+    for event in events:
+        if event.killed_s is None:
+            continue
+        target = event.step.target
+        later = commits[bisect_left(commits, event.killed_s, key=lambda each: each.sent_s) :]
+        ends_s = [each.ended_s for each in later if target in ("", GATEWAY, *each.banks)]
+        recovered_s = min(ends_s, default=event.killed_s)
+        is_isolated = not any(
+            other is not event and other.step.kind != "kill-client"
+            for other in events
+            if other.started_s < recovered_s and other.ended_s > event.started_s
+        )
+        took_s = round(recovered_s - event.killed_s, 3) if ends_s else None
+        recoveries.append(RecoveryTime(target or event.step.kind, round(event.started_s, 3), took_s, is_isolated))
+    return recoveries
 
 
 def _intervals(latencies: Sequence[tuple[float, float]], duration_s: float) -> list[Interval]:
@@ -175,20 +215,24 @@ class RunResult:
         """Return the verdicts and the statistics as plain values."""
         stats = asdict(self.stats)
         del stats["intervals"]
+        recovery = {f"recovery_p{percent}_s": percentile(self.stats.recovery_s, percent) for percent in (50, 99)}
         return {
             "is_passed": self.is_passed,
             "seed": self.schedule.seed,
             "checks": [each._asdict() for each in self.verdicts],
-            "stats": stats,
+            "stats": stats | recovery,
         }
 
     def write_report(self, folder: Path) -> None:
-        """Write the page, the verdicts, the faults, the history and what a replay needs."""
+        """Write the page, JUnit XML, the verdicts, the faults, the history and what a replay needs."""
         folder.mkdir(parents=True, exist_ok=True)
         replay = shlex.join(["cluster", "chaos", "run", str(folder / "schedule.json")])
         bands = [(event.started_s, event.ended_s) for event in self.events if not event.error]
         files = {
             "index.html": render_page("run.html.j2", result=self, bands=bands, replay=replay),
+            "junit.xml": render_junit(
+                f"chaos run, seed {self.schedule.seed}", self.verdicts, self.stats.duration_s
+            ),
             "verdict.json": json.dumps({**self.to_json(), "replay": replay}, indent=1),
             "schedule.json": self.schedule.to_json(),
             "faults.json": json.dumps([asdict(event) for event in self.events], indent=1),
@@ -211,18 +255,31 @@ def cluster_spec(banks: Sequence[str]) -> ClusterSpec:
     )
 
 
-def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], None]) -> RunResult:
-    """Start a new cluster of `cluster_spec`, run the schedule under load, stop the cluster and check it.
+def validate_existing(cluster: ClusterHandle, user: str) -> None:
+    """Raise unless the running cluster allows faults, ``user`` can pay there, and its records agree."""
+    require_test_profile(cluster.config, "chaos runs")
+    cluster.require_payer(user)
+    cluster.connect(user).close()  # a wrong password would look like payments that never complete
+    if findings := checker.all_findings(checker.check_audit(audit_running(cluster.config))):
+        raise CommandError(f"the records disagree before the run, see `cluster audit`: {'; '.join(findings[:3])}")
 
-    Raises `CommandError`.
+
+def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], None], user: str = "") -> RunResult:
+    """Start the cluster, run the schedule under load, stop the cluster and check it. Raises `CommandError`.
+
+    Without ``user``, the cluster must be a new one from `cluster_spec`. With it, the cluster must have passed
+    `validate_existing`, and only that user pays, between their own accounts.
     """
+    since = LogFilter(since=parse_since("0s"))
     with ExitStack() as cleanup:
         cleanup.callback(cluster.down)
         cluster.up()
+        banks = cluster.require_payer(user) if user else schedule.banks
         history = History()
-        cleanup.callback(history.save, cluster.folder.root / "history.jsonl")  # the folder is kept after an error
-        workload = Workload(_make_workers(cluster, history, schedule.seed, schedule.banks))
-        outboxes = OutboxClients(cluster, _OUTBOX_USERS)
+        if not user:  # the folder of a temporary cluster is kept after an error
+            cleanup.callback(history.save, cluster.folder.root / "history.jsonl")
+        workload = Workload(_make_workers(cluster, history, schedule.seed, banks, user))
+        outboxes = OutboxClients(cluster, () if user else _OUTBOX_USERS)
         for clients in (outboxes, workload):
             cleanup.callback(clients.close)
             clients.start()
@@ -232,7 +289,7 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
         errors = []
         try:
             cluster.restore_service()
-            history.wait_for_commits(schedule.banks, history.now_s(), _COMMIT_TIMEOUT_S)
+            history.wait_for_commits(banks, history.now_s(), _COMMIT_TIMEOUT_S)
         except (CommandError, SupervisorNotRunning, SupervisorTimeout) as error:
             errors.append(f"after all faults had ended: {error}")
         errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
@@ -241,46 +298,53 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
     log("stopped; checking the databases")
     folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]
     databases = folder.database(GATEWAY), bank_databases(cluster.config, {})
-    supervisor_log = read_last(folder.logs, ["supervisor"], LogFilter(), _MAX_EVENTS)
     verdicts = [
-        *checker.check_databases(*databases, attempts, is_complete=True),
-        *checker.check_history(attempts, history.reads, may_lack_funds=_HOT_USER, errors=errors),
-        checker.check_exits([line.fields for line in supervisor_log]),
+        *checker.check_databases(*databases, attempts, is_complete=not user),
+        *checker.check_history(attempts, history.reads, may_lack_funds=user or _HOT_USER, errors=errors),
+        checker.check_exits([line.fields for line in read_last(folder.logs, ["supervisor"], since, _MAX_EVENTS)]),
         checker.check_injections(len(events), [f"{each.step}: {each.error}" for each in events if each.error]),
     ]
     stats = compute_stats(history.attempts, events, duration_s)
     return RunResult(schedule, events, verdicts, stats, history, folder.config)
 
 
-def _make_workers(cluster: ClusterHandle, history: History, seed: int, banks: Sequence[str]) -> list[Worker]:
-    connect = cluster.connect
+def _make_workers(
+    cluster: ClusterHandle, history: History, seed: int, banks: Sequence[str], user: str
+) -> list[Worker]:
+    """Return the workers. With ``user``, only those that need no accounts of their own, all as that user."""
+    hot_user, duplicate_user, connect = user or _HOT_USER, user or _DUPLICATE_USER, cluster.connect
+
+    def request(payer: str, payee: str, amount_minor: int) -> PaymentRequest:
+        return replace(new_request(payer, payee, amount_minor), currency=cluster.config.currency)
 
     def spend_hot_account(random: Random) -> PaymentRequest:
         """Spend from the hot account faster than the user's other accounts refill it."""
-        accounts = [f"{_HOT_USER}@{banks[0]}", f"{_HOT_USER}@{random.choice(banks[1:])}"]
+        accounts = [f"{hot_user}@{banks[0]}", f"{hot_user}@{random.choice(banks[1:])}"]
         payer, payee = accounts if random.random() < 0.6 else reversed(accounts)
-        return new_request(payer, payee, random.randint(500, 2500))
+        return request(payer, payee, random.randint(500, 2500))
 
     def pay_own_account(random: Random) -> PaymentRequest:
-        payer, payee = (f"{_DUPLICATE_USER}@{bank}" for bank in random.sample(banks, 2))
-        return new_request(payer, payee, random.randint(1, 99))
+        payer, payee = (f"{duplicate_user}@{bank}" for bank in random.sample(banks, 2))
+        return request(payer, payee, random.randint(1, 99))
 
     def pay_anybody(payer: str, payer_banks: Sequence[str], random: Random) -> PaymentRequest:
         account = f"{payer}@{random.choice(payer_banks)}"
         payees = [f"{payee}@{bank}" for payee in _TRANSFER_USERS for bank in banks]
-        return new_request(
+        return request(
             account, random.choice([each for each in payees if each != account]), random.randint(1, 500)
         )
 
     shared = SharedRequests(partial(pay_own_account, Random(f"{seed}/duplicate")))
     workers: list[Worker] = [
-        DuplicateWorker(f"duplicate-{n}", _DUPLICATE_USER, connect, history, shared)
+        DuplicateWorker(f"duplicate-{n}", duplicate_user, connect, history, shared)
         for n in range(_DUPLICATE_WORKERS)
     ]
     for name in (f"hot-{number}" for number in range(_HOT_WORKERS)):
         workers.append(
-            TransferWorker(name, _HOT_USER, connect, history, partial(spend_hot_account, Random(f"{seed}/{name}")))
+            TransferWorker(name, hot_user, connect, history, partial(spend_hot_account, Random(f"{seed}/{name}")))
         )
+    if user:
+        return workers
     for name in _TRANSFER_USERS:
         generate = partial(pay_anybody, name, banks, Random(f"{seed}/{name}"))
         workers.append(TransferWorker(name, name, connect, history, generate))

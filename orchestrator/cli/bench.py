@@ -3,22 +3,28 @@
 import json
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
 
 from orchestrator.cli.options import (
+    FILE,
     Duration,
     folder_option,
     output_option,
     report_option,
+    require_folder,
+    require_password,
     scratch_option,
 )
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, render_table
 from orchestrator.output.errors import FAILED, OK, CommandError
 
-_LOADS = ("one", "unary", "callers", "batch", "hot-accounts", "many-banks", "many-accounts", "history")
+_LOADS_HERE = ("one", "unary", "callers", "batch")
+"""The loads that need only a user with two accounts."""
+_LOADS = (*_LOADS_HERE, "hot-accounts", "many-banks", "many-accounts", "history")
 _UP_TIMEOUT_S = 30.0
 
 
@@ -44,9 +50,12 @@ _UP_TIMEOUT_S = 30.0
     default=(1_000_000,),
     help="Number of earlier payments in history; may be repeated.",
 )
+@click.option("--here", is_flag=True, help="Load the running cluster instead, between the accounts of one user.")
+@click.option("-u", "--user", default="alice", help="With --here: the user who pays.")
 @scratch_option
 @report_option
 @output_option
+@click.option("-f", "--file", **{**FILE, "help": "With --here: the running cluster's configuration."})
 def bench(
     *,
     names: tuple[str, ...],
@@ -56,9 +65,12 @@ def bench(
     banks: int,
     accounts: int,
     histories: tuple[int, ...],
+    here: bool,
+    user: str,
     scratch: Path,
     report: Path | None,
     output: str,
+    file: Path,
 ) -> None:
     """Measure throughput, latency and CPU cost, then audit all records.
 
@@ -77,21 +89,32 @@ def bench(
       many-accounts the same, to --accounts payees
       history       the same, with --history earlier payments on record
     \b
+    With --here the user's password comes from CLUSTER_PASSWORD.
+    \b
     Examples:
       cluster bench
       cluster bench --load unary --callers 16 --for 30s
       cluster bench --load batch --batch 1024 -o json
       cluster bench --report bench
+      CLUSTER_PASSWORD=alice123 cluster bench --here --load one
     """
     from orchestrator.chaos import bench as benchmark
+    from orchestrator.chaos.harness.cluster import ClusterHandle
 
-    loads = benchmark.make_loads(callers, batches, banks, accounts, histories)
-    loads = [load for load in loads if load.name in (names or _LOADS)]
-    machine = benchmark.describe_machine(scratch)
+    names = names or (_LOADS_HERE if here else _LOADS)
+    loads = [
+        load for load in benchmark.make_loads(callers, batches, banks, accounts, histories) if load.name in names
+    ]
+    existing, disk = None, scratch
+    if here:
+        if unsuitable := set(names) - set(_LOADS_HERE):
+            raise click.BadParameter(f"{min(unsuitable)} needs its own cluster: omit --here")
+        existing = ClusterHandle(require_folder(file), require_password(user))
+        existing.require_payer(user)
+        disk = existing.folder.state
+    machine = benchmark.describe_machine(disk)
     if machine["file_system"] in ("tmpfs", "ramfs"):
-        click.echo(
-            f"{scratch} is in memory, where an fsync costs nothing: on a disk, payments take longer", err=True
-        )
+        click.echo(f"{disk} is in memory, where an fsync costs nothing: on a disk, payments take longer", err=True)
 
     results: list[benchmark.BenchResult] = []
     try:
@@ -102,8 +125,8 @@ def bench(
 
             for load in loads:
                 show_stage("starting")
-                with benchmark.bench_cluster(load, scratch) as cluster:
-                    results.append(benchmark.measure(cluster, load, for_s, show_stage))
+                with nullcontext(existing) if existing else benchmark.bench_cluster(load, scratch) as cluster:
+                    results.append(benchmark.measure(cluster, load, for_s, show_stage, user if here else ""))
                     if findings := results[-1].findings:
                         raise CommandError(f"{load.title}: the audit failed: {'; '.join(findings)}")
     finally:
@@ -111,6 +134,8 @@ def bench(
             click.echo(json.dumps(benchmark.results_to_json(results, machine)))
         elif results:
             lines = [*render_table(benchmark.summary_rows(results)), *benchmark.list_problems(results)]
+            for result in results if output == "wide" else ():
+                lines += ["", result.load.title, *render_table(benchmark.process_rows(result))]
             click.echo("\n".join(lines))
         if report is not None and results:
             click.echo(f"report: {benchmark.write_report(report, results, machine)}", err=True)

@@ -17,12 +17,15 @@ import click
 
 from orchestrator.cli.options import (
     DURATION,
+    FILE,
     Duration,
     Group,
     complete_node,
     folder_option,
     output_option,
     report_option,
+    require_folder,
+    require_password,
     scratch_option,
 )
 from orchestrator.config.paths import ClusterFolder
@@ -33,6 +36,7 @@ from orchestrator.proxy.faults import ANY, FaultKind
 from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes, send_command, stream_command
 
 if TYPE_CHECKING:
+    from orchestrator.chaos.nemesis import Schedule
     from orchestrator.chaos.run import RunResult
 
 _HEARTBEAT_TIMEOUT_S = 5.0
@@ -407,8 +411,11 @@ def matrix(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: st
 )
 @click.option("--only", "kinds", multiple=True, metavar="KIND", help="Only this kind of fault; may be repeated.")
 @report_option
+@click.option("--here", is_flag=True, help="Use the running test cluster instead, while one user pays.")
+@click.option("-u", "--user", default="alice", show_default=True, help="With --here: the user who pays.")
 @scratch_option
 @output_option
+@click.option("-f", "--file", **{**FILE, "help": "With --here: the running cluster's configuration."})
 def run(
     *,
     schedule_file: Path | None,
@@ -417,8 +424,11 @@ def run(
     every_s: float,
     kinds: tuple[str, ...],
     report: Path | None,
+    here: bool,
+    user: str,
     scratch: Path,
     output: str,
+    file: Path,
 ) -> None:
     """Inject a seeded schedule of faults while clients pay, then check the cluster's databases.
 
@@ -427,7 +437,11 @@ def run(
     paused, restarted or run out of disk space; links are cut, slowed or reset. After all faults have healed, every
     acknowledged outcome must be in the databases. FILE, the schedule of an earlier report, replays its faults.
 
-    --report writes a page with charts, the history and the schedule.
+    --report writes a page with charts, JUnit XML, the history, and the schedule.
+
+    With --here the faults go into the running cluster, which must be a test cluster whose records agree. One of
+    its users pays between their own accounts, with the password in CLUSTER_PASSWORD. The cluster is stopped for
+    the checks, and started again.
 
     \b
     Kinds of faults: kill restart pause disk-full cut partition delay drop reset kill-all
@@ -439,31 +453,57 @@ def run(
       cluster chaos run --for 60s --report chaos-report
       cluster chaos run --seed 7 --for 2m --only kill --only partition
       cluster chaos run chaos-report/schedule.json
+      CLUSTER_PASSWORD=alice123 cluster chaos run --here --for 30s
     """
-    from orchestrator.chaos.harness.cluster import TempCluster
-    from orchestrator.chaos.nemesis import KINDS, Schedule, validate_kind
-    from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos
+    from tempfile import mkdtemp
 
+    from orchestrator.chaos.harness.cluster import ClusterHandle, TempCluster
+    from orchestrator.chaos.nemesis import KINDS, Schedule, validate_kind
+    from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
+    from orchestrator.output.errors import sigterm_as_ctrl_c
+
+    existing = ClusterHandle(require_folder(file), require_password(user)) if here else None
+    banks = tuple(existing.config.banks) if existing else BANKS
     for kind in kinds:
         validate_kind(kind)
     if schedule_file:
         schedule = Schedule.from_json(schedule_file.read_bytes())
     else:
-        seed = secrets.randbelow(10**6) if seed is None else seed
-        schedule = Schedule.draw(seed, for_s, BANKS, kinds or KINDS, every_s)
+        kinds = kinds or tuple(kind for kind in KINDS if not (here and kind == "kill-client"))
+        schedule = Schedule.draw(secrets.randbelow(10**6) if seed is None else seed, for_s, banks, kinds, every_s)
+    if existing:
+        _validate_schedule_here(schedule, banks)
+        validate_existing(existing, user)
 
     def log(line: str) -> None:
         click.echo(line, err=True)
 
     log(f"seed {schedule.seed}, {schedule.for_s:g} s, {pluralize(len(schedule.steps), 'fault')}")
-    with TempCluster(cluster_spec(schedule.banks), scratch) as cluster:
-        result = run_chaos(cluster, schedule, log)
+    if existing:
+        with sigterm_as_ctrl_c():
+            try:
+                result = run_chaos(existing, schedule, log, user)
+            finally:
+                existing.up()
+        if report is None and not result.is_passed:
+            report = Path(mkdtemp(prefix="chaos-report-", dir=scratch))
         _print_run(result, output, report)
-        if not result.is_passed:
-            cluster.keep()
-            result.write_report(cluster.folder.root)
-            log(f"the cluster's folder is kept: {cluster.folder.root}")
+    else:
+        with TempCluster(cluster_spec(schedule.banks), scratch) as cluster:
+            result = run_chaos(cluster, schedule, log)
+            _print_run(result, output, report)
+            if not result.is_passed:
+                cluster.keep()
+                result.write_report(cluster.folder.root)
+                log(f"the cluster's folder is kept: {cluster.folder.root}")
     sys.exit(OK if result.is_passed else FAILED)
+
+
+def _validate_schedule_here(schedule: "Schedule", banks: tuple[str, ...]) -> None:
+    if set(schedule.banks) != set(banks):
+        raise click.BadParameter(f"the schedule is for the banks {', '.join(schedule.banks)}: omit --here")
+    if any(step.kind == "kill-client" for step in schedule.steps):
+        raise click.BadParameter("kill-client needs the clients of a temporary cluster: omit --here")
 
 
 def _print_run(result: "RunResult", output: str, report: Path | None) -> None:
@@ -486,4 +526,9 @@ def _print_run(result: "RunResult", output: str, report: Path | None) -> None:
         f"{stats.acknowledged:,} payments acknowledged, {stats.committed:,} committed; "
         f"{stats.settled:,} were unknown for a while; {pluralize(sum(stats.faults.values()), 'fault')}"
     )
+    if times_s := stats.recovery_s:
+        click.echo(
+            f"recovery after a kill, with no other fault active: median {times_s[(len(times_s) - 1) // 2]:.2f} s, "
+            f"maximum {times_s[-1]:.2f} s ({pluralize(len(times_s), 'kill')})"
+        )
     click.secho("PASSED" if result.is_passed else "FAILED", fg="green" if result.is_passed else "red")

@@ -96,8 +96,7 @@ def cluster() -> None:
 
 def main() -> None:
     """Run the command in ``sys.argv`` and exit. Only a bug shows a traceback."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # not every locale can encode ₹
+    _repair_standard_streams()
     # click drops colors when output is piped, but ignores NO_COLOR.
     color = False if os.environ.get("NO_COLOR") else None
     # The exit code of `status` describes the nodes, so a failure of the command itself needs another.
@@ -105,15 +104,18 @@ def main() -> None:
     failure_code = STATUS_UNKNOWN if is_status else FAILED
     try:
         code = cluster.main(prog_name="cluster", standalone_mode=False, color=color)
+    except click.UsageError as error:
+        error.show()
+        _exit_with_error(error.format_message(), STATUS_UNKNOWN if is_status else error.exit_code)
     except click.ClickException as error:
-        if isinstance(error, click.UsageError):
-            error.show()
-        else:
-            click.echo(f"error: {error.format_message()}", err=True)
+        click.echo(f"error: {error.format_message()}", err=True)
         _exit_with_error(error.format_message(), STATUS_UNKNOWN if is_status else error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         click.echo("interrupted", err=True)
         _exit_with_error("interrupted", INTERRUPTED)
+    except BrokenPipeError:
+        sys.stderr.close()  # or the interpreter would report the failed flush of stdout
+        sys.exit(failure_code)
     except Exception as error:
         message = _user_message(error)
         if message is None:
@@ -126,12 +128,23 @@ def main() -> None:
     sys.exit(code if isinstance(code, int) else OK)
 
 
+def _repair_standard_streams() -> None:
+    """Keep a command from failing halfway on a closed stream (``2>&-``) or a character it cannot encode (₹)."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), mode, errors="replace"))
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="replace")
+
+
 def _user_message(error: Exception) -> str | None:
     """Return the message to show for an error, or None if the error is a bug."""
     package = type(error).__module__.partition(".")[0]
     if package in ("orchestrator", "nodes", "interbank") or isinstance(error, OSError):
         hint = ": `cluster status` shows why" if str(error).endswith(" is unavailable") else ""
         return f"{error}{hint}"
+    if isinstance(error, UnicodeEncodeError):  # invalid bytes in argv or the environment become surrogates
+        return "an argument or CLUSTER_PASSWORD is not valid UTF-8"
     from nodes.common.process import is_disk_failure
 
     return f"the disk is full or failing: {error}" if is_disk_failure(error) else None

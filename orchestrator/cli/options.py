@@ -123,6 +123,14 @@ def require_here(ctx: click.Context, folder: ClusterFolder, action: str) -> None
         )
 
 
+def require_password(user: str) -> str:
+    """Return the password of ``user`` from the environment. Raises `CommandError` if it is not set."""
+    password = os.environ.get("CLUSTER_PASSWORD")
+    if password is None:
+        raise CommandError(f"set CLUSTER_PASSWORD to the password of {user}, or choose another --user")
+    return password
+
+
 def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> str | None:
     if file is None:
         return None

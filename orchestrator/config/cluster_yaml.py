@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
@@ -221,7 +222,7 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
         actual = repr(str(error["input"])[:40])
         match error["type"]:
             case "extra_forbidden":
-                message = "there is no such key; `cluster init` writes a cluster.yaml with all keys"
+                message = f"there is no such key; {_suggest_key(key)}"
             case "missing":
                 message = "is missing"
             case "model_type" | "model_attributes_type" | "dict_type":
@@ -235,6 +236,17 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
             case _:
                 message = error["msg"].removeprefix("Value error, ")
         document.report(key, message)
+
+
+def _suggest_key(key: tuple[str, ...]) -> str:
+    section: type[BaseModel] = ClusterConfig
+    for name in key[:-1]:
+        if name == "banks":
+            section = BankConfig
+            break
+        section = type(section.model_fields[name].default)
+    similar = get_close_matches(key[-1], section.model_fields, n=1)
+    return f"did you mean {similar[0]}?" if similar else "`cluster init` writes a cluster.yaml with all keys"
 
 
 SectionT = TypeVar("SectionT", bound=_Section)

@@ -15,7 +15,7 @@ from interbank import ClientError, Outbox
 from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import summarize_findings
 from nodes.storage.sqlite.database import fsync_directory
-from nodes.storage.sqlite.reader import copy_stopped_database
+from nodes.storage.sqlite.reader import copy_stopped_database, writable_copy
 from nodes.storage.sqlite.swap import clear_bank_addresses
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -94,7 +94,8 @@ def _copy_and_audit(config: ClusterConfig, staging: ClusterFolder) -> AuditRepor
             is_running = is_responding(folder.control_socket)
             if folder.outbox.exists():
                 # The outbox is copied first, so that the snapshot contains every outcome in it.
-                Outbox(folder.outbox).copy_to(staging.outbox)
+                with writable_copy(folder.outbox) as outbox:
+                    Outbox(outbox).copy_to(staging.outbox)
             if is_running:
                 _copy_running(config, staging)
             else:

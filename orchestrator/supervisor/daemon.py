@@ -23,16 +23,13 @@ heal id (``*``: all faults and pauses)     once: what was healed
 """
 
 import asyncio
-import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, suppress
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, aclosing, suppress
 
 import click
 
@@ -40,21 +37,21 @@ from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.tasks import cancel_all
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
-from orchestrator.supervisor.control import Message, peer_credentials, program_fingerprint, short_socket_path
+from orchestrator.supervisor.control import Message, program_fingerprint
+from orchestrator.supervisor.control_server import Responses, serve_control_socket
 from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
 from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
-from orchestrator.supervisor.lock import file_lock
+from orchestrator.supervisor.lock import LockHeld, file_lock
 from orchestrator.supervisor.node import HealthMonitor, ManagedNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import Lifeline, child_environment, trim_output
 
 _LOCK_TIMEOUT_S = 0.5
-_SAMPLE_INTERVAL_S = 2.0
+_HOUSEKEEPING_INTERVAL_S = 2.0
 _RENEWAL_INTERVAL_S = 12 * 3600.0
 _CLOCK_CHECK_INTERVAL_S = 5.0
 _DONE: Message = {"done": True}
 
-Responses = AsyncGenerator[Message, None]
 EventListener = Callable[[SupervisorEvent], None]
 
 
@@ -74,11 +71,12 @@ class Supervisor:
         self._changed = asyncio.Event()
         """Set and replaced at each event."""
         self._stopping = asyncio.Event()
+        self._recreated_locks = ExitStack()
 
     async def run(self, lifeline_fd: int | None) -> None:
         """Run the nodes until a ``stop`` request, a signal or the end of ``lifeline_fd``; then stop them."""
         failpoint("supervisor.start.before-listen")
-        server = await serve_control_socket(self._folder.control_socket, self._handle)
+        self._server = await serve_control_socket(self._folder.control_socket, self._handle)
         failpoint("supervisor.start.listening")
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -89,16 +87,17 @@ class Supervisor:
         # If a job fails, the daemon exits: it must not keep nodes that nobody checks.
         async with asyncio.TaskGroup() as group:
             renewal = renew_periodically(self._plan.renewal_command, self._record)
-            jobs = self._monitor.run(), self._faults.run(), self._sample_nodes(), renewal
+            jobs = self._monitor.run(), self._faults.run(), self._do_housekeeping(), renewal
             tasks = [group.create_task(job) for job in jobs]
             await self._run_nodes()
             await cancel_all(*tasks)
-        server.close()
+        self._server.close()
         self._folder.control_socket.unlink(missing_ok=True)
         failpoint("supervisor.down.socket-closed")
         self._record("", "supervisor-stopped", "all nodes are stopped")
         self._lifeline.close()
         self._events.close()
+        self._recreated_locks.close()
 
     async def _run_nodes(self) -> None:
         self._record("", "supervisor-started", f"process {os.getpid()}, {len(self._plan.nodes)} nodes")
@@ -148,12 +147,27 @@ class Supervisor:
             self._record("", "parent-exited", "the process that owns this cluster has exited; stopping all nodes")
             self._stopping.set()
 
-    async def _sample_nodes(self) -> None:
+    async def _do_housekeeping(self) -> None:
         while True:
-            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            await asyncio.sleep(_HOUSEKEEPING_INTERVAL_S)
+            with suppress(LockHeld, OSError):  # a full disk, for example: try again next time
+                await self._recreate_deleted_files()
             trim_output(self._monitor.checker.output)
             for node in self._managed:
                 node.sample()
+
+    async def _recreate_deleted_files(self) -> None:
+        """Recreate the lock and the control socket, without which the cluster would look stopped."""
+        lock, socket = self._folder.supervisor_lock, self._folder.control_socket
+        if not self._folder.root.exists():
+            return  # the whole folder was moved, and both still work there
+        if not lock.exists():
+            self._recreated_locks.enter_context(file_lock(lock))
+            self._record("", "file-recreated", f"{lock} had been deleted")
+        if not socket.exists():
+            self._server.close()
+            self._server = await serve_control_socket(socket, self._handle)
+            self._record("", "file-recreated", f"{socket} had been deleted")
 
     # -- requests on the control socket -----------------------------------------
 
@@ -250,58 +264,6 @@ class Supervisor:
                 await asyncio.sleep(min(remaining_s, HEARTBEAT_S))
         finally:
             node.resume()
-
-
-async def serve_control_socket(path: Path, handle: Callable[[Message], Responses]) -> asyncio.Server:
-    """Listen at ``path``, replacing any socket there. The caller must hold the supervisor lock.
-
-    Only the daemon's own user is served: the socket has mode 0600, and the peer's user id is checked as well.
-    ``handle`` yields the responses to a request, and is closed as soon as the client disconnects. A
-    `CommandError` or ValueError from it becomes an error response.
-    """
-
-    async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(ConnectionError):
-            try:
-                # Read first: a client that is disconnected while it sends would conclude that no daemon runs.
-                line = await reader.readline()
-                _, uid = peer_credentials(writer.get_extra_info("socket"))
-                if uid != os.getuid():
-                    raise CommandError(f"user {uid} may not control this cluster")
-                await _respond(reader, writer, handle(json.loads(line)))
-            except (CommandError, ValueError) as error:
-                await _send(writer, {"error": str(error)})
-            finally:
-                writer.close()
-
-    path.unlink(missing_ok=True)  # noqa: ASYNC240 - one system call
-    listener = socket.socket(socket.AF_UNIX)
-    with short_socket_path(path) as address:
-        listener.bind(address)
-    path.chmod(0o600)  # noqa: ASYNC240 - nobody can connect before listen(2)
-    return await asyncio.start_server(on_connection, sock=listener)
-
-
-async def _respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Responses) -> None:
-    async def send_all() -> None:
-        async with aclosing(responses):
-            async for response in responses:
-                await _send(writer, response)
-
-    sending = asyncio.create_task(send_all())
-    disconnected = asyncio.create_task(reader.read())
-    try:
-        await asyncio.wait((sending, disconnected), return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        disconnected.cancel()
-        sending.cancel()
-    with suppress(asyncio.CancelledError):
-        await sending
-
-
-async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
-    writer.write(json.dumps(message).encode() + b"\n")
-    await writer.drain()
 
 
 async def renew_periodically(command: Sequence[str], record: RecordEvent) -> None:

@@ -8,6 +8,7 @@ event                                           meaning
 started, terminated                             a node's process was spawned, or is gone
 running, stopping, stopped                      a node entered that state
 backoff, fatal                                  the same, after an exit that nobody requested
+file-recreated                                  the lock or the control socket had been deleted
 ready, not-ready                                a node began or ceased to serve payments
 killed                                          a node hung, or ignored SIGTERM
 chaos, fault-injected, fault-healed             a fault in a process, or in the network

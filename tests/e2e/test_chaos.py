@@ -1,6 +1,7 @@
 """`cluster chaos` injects faults into a real cluster: the payments that they affect notice, and all heals."""
 
 import json
+import signal
 import subprocess
 
 import pytest
@@ -65,6 +66,16 @@ def assert_only_hdfc_is_cut_off(cluster, fault):
     assert fault["id"] in cluster.run("chaos", "ls").stdout
 
 
+def test_a_client_waits_out_a_short_partition_and_ctrl_c_ends_a_long_one(cluster):
+    with LeasedFault(cluster, "partition", "client:gateway", "--for", "600ms"):
+        assert pay(cluster, "charlie@SBI") == "committed"
+    with LeasedFault(cluster, "partition", "client:gateway", "--for", "60s") as lease:
+        lease.process.send_signal(signal.SIGINT)
+        assert lease.process.wait(DEADLINE_S) == 130
+    wait_until(lambda: not faults(cluster), "healed by Ctrl-C")
+    assert pay(cluster, "charlie@SBI") == "committed"
+
+
 def test_heal_ends_a_fault_and_its_command(cluster):
     with LeasedFault(cluster, "delay", "gateway:*", "--by", "50ms", "--for", "60s") as lease:
         cluster.run("chaos", "heal", lease.fault["id"])
@@ -110,6 +121,17 @@ def test_a_failpoint_that_is_not_reached_is_reported_and_disarmed(cluster):
 def write_schedule(path, for_s, *steps):
     path.write_text(Schedule(11, for_s, ("HDFC", "SBI", "ICICI"), steps).to_json())
     return str(path)
+
+
+def test_a_run_on_the_running_cluster_passes_and_the_cluster_continues(cluster, tmp_path):
+    steps = FaultStep(0.8, "cut", "gateway->SBI", 0.3), FaultStep(1.2, "kill", "gateway")
+    args = "chaos", "run", "--here", write_schedule(tmp_path / "schedule.json", 1.5, *steps), "-o", "json"
+    rejected = cluster.run(*args, password="wrong", expect=1)
+    assert "password is wrong" in rejected.stderr
+    assert "seed" not in rejected.stderr, "no fault was injected"
+    verdict = json.loads(cluster.run(*args, password="alice123").stdout)
+    assert verdict["stats"]["faults"] == {"kill": 1, "cut": 1}
+    assert all(node["is_ready"] for node in cluster.nodes().values())
 
 
 def test_a_replayed_run_passes_every_check_and_leaves_only_its_report(tmp_path):

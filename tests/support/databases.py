@@ -97,9 +97,9 @@ def rehash_chain(path, node):
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     if node != "gateway":
         columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(journal)").fetchall()[1:])
-    entries = connection.execute("SELECT number, last_sequence FROM chain_head ORDER BY number").fetchall()
+    entries = connection.execute("SELECT number, last_sequence FROM chain_entry ORDER BY number").fetchall()
     checkpoints = connection.execute("SELECT * FROM peer_checkpoint ORDER BY entry, node").fetchall()
-    connection.execute("DELETE FROM chain_head; DELETE FROM peer_checkpoint")
+    connection.execute("DELETE FROM chain_entry; DELETE FROM peer_checkpoint")
     chain = ChainTable(connection, node, table=table, columns=columns)
     for at_us, (number, last_sequence) in enumerate(entries):
         for name, entry, peer_number, hash_ in checkpoints:

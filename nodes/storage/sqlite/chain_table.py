@@ -2,7 +2,7 @@
 
 Its tables:
 
-    chain_head        one chain entry for each batch that added records, with the hash of everything up to it
+    chain_entry       one chain entry for each batch that added records, with the hash of everything up to it
     peer_checkpoint   the chain heads of other nodes, each with the number of the entry that covers it
 """
 
@@ -23,7 +23,7 @@ from nodes.core.hash_chain import (
 )
 
 CHAIN_SCHEMA = """
-CREATE TABLE chain_head (
+CREATE TABLE chain_entry (
     number INTEGER PRIMARY KEY,
     last_sequence INTEGER NOT NULL,
     hash BLOB NOT NULL CHECK (length(hash) = 32)
@@ -36,9 +36,9 @@ CREATE TABLE peer_checkpoint (
     PRIMARY KEY (node, entry)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX peer_checkpoint_by_entry ON peer_checkpoint (entry);
-CREATE TRIGGER chain_head_is_written_once_1 BEFORE UPDATE ON chain_head
+CREATE TRIGGER chain_entry_is_written_once_1 BEFORE UPDATE ON chain_entry
 BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
-CREATE TRIGGER chain_head_is_written_once_2 BEFORE DELETE ON chain_head
+CREATE TRIGGER chain_entry_is_written_once_2 BEFORE DELETE ON chain_entry
 BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
 CREATE TRIGGER peer_checkpoint_is_written_once_1 BEFORE UPDATE ON peer_checkpoint
 BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;
@@ -73,7 +73,7 @@ class ChainTable:
         self._select_last_sequence = f"SELECT coalesce(max(sequence), 0) FROM {table}"  # noqa: S608
         self._unstored: dict[str, PeerCheckpoint] = {}
         self._stored_at_us: dict[str, int] = {}
-        self.head = self._first_entry("SELECT * FROM chain_head ORDER BY number DESC LIMIT 1") or genesis_head(
+        self.head = self._first_entry("SELECT * FROM chain_entry ORDER BY number DESC LIMIT 1") or genesis_head(
             node
         )
 
@@ -91,7 +91,7 @@ class ChainTable:
         """Add a chain entry. Call it in the transaction that inserts ``records`` or ``actions``."""
         checkpoints = self._take_due_checkpoints(now_us)
         head = self.head = extend_chain(self.head, records, checkpoints, actions)
-        self._execute("INSERT INTO chain_head VALUES (?, ?, ?)", head)
+        self._execute("INSERT INTO chain_entry VALUES (?, ?, ?)", head)
         for node, number, hash_ in checkpoints:
             self._execute("INSERT INTO peer_checkpoint VALUES (?, ?, ?, ?)", (node, head.number, number, hash_))
 
@@ -121,11 +121,11 @@ class ChainTable:
         """Return the chain entry with this number, or None if it does not exist."""
         if number == 0:
             return genesis_head(self._node)
-        return self._first_entry("SELECT * FROM chain_head WHERE number = ?", number)
+        return self._first_entry("SELECT * FROM chain_entry WHERE number = ?", number)
 
     def entries(self, after: int, until: int) -> Iterator[ChainHead]:
         """Yield the chain entries with numbers in (after, until]."""
-        query = "SELECT * FROM chain_head WHERE number > ? AND number <= ? ORDER BY number"
+        query = "SELECT * FROM chain_entry WHERE number > ? AND number <= ? ORDER BY number"
         rows: Any = self._execute(query, (after, until))
         return (ChainHead(*row) for row in rows)
 
@@ -170,7 +170,7 @@ class ChainTable:
 
     def _startup_check_start(self) -> ChainHead:
         """Return the chain entry that precedes those verified at startup."""
-        query = "SELECT * FROM chain_head WHERE last_sequence <= ? OR number <= ? ORDER BY number DESC LIMIT 1"
+        query = "SELECT * FROM chain_entry WHERE last_sequence <= ? OR number <= ? ORDER BY number DESC LIMIT 1"
         bounds = self.head.last_sequence - _STARTUP_CHECK_RECORDS, self.head.number - _STARTUP_CHECK_ENTRIES
         return self._first_entry(query, *bounds) or genesis_head(self._node)
 

@@ -2,7 +2,7 @@
 
 The hash chain protects the records. But they are looked up through indexes and guarded by triggers, and one
 flipped bit in an index could let a payment be executed twice. A node checks at startup what fits into a quarter
-of a second; an audit of the files checks all indexes. Every function returns its errors as text.
+of a second; an audit of the files checks everything. Every function returns its errors as text.
 """
 
 from contextlib import closing
@@ -17,6 +17,25 @@ _SAMPLED_RECORDS = 20_000
 _ERRORS_MAX = 10
 _EPOCH_MAX = 3 * 2**61
 """Far above the highest epoch that a recovery accepts, and far below an overflow."""
+_COUNT_DECISIONS = """
+SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(max(epoch) FILTER (
+    WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
+), 0) FROM decision
+"""
+"""(committed, declined, newest epoch). The epoch of a heuristic decision can be ahead of the gateway's."""
+_COMPARE_HISTORY_INDEX = """
+WITH party (user, sequence) AS (
+    SELECT payer, sequence FROM decision
+    UNION ALL SELECT payee, sequence FROM decision WHERE outcome = 2 AND payee <> payer
+)
+SELECT
+    count(*) FILTER (
+        WHERE user_payment.user IS NULL AND party.sequence <= (SELECT max(sequence) FROM user_payment_progress)
+    ),
+    (SELECT count(*) FROM user_payment) - count(user_payment.user)
+FROM party LEFT JOIN user_payment ON user_payment.user = party.user AND user_payment.sequence = party.sequence
+"""
+"""(missing rows, rows of a user who is not a party to the payment)."""
 
 
 def quick_check(connection: apsw.Connection, schema: str, table: str, index: str) -> list[str]:
@@ -59,6 +78,22 @@ def check_counters(connection: apsw.Connection) -> list[str]:
     epoch = connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get
     if epoch > _EPOCH_MAX:
         errors.append(f"its epoch {epoch} is impossibly high")
+    return errors
+
+
+def check_derived_tables(connection: apsw.Connection) -> list[str]:
+    """Compare the gateway's counters, epoch and payment history index with all of its decisions."""
+    errors = check_counters(connection)
+    committed, declined, newest_epoch = connection.execute(_COUNT_DECISIONS).get
+    for counters in connection.execute("SELECT committed, declined FROM counters"):
+        if counters != (committed, declined):
+            errors.append(f"its table counters has {counters}, but the decisions are {committed, declined}")
+    for (epoch,) in connection.execute("SELECT number FROM epoch"):
+        if epoch < newest_epoch:
+            errors.append(f"a decision is of epoch {newest_epoch}, but only {epoch} have started")
+    missing, wrong = connection.execute(_COMPARE_HISTORY_INDEX).get
+    if missing or wrong:
+        errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
     return errors
 
 

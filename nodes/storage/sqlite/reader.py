@@ -4,10 +4,14 @@ Unlike the stores, it accepts a database that was tampered with, and reports the
 function raises `DatabaseError` for a file that is missing, in use, unreadable, or of another schema version.
 """
 
+import fcntl
+import os
+import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import apsw
@@ -19,8 +23,8 @@ from nodes.core.models import Contradiction
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page, Recovery
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
-from nodes.storage.sqlite.database import DatabaseError, connect_unmodified, copy_database
-from nodes.storage.sqlite.integrity import check_counters, check_integrity, check_schema
+from nodes.storage.sqlite.database import DatabaseError, connect_unmodified, copy_database, wal_path
+from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity, check_schema
 from nodes.storage.sqlite.sessions import PasswordOverride, SessionStore
 
 _HOLDS = "SELECT payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM hold"
@@ -90,16 +94,37 @@ def copy_stopped_database(node: str, path: Path, target: Path) -> None:
 
 
 @contextmanager
+def writable_copy(path: Path) -> Iterator[Path]:
+    """Yield ``path`` or, if its folder is read-only, a temporary copy: SQLite reads a WAL only where it can write.
+
+    Raises BlockingIOError if a copy is needed and a process has the database open.
+    """
+    if os.access(path.parent, os.W_OK) or not os.access(path, os.R_OK):
+        yield path
+        return
+    with TemporaryDirectory(prefix="cluster-") as folder:
+        with path.open("rb") as file:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # conflicts with SQLite's own lock
+            for each in (path, wal_path(path)):
+                if each.exists():
+                    shutil.copyfile(each, Path(folder, each.name))
+        yield Path(folder, path.name)
+
+
+@contextmanager
 def _open(path: Path, version: int, *, busy_ms: int = 0) -> Iterator[apsw.Connection]:
     if not path.is_file():
         raise DatabaseError(
             f"there is no database {path}: if it was lost, put it back, or let `cluster recover` rebuild it"
         )
     try:
-        with closing(connect_unmodified(path, version, busy_ms=busy_ms)) as connection:
+        with (
+            writable_copy(path) as file,
+            closing(connect_unmodified(file, version, busy_ms=busy_ms)) as connection,
+        ):
             connection.pragma("query_only", True)
             yield connection
-    except apsw.BusyError as error:
+    except (apsw.BusyError, BlockingIOError) as error:
         raise DatabaseError(
             f"{path} is in use by its running node: audit the running cluster, or stop it"
         ) from error
@@ -141,7 +166,7 @@ def _gateway_records(connection: apsw.Connection) -> GatewayRecords:
         file_errors=[
             *check_integrity(connection),
             *check_schema(connection, gateway_store.SCHEMA),
-            *check_counters(connection),
+            *check_derived_tables(connection),
         ],
     )
 
@@ -167,7 +192,9 @@ def _bank_records(name: str, connection: apsw.Connection) -> BankRecords:
 
 def _chain(connection: apsw.Connection) -> Chain:
     return Chain(
-        entries=lambda: (ChainHead(*row) for row in _rows(connection, "SELECT * FROM chain_head ORDER BY number")),
+        entries=lambda: (
+            ChainHead(*row) for row in _rows(connection, "SELECT * FROM chain_entry ORDER BY number")
+        ),
         checkpoints=lambda: ((entry, PeerCheckpoint(*row)) for entry, *row in _rows(connection, _CHECKPOINTS)),
     )
 

@@ -5,5 +5,5 @@ workload        clients that pay and read, and record a history of every respons
 outbox_client   client processes that pay from an outbox and can be killed
 generator       a load generator process for benchmarks
 checker         the invariants that a history and a cluster must satisfy
-report          percentiles and self-contained HTML pages
+report          percentiles, JUnit XML and self-contained HTML pages
 """

@@ -27,6 +27,7 @@ from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
+from orchestrator.config.users import read_users
 from orchestrator.ops.status import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
@@ -189,6 +190,18 @@ class ClusterHandle:
                 client.log_in(user, self.password)
             on_error.pop_all()
         return client
+
+    def require_payer(self, user: str) -> list[str]:
+        """Return the banks between which ``user`` can pay in the running cluster.
+
+        Raises `CommandError` unless all nodes serve and the user has two accounts.
+        """
+        if unavailable := [name for name, node in self.nodes().items() if not node["is_ready"]]:
+            raise CommandError(f"{', '.join(unavailable)} not serving: run `cluster up` first")
+        banks = [bank for each in read_users(self.config) if each.name == user for bank in each.accounts]
+        if len(banks) < 2:
+            raise CommandError(f"{user} needs accounts at two banks to pay between them; see {self.config.users}")
+        return banks
 
 
 class TempCluster(ClusterHandle):

@@ -34,6 +34,7 @@ from nodes.core.models import Reason
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
 
+SLOTS_PER_S = 10
 _FAILED = "failed: "
 _CALL_TIMEOUT_S = 10.0
 _RESPONSE_TIMEOUT_S = 60.0
@@ -65,13 +66,17 @@ class GeneratorConfig:
     banks: Sequence[str]
     payers: Sequence[str]
     payees: int
-    """The number of users ``payee-<n>`` to choose from."""
+    """The number of users ``payee-<n>`` to choose from; with 0, each payer pays between their own accounts."""
     style: CallStyle
     callers: int
     batch: int = 1
 
     def account_pairs(self, payer: str) -> Iterator[tuple[str, str]]:
         """Yield (payer's account, payee's account) at two different banks, endlessly."""
+        if not self.payees:
+            # In a circle, each account receives what it pays, so none runs out of money.
+            accounts = [f"{payer}@{bank}" for bank in self.banks]
+            yield from cycle(zip(accounts, [*accounts[1:], accounts[0]], strict=True))
         fraction, bank_pairs = random.Random(payer).random, list(permutations(self.banks, 2))
         while True:
             payer_bank, payee_bank = bank_pairs[int(fraction() * len(bank_pairs))]
@@ -85,6 +90,8 @@ class Window:
     duration_s: float
     latencies_ms: list[float]
     """One for each payment, in ascending order."""
+    timeline: list[int]
+    """The number of payments in each complete slot; a second has `SLOTS_PER_S` slots."""
 
     @property
     def payments(self) -> int:
@@ -116,9 +123,12 @@ class Samples:
     def window(self, from_s: float, to_s: float) -> Window:
         """Return the payments that committed from ``from_s`` up to ``to_s``."""
         latencies_ms: list[float] = []
+        slots: Counter[int] = Counter()
         for index in range(bisect_left(self._ended_s, from_s), bisect_left(self._ended_s, to_s)):
             latencies_ms += [self._latency_s[index] * 1000] * self._payments[index]
-        return Window(to_s - from_s, sorted(latencies_ms))
+            slots[int((self._ended_s[index] - from_s) * SLOTS_PER_S)] += self._payments[index]
+        timeline = [slots[slot] for slot in range(int((to_s - from_s) * SLOTS_PER_S))]
+        return Window(to_s - from_s, sorted(latencies_ms), timeline)
 
 
 class LoadGenerator:

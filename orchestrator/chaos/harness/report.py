@@ -1,4 +1,4 @@
-"""Reports: percentiles and HTML pages.
+"""Reports: percentiles, JUnit XML, and HTML pages.
 
 A page is rendered from a Jinja template in ``templates``. It embeds its styles, its data and the chart library
 (uPlot, in ``vendor``), so it is one file that opens offline.
@@ -7,8 +7,12 @@ A page is rendered from a Jinja template in ``templates``. It embeds its styles,
 import math
 from collections.abc import Sequence
 from pathlib import Path
+from xml.etree import ElementTree
 
 import jinja2
+
+from interbank.sanitize import escape_unprintable
+from orchestrator.chaos.harness.checker import Verdict
 
 _FOLDER = Path(__file__).parent
 
@@ -28,5 +32,20 @@ def render_page(template: str, **context: object) -> str:
         lstrip_blocks=True,
     )
     environment.filters["number"] = lambda value, decimals=0: f"{value:,.{decimals}f}"
+    environment.globals["percentile"] = percentile
     environment.globals["embed"] = lambda path: (_FOLDER / path).read_text(encoding="utf-8")
     return environment.get_template(template).render(context)
+
+
+def render_junit(name: str, verdicts: Sequence[Verdict], duration_s: float) -> str:
+    """Return a JUnit test suite with a test case for each verdict."""
+    failures = sum(not each.is_passed for each in verdicts)
+    suite = ElementTree.Element(
+        "testsuite", name=name, tests=str(len(verdicts)), failures=str(failures), time=f"{duration_s:.1f}"
+    )
+    for each in verdicts:
+        case = ElementTree.SubElement(suite, "testcase", classname="chaos", name=f"{each.name}: {each.claim}")
+        # XML cannot represent control characters.
+        if findings := [escape_unprintable(finding) for finding in each.findings]:
+            ElementTree.SubElement(case, "failure", message=findings[0]).text = "\n".join(findings)
+    return ElementTree.tostring(suite, encoding="unicode", xml_declaration=True)

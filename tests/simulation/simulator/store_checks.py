@@ -221,7 +221,7 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
         connection.execute(chain._select_records, (0, first.last_sequence)).fetchall(),
         checkpoints,
     )
-    connection.execute("UPDATE chain_head SET hash = ? WHERE number = 1", (forged.hash,))
+    connection.execute("UPDATE chain_entry SET hash = ? WHERE number = 1", (forged.hash,))
     is_seen = chain.head.number == 1 or chain.check_entries()
     require(is_seen, "I9 a recomputed chain entry is detected", first)
     connection.execute("ROLLBACK")

@@ -88,14 +88,14 @@ TAMPERINGS = [
     ("opening for another", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
     ("opened once more", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
     ("unchained entry", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
-    ("chain deleted", "SBI", "DELETE FROM chain_head; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
+    ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
     ("hold inserted", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 1000, 0, 0; journal and holds give 1000, 5, 0"),
     ("hold of a future epoch", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
     ("hold of a posted payment", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
     ("hold of another attempt in place of an entry", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
     ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -5"),
     ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -1"),
-    ("chain entry deleted", "HDFC", "DELETE FROM chain_head WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
+    ("chain entry deleted", "HDFC", "DELETE FROM chain_entry WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
     ("checkpoint inserted", "HDFC", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "chain: HDFC: peer checkpoints after chain entry 2 are not covered by the hash chain"),
     ("checkpoint altered", "HDFC", "UPDATE peer_checkpoint SET hash = zeroblob(32)", "chain: HDFC: records 3 to 3 were altered (chain entry 2)"),
     ("decision altered", "gateway", "UPDATE decision SET amount_minor = 5", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
@@ -103,6 +103,10 @@ TAMPERINGS = [
     ("decision deleted", "gateway", "DELETE FROM decision", f"atomicity: HDFC: payment {ID} of alice: posted here, but the gateway has no decision on it"),
     ("decided twice", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
     ("decided twice, the same", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
+    ("counters swapped", "gateway", "UPDATE counters SET committed = 0, declined = 1", "file: gateway: its table counters has (0, 1), but the decisions are (1, 0)"),
+    ("epoch lowered", "gateway", "UPDATE epoch SET number = 0", "file: gateway: a decision is of epoch 1, but only 0 have started"),
+    ("history index incomplete", "gateway", "UPDATE user_payment_progress SET sequence = 1", "file: gateway: the payment history index lacks 2 rows and has 0 wrong ones"),
+    ("history of another user", "gateway", "INSERT INTO user_payment VALUES ('eve', 1)", "file: gateway: the payment history index lacks 0 rows and has 1 wrong ones"),
     ("epoch deleted", "gateway", "DELETE FROM epoch", "file: gateway: its table epoch has 0 rows, not one"),
     ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, not one"),
     ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema lacks decision_by_payment"),
@@ -238,7 +242,7 @@ def test_a_consistently_truncated_journal_is_detected_through_the_decisions(clus
     cluster.stop()
     alter(
         cluster.paths["HDFC"],
-        "DELETE FROM journal WHERE sequence = 4; DELETE FROM chain_head WHERE number = 3; DELETE FROM peer_checkpoint WHERE entry = 3",
+        "DELETE FROM journal WHERE sequence = 4; DELETE FROM chain_entry WHERE number = 3; DELETE FROM peer_checkpoint WHERE entry = 3",
         "UPDATE account SET posted = posted + iif(name = 'bob', -100, 100) WHERE name IN ('bob', '@ICICI/INR')",
     )
     found = findings(cluster)
@@ -256,7 +260,7 @@ def test_a_removed_abort_is_detected_through_peer_checkpoints(cluster):
         cluster.paths["ICICI"],
         "DELETE FROM journal WHERE sequence = 3",
         "UPDATE journal SET sequence = 3 WHERE sequence = 4",
-        "DELETE FROM chain_head WHERE number > 2; UPDATE chain_head SET last_sequence = 3 WHERE number = 2",
+        "DELETE FROM chain_entry WHERE number > 2; UPDATE chain_entry SET last_sequence = 3 WHERE number = 2",
         "DELETE FROM peer_checkpoint",
     )
     rehash_chain(cluster.paths["ICICI"], "ICICI")
@@ -269,7 +273,7 @@ def test_a_truncated_chain_is_detected_through_peer_checkpoints(cluster):
     for _ in range(3):
         cluster.pay(99_999)
     cluster.stop()
-    truncate = "DELETE FROM journal WHERE sequence > 3; DELETE FROM chain_head WHERE number > 2; DELETE FROM peer_checkpoint WHERE entry > 2"
+    truncate = "DELETE FROM journal WHERE sequence > 3; DELETE FROM chain_entry WHERE number > 2; DELETE FROM peer_checkpoint WHERE entry > 2"
     alter(cluster.paths["ICICI"], truncate)
     assert findings(cluster) == [
         "checkpoint: ICICI: its chain was truncated: gateway has a checkpoint of entry 3, which is missing"

@@ -478,8 +478,8 @@ def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
         (
             [
                 "INSERT INTO journal VALUES (NULL, zeroblob(16), 'bob', 1, 2, 0, 'bob', '@SBI/INR', 7, 'INR', 9)",
-                "UPDATE chain_head SET last_sequence = last_sequence + 1"
-                " WHERE number = (SELECT max(number) FROM chain_head)",
+                "UPDATE chain_entry SET last_sequence = last_sequence + 1"
+                " WHERE number = (SELECT max(number) FROM chain_entry)",
             ],
             "posted here, but the gateway has no decision on it",
         ),

@@ -151,12 +151,12 @@ ALTERATIONS = [
     ("an entry is altered", "UPDATE journal SET amount_minor = 500 WHERE sequence = 3", "records 3 to 3 were altered", "records 3 to 3 were altered"),
     ("an entry is gone", "DELETE FROM journal WHERE sequence = 3", "records 3 to 3: 0 found", "records 3 to 3: 0 found"),
     ("an entry is inserted", "INSERT INTO journal VALUES (9, zeroblob(16), 'bob', 3, 3, 0, '', '', 0, '', 7)", "records 4 to 9 were never", "records 4 to 9 were never"),
-    ("a chain entry is gone", "DELETE FROM chain_head WHERE number = 1", "chain entries 1 to 1 are missing", "chain entries 1 to 1 are missing"),
+    ("a chain entry is gone", "DELETE FROM chain_entry WHERE number = 1", "chain entries 1 to 1 are missing", "chain entries 1 to 1 are missing"),
     ("a checkpoint is inserted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "peer checkpoints after chain entry 2 were never", "peer checkpoints after chain entry 2 were never"),
     ("a payment that has ended is held", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, 'bob', '@HDFC/INR', 5, 'INR', 7 FROM journal WHERE sequence = 3; UPDATE account SET held = 5 WHERE name = 'bob'; UPDATE account SET incoming = 5 WHERE name = '@HDFC/INR'", "1 transactions have both a hold and a journal entry", "1 transactions have both a hold and a journal entry"),
     ("a rule", "PRAGMA writable_schema = 1; UPDATE sqlite_schema SET sql = replace(sql, 'posted >= held OR', 'true OR') WHERE name = 'account'", "account in its schema was not created by this program", "account in its schema was not created by this program"),
     ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "sqlite_t in its schema was not created by this program", "sqlite_t in its schema was not created by this program"),
-    ("the end is truncated", "DELETE FROM journal WHERE sequence = 3; DELETE FROM chain_head WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
+    ("the end is truncated", "DELETE FROM journal WHERE sequence = 3; DELETE FROM chain_entry WHERE number = 2", "account @HDFC/INR has", NOT_AT_START),
 ]  # fmt: skip
 """Name, statement, and the error at startup: for a short journal, which is checked whole, and for a long one.
 

@@ -108,7 +108,7 @@ def test_a_checkpoint_is_stored_once(connection):
     assert len(chain.checkpoints_between(0, 2)) == 1
 
 
-@pytest.mark.parametrize("table", ["chain_head", "peer_checkpoint"])
+@pytest.mark.parametrize("table", ["chain_entry", "peer_checkpoint"])
 @pytest.mark.parametrize("statement", ["UPDATE {} SET number = 9", "DELETE FROM {}"])
 def test_the_database_itself_refuses_to_change_the_chain(connection, table, statement):
     chain = open_chain(connection)

@@ -209,7 +209,7 @@ ALTERATIONS = [
     ),
     (
         "the end is truncated",
-        "DELETE FROM decision WHERE sequence = 3; DELETE FROM chain_head WHERE number = 2",
+        "DELETE FROM decision WHERE sequence = 3; DELETE FROM chain_entry WHERE number = 2",
         "3 decisions were counted, but the newest is number 2",
     ),
     ("a count", "UPDATE counters SET declined = 0", "2 decisions were counted, but the newest is number 3"),

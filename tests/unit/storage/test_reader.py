@@ -67,7 +67,9 @@ def test_a_file_that_is_not_a_database_is_named(cluster):
         cluster.audit()
 
 
-@pytest.mark.parametrize(("node", "table"), [("gateway", "decision"), ("HDFC", "journal"), ("HDFC", "chain_head")])
+@pytest.mark.parametrize(
+    ("node", "table"), [("gateway", "decision"), ("HDFC", "journal"), ("HDFC", "chain_entry")]
+)
 def test_a_database_with_a_corrupt_page_is_named(cluster, node, table):
     cluster.pay()
     cluster.stop()
@@ -77,7 +79,7 @@ def test_a_database_with_a_corrupt_page_is_named(cluster, node, table):
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
-@pytest.mark.parametrize("statement", ["DROP TABLE chain_head", "ALTER TABLE {} ADD COLUMN planted TEXT"])
+@pytest.mark.parametrize("statement", ["DROP TABLE chain_entry", "ALTER TABLE {} ADD COLUMN planted TEXT"])
 def test_a_database_with_altered_tables_is_named(cluster, node, statement):
     cluster.pay()
     cluster.pay(missed_by="HDFC")

@@ -2,11 +2,12 @@
 
 import json
 from contextlib import nullcontext
+from dataclasses import replace
 
 import pytest
 
 from orchestrator.chaos import bench
-from orchestrator.chaos.bench import BenchResult, ProcessCost, make_loads
+from orchestrator.chaos.bench import BenchResult, ProcessCost, make_loads, summary_rows
 from orchestrator.chaos.harness.generator import Window
 from tests.unit.orchestrator.chaos.report_page import ReportPage
 
@@ -21,7 +22,7 @@ def make_result(load=None, findings=(), **not_committed):
         ProcessCost("BANK02", "bank", 0.3, 75 * MB, 150, 500_000),
         ProcessCost("callers", "generator", 0.1, 60 * MB, 0, 0),
     ]
-    window = Window(2.0, [10.0] * 999 + [80.0])
+    window = Window(2.0, [10.0] * 999 + [80.0], [400, *[0] * 18, 600])
     return BenchResult(load or make_loads(64, [1])[1], window, costs, not_committed, list(findings))
 
 
@@ -62,6 +63,8 @@ def test_all_loads_run_in_a_fixed_order_with_the_chosen_sizes(run_bench):
         ("--for 0s", 2, "must be at least 0.1s"),
         ("--callers 0", 2, "not in the range"),
         ("--banks 1", 2, "not in the range"),
+        ("--here --load many-banks", 2, "many-banks needs its own cluster"),
+        ("--here --file none.yaml", 1, "none.yaml does not exist"),
     ],
 )
 def test_an_invalid_option_is_rejected_before_anything_starts(run_bench, args, code, message):
@@ -70,9 +73,10 @@ def test_an_invalid_option_is_rejected_before_anything_starts(run_bench, args, c
     assert message in done.stderr
 
 
-def test_the_table_has_rate_latencies_and_the_cost_of_every_role(run_bench):
-    lines = run_bench("--load", "one").stdout.splitlines()
+def test_the_wide_table_has_rate_latencies_and_the_cost_of_every_process(run_bench):
+    lines = run_bench("--load", "one", "-o", "wide").stdout.splitlines()
     assert " ".join(lines[1].split()) == "one 500 10.0 10.0 10.0 80.0 500.0 500.0 100.0 90 75 200 clean"
+    assert " ".join(lines[-2].split()) == "BANK02 300.0 15% 75 150 6.7 500"
 
 
 def test_a_failed_audit_ends_the_run_and_is_in_the_table_and_the_report(run_bench, tmp_path):
@@ -87,5 +91,13 @@ def test_a_failed_audit_ends_the_run_and_is_in_the_table_and_the_report(run_benc
 
 def test_the_report_charts_every_load(run_bench, tmp_path):
     run_bench("--load", "unary", "--load", "one", "--report", str(tmp_path))
-    [latency] = ReportPage((tmp_path / "bench.html").read_text()).charts
+    latency, *timelines = ReportPage((tmp_path / "bench.html").read_text()).charts
     assert [(label, values[-1]) for label, values in latency["series"]] == [("one", 80), ("unary, 64 at once", 80)]
+    assert [chart["series"][0][1][0] for chart in timelines] == [4000, 4000]
+
+
+def test_a_load_without_payments_or_local_banks_can_be_shown():
+    result = make_result()
+    empty = replace(result, window=Window(2.0, [], []), costs=[c for c in result.costs if c.role != "bank"])
+    assert summary_rows([empty])[1][1] == "0"
+    assert len(bench.process_rows(empty)) == 3

@@ -41,7 +41,7 @@ def test_only_the_requested_kinds_are_drawn_and_even_the_shortest_run_has_a_faul
 
 
 def test_a_schedule_survives_json_with_its_steps_in_the_order_of_their_times():
-    schedule = draw(3)
+    schedule = replace(draw(3), awaits_recovery=True)
     assert Schedule.from_json(replace(schedule, steps=schedule.steps[::-1]).to_json()) == schedule
 
 
@@ -116,6 +116,7 @@ def test_every_step_is_injected_and_none_before_its_time(cluster):
     assert [event.step for event in events if event.started_s >= event.step.at_s and not event.error] == list(
         steps
     )
+    assert [event.killed_s is not None for event in events] == [False, True, False]
 
 
 @pytest.mark.parametrize(

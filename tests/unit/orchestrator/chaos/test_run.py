@@ -10,7 +10,7 @@ from interbank import PaymentRequest
 from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
 from orchestrator.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedule
-from orchestrator.chaos.run import RunResult, compute_stats
+from orchestrator.chaos.run import RecoveryTime, RunResult, compute_stats
 from tests.unit.orchestrator.chaos.report_page import ReportPage
 
 GOOD = Verdict("holds", "nothing is held or in doubt", 12, ())
@@ -23,7 +23,8 @@ def attempt(sent_s, ended_s, outcome=COMMITTED, key="", bank="HDFC", **fields):
 
 
 def event(at_s, kind, target="", lasts_s=0.0, error=""):
-    return FaultEvent(FaultStep(at_s, kind, target, lasts_s), at_s, at_s + lasts_s, error)
+    killed_s = at_s if kind in ("kill", "kill-all") else None
+    return FaultEvent(FaultStep(at_s, kind, target, lasts_s), at_s, at_s + lasts_s, error, killed_s)
 
 
 def make_result(folder, *verdicts):
@@ -56,9 +57,34 @@ def test_a_payment_counts_once_with_the_latency_from_its_first_attempt_to_its_fi
 KILL = event(1.0, "kill", "HDFC")
 
 
+@pytest.mark.parametrize(
+    ("events", "victim", "took_s", "is_isolated"),
+    [
+        ([KILL], "HDFC", 1.5, True),
+        ([replace(KILL, killed_s=2.2)], "HDFC", None, True),
+        ([event(1.0, "kill", "ICICI")], "ICICI", 0.3, True),
+        ([event(1.0, "kill", "SBI")], "SBI", None, True),
+        ([event(1.0, "kill", "gateway")], "gateway", 0.3, True),
+        ([event(1.0, "kill-all")], "kill-all", 0.3, True),
+        ([KILL, event(2.0, "cut", "HDFC->gateway", 9)], "HDFC", 1.5, False),
+        ([KILL, event(2.6, "cut", "HDFC->gateway", 9)], "HDFC", 1.5, True),
+        ([KILL, event(1.1, "kill-client")], "HDFC", 1.5, True),
+    ],
+)
+def test_a_recovery_ends_with_a_new_payment_through_the_victim(events, victim, took_s, is_isolated):
+    history = [
+        attempt(0.9, 1.1, key="sent before the kill"),
+        attempt(1.1, 1.15, key="sent before the kill"),
+        attempt(1.2, 1.3, bank="ICICI"),
+        attempt(1.2, 2.0, UNKNOWN),
+        attempt(2.1, 2.5),
+    ]
+    assert compute_stats(history, events, 3.0).recoveries == [RecoveryTime(victim, 1.0, took_s, is_isolated)]
+
+
 def test_a_fault_that_was_not_injected_is_counted_separately():
     stats = compute_stats([], [replace(KILL, error="no supervisor"), KILL], 3.0)
-    assert (stats.faults, stats.skipped_faults) == ({"kill": 1}, 1)
+    assert (stats.faults, stats.skipped_faults, len(stats.recoveries)) == ({"kill": 1}, 1, 1)
 
 
 @pytest.mark.parametrize(("verdicts", "text"), [([GOOD], "Passed"), ([BAD, GOOD], BAD.findings[0])])
@@ -83,7 +109,7 @@ def test_the_report_has_what_a_replay_needs(tmp_path):
 
 def test_a_run_in_which_nothing_happened_still_has_a_report(tmp_path):
     replace(make_result(tmp_path, GOOD), events=[], stats=compute_stats([], [], 0.2)).write_report(tmp_path)
-    assert "Passed" in ReportPage((tmp_path / "index.html").read_text()).text
+    assert "No node was killed" in ReportPage((tmp_path / "index.html").read_text()).text
 
 
 def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tmp_path, monkeypatch):
@@ -100,17 +126,21 @@ def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tm
 
 
 @pytest.mark.parametrize(
-    ("args", "message"),
+    ("profile", "args", "message"),
     [
-        (["--for", "1s"], "must be at least 3s"),
-        (["--every", "0s"], "must be at least 0.1s"),
-        (["--only", "burn"], "there is no kind of fault 'burn'; known kinds: kill,"),
-        (["none.json"], "'none.json' does not exist"),
-        (["cluster.yaml"], "this is not a schedule"),
+        ("test", ["--for", "1s"], "must be at least 3s"),
+        ("test", ["--every", "0s"], "must be at least 0.1s"),
+        ("test", ["--only", "burn"], "there is no kind of fault 'burn'; known kinds: kill,"),
+        ("test", ["none.json"], "'none.json' does not exist"),
+        ("test", ["cluster.yaml"], "this is not a schedule"),
+        ("standard", ["--here"], "chaos runs need a test cluster"),
+        ("test", ["--here"], "not serving: run `cluster up` first"),
+        ("test", ["--here", "--only", "kill-client"], "needs the clients of a temporary cluster"),
     ],
 )
-def test_an_impossible_run_is_rejected_before_anything_starts(run, tmp_path, args, message):
-    (tmp_path / "cluster.yaml").write_text("profile: test")
+def test_an_impossible_run_is_rejected_before_anything_starts(run, tmp_path, monkeypatch, profile, args, message):
+    monkeypatch.setenv("CLUSTER_PASSWORD", "alice123")
+    (tmp_path / "cluster.yaml").write_text(f"profile: {profile}\nbanks: {{HDFC: {{address: localhost:1001}}}}")
     done = run("chaos", "run", "--scratch", str(tmp_path), *args)
     assert done.code
     assert message in done.stderr

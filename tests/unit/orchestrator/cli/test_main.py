@@ -215,3 +215,12 @@ def test_every_command_has_examples_and_the_same_forms_of_output(args, command):
     [output] = [option for option in command.params if "--output" in option.opts]
     assert "-o" in output.opts
     assert list(output.type.choices) == ["table", "wide", "json"]
+
+
+def test_a_command_works_with_all_standard_streams_closed(tmp_path):
+    (tmp_path / "cluster.yaml").touch()
+    closed = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"]
+    done = subprocess.run(
+        [*closed, sys.executable, "-m", "orchestrator", "down"], cwd=tmp_path, timeout=30, check=False
+    )
+    assert done.returncode == 0

@@ -103,7 +103,15 @@ def test_a_bank_may_be_called_no(read):
         (MINIMAL + "profile: debug", "cluster.yaml:3: profile: must be 'standard' or 'test', not 'debug'"),
         (MINIMAL + "profile: {}", "cluster.yaml:3: profile: must be 'standard' or 'test', not '{}'"),
         (MINIMAL + "profile: yes", "cluster.yaml:3: profile: must be 'standard' or 'test', not 'yes'"),
-        (MINIMAL + "bancs: 5", "cluster.yaml:3: bancs: there is no such key"),
+        (MINIMAL + "bancs: 5", "cluster.yaml:3: bancs: there is no such key; did you mean banks?"),
+        (
+            MINIMAL + "gateway: {adress: localhost:1}",
+            "gateway.adress: there is no such key; did you mean address?",
+        ),
+        (
+            MINIMAL + "colour: 5",
+            "cluster.yaml:3: colour: there is no such key; `cluster init` writes a cluster.yaml",
+        ),
         (MINIMAL + "banks: {}", "cluster.yaml:3: banks: is a duplicate of line 1"),
         (MINIMAL + "name: Payments", "cluster.yaml:3: name: 'Payments' is not a valid name for a cluster"),
         (MINIMAL + "currency: EURO", "cluster.yaml:3: currency: 'EURO' is not a known ISO 4217 code"),
@@ -134,7 +142,7 @@ def test_a_bank_may_be_called_no(read):
         ),
         (
             MINIMAL + "  SBI: {address: localhost:2, run: here}",
-            "banks.SBI.run: there is no such key",
+            "banks.SBI.run: there is no such key; did you mean runs?",
         ),
         (
             MINIMAL + "  SBI: {address: a.example:2, runs: elsewhere}\ngateway: {address: 0.0.0.0:3}",
@@ -164,6 +172,12 @@ def test_duplicate_keys_and_port_clashes_are_reported_with_all_other_errors(read
     text = MINIMAL + "gateway: {address: localhost:1001}\nname: X\nname: Y\nrestart: {backoff: 1, backoff: 2s}\n"
     keys = [line.split(": ")[1] for line in errors(read, text)]
     assert keys == ["banks.HDFC.address", "name", "name", "restart.backoff", "restart.backoff"]
+
+
+def test_all_errors_are_reported_at_once_in_line_order(read):
+    text = "name: X\nbanks:\n  hdfc: {address: localhost:1}\n  SBI: {adress: localhost:2}\ncurrency: X\n"
+    keys = [line.split(": ")[1] for line in errors(read, text)]
+    assert keys == ["name", "banks.hdfc", "banks.SBI.address", "banks.SBI.adress", "currency"]
 
 
 def test_a_missing_file_is_named(tmp_path):

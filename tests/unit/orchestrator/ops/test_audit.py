@@ -1,14 +1,21 @@
-"""Auditing a cluster: which findings count, and what is locked meanwhile."""
+"""Auditing a cluster: which findings count, what is locked meanwhile, and databases on a read-only disk."""
+
+import shutil
+import subprocess
+import sys
 
 import pytest
 
-from interbank import Unavailable
+from interbank import Outbox, PaymentRequest, Unavailable, new_payment_id
 from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.audit.reconcile import Finding
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops import audit
 from orchestrator.supervisor.lock import is_held
-from tests.support.in_process_cluster import BANKS
+from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.processes import DROP_CAPABILITIES
+
+WAITING_ID = new_payment_id()
 
 
 @pytest.fixture
@@ -56,3 +63,27 @@ def test_a_forged_currency_cannot_control_the_terminal():
     summary = audit.describe_money(report_with()._replace(money={"\x1b[2JOK": MoneyTotals(0, 1, 0)}))
     assert summary.startswith("FAILED")
     assert summary.isprintable()
+
+
+def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config, tmp_path):
+    """The only payment is in the WAL files, and another one waits in the outbox."""
+    live, state = tmp_path / "live", config.folder.state
+    cluster = InProcessCluster(live)
+    cluster.pay()
+    Outbox(live / "outbox.db").save("alice", PaymentRequest(WAITING_ID, "alice@SBI", "bob@SBI", 1, "INR"))
+    shutil.copytree(live, state, dirs_exist_ok=True)
+    cluster.stop()
+
+    def run(*words):
+        command = [sys.executable, "-P", "-m", "orchestrator", *words, "--file", config.folder.config]
+        return subprocess.run([*DROP_CAPABILITIES, *command], capture_output=True, text=True, check=False)
+
+    state.chmod(0o500)
+    try:
+        audited, saved = run("audit", "--files"), run("backup", tmp_path / "saved")
+    finally:
+        state.chmod(0o700)
+    assert "| 1 decision, 8 entries | 0 in doubt | all records agree\n" in audited.stdout, audited.stderr
+    assert "saved has 1 payment, money OK" in saved.stderr
+    [item] = Outbox(tmp_path / "saved/state/outbox.db").all_items()
+    assert item.request.payment_id == WAITING_ID

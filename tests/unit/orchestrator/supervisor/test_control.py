@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
-from orchestrator.supervisor.daemon import serve_control_socket
+from orchestrator.supervisor.control_server import serve_control_socket
 
 
 @pytest.fixture

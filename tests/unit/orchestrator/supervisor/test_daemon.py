@@ -1,6 +1,7 @@
 """The daemon with real processes: fake nodes that misbehave on request."""
 
 import asyncio
+import shutil
 import subprocess
 import sys
 from dataclasses import asdict, replace
@@ -12,6 +13,7 @@ import pytest
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor import daemon
 from orchestrator.supervisor.control import stream_command
+from orchestrator.supervisor.lock import is_held
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive
 from tests.support.timing import until, wait_until
@@ -171,3 +173,14 @@ async def test_renewals_follow_the_wall_clock_and_continue_after_a_failure(monke
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert all(line.startswith(expected) for line in lines)
+
+
+def test_a_deleted_lock_and_socket_are_recreated(make_cluster):
+    cluster = make_cluster()
+    cluster.up()
+    pids, lock = cluster.pids(), cluster.folder.supervisor_lock
+    shutil.rmtree(cluster.folder.state)
+    wait_until(lambda: len(cluster.events("file-recreated")) == 2, "both are recreated")
+    assert (cluster.pids(), is_held(lock)) == (pids, True)
+    cluster.down()
+    assert not is_held(lock)

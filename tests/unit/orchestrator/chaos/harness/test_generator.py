@@ -1,5 +1,6 @@
 """The load generator's account pairs, and the windows of its samples."""
 
+from collections import Counter
 from itertools import islice, permutations
 
 import pytest
@@ -29,6 +30,7 @@ def test_every_payment_is_counted_but_only_commits_in_the_window_are_measured(mo
     window = samples.window(101.0, 102.0)
     assert samples.outcomes == {"committed": 6, "failed: ABORTED": 1}
     assert window.latencies_ms == pytest.approx([125, 250, 250, 250])
+    assert window.timeline == [0, 0, 3, 0, 0, 0, 0, 1, 0, 0]
     assert window.payments_per_s == 4
 
 
@@ -38,5 +40,10 @@ def test_a_payer_pays_every_payee_between_all_pairs_of_different_banks():
     assert {(source, target) for _, source, _, target in pairs} == set(permutations(BANKS, 2))
 
 
+def test_without_payees_each_account_receives_what_it_pays():
+    paid, received = zip(*islice(make_config(0).account_pairs("ann"), 9), strict=True)
+    assert Counter(paid) == Counter(received) == {f"ann@{bank}": 3 for bank in BANKS}
+
+
 def test_the_configuration_does_not_show_the_password():
-    assert "secret" not in repr(make_config(1))
+    assert "secret" not in repr(make_config(0))

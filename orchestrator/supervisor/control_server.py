@@ -1,0 +1,68 @@
+"""The server of the control socket. `control` is its client, and `daemon` handles the requests.
+
+Only the daemon's own user is served: the socket has mode 0600, and the peer's user id is checked as well.
+"""
+
+import asyncio
+import json
+import os
+import socket
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.control import Message, peer_credentials, short_socket_path
+
+Responses = AsyncGenerator[Message, None]
+
+
+async def serve_control_socket(path: Path, handle: Callable[[Message], Responses]) -> asyncio.Server:
+    """Listen at ``path``, replacing any socket there. The caller must hold the supervisor lock.
+
+    ``handle`` yields the responses to a request, and is closed as soon as the client disconnects. A
+    `CommandError` or ValueError from it becomes an error response.
+    """
+
+    async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError):
+            try:
+                # Read first: a client that is disconnected while it sends would conclude that no daemon runs.
+                line = await reader.readline()
+                _, uid = peer_credentials(writer.get_extra_info("socket"))
+                if uid != os.getuid():
+                    raise CommandError(f"user {uid} may not control this cluster")
+                await _respond(reader, writer, handle(json.loads(line)))
+            except (CommandError, ValueError) as error:
+                await _send(writer, {"error": str(error)})
+            finally:
+                writer.close()
+
+    path.unlink(missing_ok=True)  # noqa: ASYNC240 - one system call
+    listener = socket.socket(socket.AF_UNIX)
+    with short_socket_path(path) as address:
+        listener.bind(address)
+    path.chmod(0o600)  # noqa: ASYNC240 - nobody can connect before listen(2)
+    return await asyncio.start_server(on_connection, sock=listener)
+
+
+async def _respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Responses) -> None:
+    async def send_all() -> None:
+        async with aclosing(responses):
+            async for response in responses:
+                await _send(writer, response)
+
+    sending = asyncio.create_task(send_all())
+    disconnected = asyncio.create_task(reader.read())
+    try:
+        await asyncio.wait((sending, disconnected), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        disconnected.cancel()
+        sending.cancel()
+    with suppress(asyncio.CancelledError):
+        await sending
+
+
+async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
+    writer.write(json.dumps(message).encode() + b"\n")
+    await writer.drain()
