@@ -14,7 +14,7 @@ from nodes.audit.remote import read_snapshot
 from nodes.core.models import Outcome
 from nodes.core.records import ClientReceipt
 from nodes.core.validation import format_payment_id, parse_payment_id
-from nodes.storage.sqlite.reader import open_databases
+from nodes.storage.sqlite.reader import open_databases, writable_copy
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
@@ -114,7 +114,8 @@ def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
 
 def read_receipts(outbox: Path) -> list[ClientReceipt]:
     """Return a receipt for each item of an outbox that has a final state."""
-    items = (item for item in Outbox(outbox).all_items() if item.state.is_final)
+    with writable_copy(outbox) as path:
+        items = [item for item in Outbox(path).all_items() if item.state.is_final]
     return [make_receipt(item.user, item.request, _OUTCOMES.get(item.state)) for item in items]
 
 

@@ -32,7 +32,7 @@ _LEVEL_COLORS = {"warning": "yellow", "error": "red", "critical": "red"}
 _EVENT_COLORS = {
     "ready": "green",
     "chaos": "magenta",
-    **dict.fromkeys(("backoff", "exited", "not-ready"), "yellow"),
+    **dict.fromkeys(("backoff", "not-ready"), "yellow"),
     **dict.fromkeys(("killed", "fatal"), "red"),
 }
 

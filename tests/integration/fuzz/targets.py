@@ -30,7 +30,6 @@ from nodes.security.users import parse_users
 from nodes.wire.codec import key_to_proto, rows_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.shell import parser as shell_parser
-from orchestrator.supervisor import control_server
 from tests.integration.fuzz import history
 from tests.integration.fuzz.cluster import (
     AUDITOR,
@@ -345,7 +344,6 @@ def all_targets() -> list[Target]:
         TextTarget("cluster.yaml", [_read("cluster.yaml")], _load_config, ConfigError),
         TextTarget("users.json", [_read("users.json")], lambda text: parse_users(text, "INR"), ConfigError),
         TextTarget("a shell line", _SHELL_LINES, shell_parser.parse, shell_parser.ParseError),
-        TextTarget("a control request", _CONTROL_LINES, _read_control, ValueError),
     ]
 
 
@@ -372,11 +370,6 @@ _SHELL_LINES = [
     "watch --for 10s",
     "2",
     "help",
-]
-_CONTROL_LINES = [
-    '{"do": "status"}',
-    '{"do": "events", "count": 5, "follow": true}',
-    '{"do": "pause", "node": "HDFC"}',
 ]
 
 
@@ -448,7 +441,3 @@ def _load_config(text: str) -> object:
         file.write(text)
         file.flush()
         return cluster_config.load_config(Path(file.name))
-
-
-def _read_control(text: str) -> object:
-    return control_server.parse_request(text.encode(errors="replace"))

@@ -1,7 +1,6 @@
 """Every error in cluster.yaml is reported at once, with its line and key."""
 
 import re
-from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -44,7 +43,7 @@ def test_the_commented_values_are_the_defaults(read):
 
 def test_the_default_limits_are_those_of_a_gateway_started_by_hand(read):
     """They are written twice, because importing the gateway's would slow down every command."""
-    assert read(MINIMAL).gateway.limits.model_dump() == asdict(Limits())
+    assert Limits(**read(MINIMAL).gateway.limits.model_dump()) == Limits()
 
 
 @pytest.mark.parametrize("limits", ["rate_limit: 0", "rate_limit: 1.5", "max_concurrent_calls: off"])

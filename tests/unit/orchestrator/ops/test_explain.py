@@ -57,7 +57,7 @@ def event(second, node, event, text):
 
 
 PAUSED = event(2, "HDFC", "chaos", "paused and held: process 7")
-KILLED = event(11, "HDFC", "exited", "killed by signal 9")
+KILLED = event(11, "HDFC", "backoff", "killed by signal 9")
 
 SENTENCES = [
     ("paid", Evidence(trace=trace(Outcome.COMMITTED), banks=[bank("ICICI", POSTED), bank("HDFC", POSTED)]), "It was paid: all of its banks voted yes, and the gateway decided to commit."),
@@ -96,7 +96,7 @@ def test_the_timeline_merges_all_records_of_a_payment():
         node_events=[
             PAUSED,
             KILLED,
-            event(40, "SBI", "exited", "long afterwards"),
+            event(40, "SBI", "backoff", "long afterwards"),
             event(1, "SBI", "ready", "serving"),
         ],
     )
