@@ -20,7 +20,7 @@ from nodes.core.authorization import PayerAuthorization
 from nodes.core.coordinator import Answer, Coordinator, Effects
 from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
 from nodes.core.models import Contradiction, Decision, DecisionMessage, Payment, TransactionKey
-from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.banks.connection import BankConnection, BankListener
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import (
@@ -50,7 +50,7 @@ _BANK_TEXT_MAX = 200
 """The number of characters kept from each text in a bank's report of a contradiction."""
 
 
-class PaymentEngine:
+class PaymentEngine(BankListener):
     """Drives the coordinator, its store and the bank connections.
 
     ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.

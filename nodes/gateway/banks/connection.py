@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from traceback import clear_frames
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
 import grpc
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_exponential, wait_fixed, wait_random_exponential
@@ -23,13 +23,10 @@ from interbank.v1 import bank_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import cancel_all
 from nodes.core.validation import ProtocolError
-from nodes.gateway.banks.handshake import StaleDatabaseError
+from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
 from nodes.telemetry.logs import EventLog
 from nodes.wire.validation import validate_balances, validate_totals, validate_transactions
-
-if TYPE_CHECKING:
-    from nodes.gateway.engine import PaymentEngine
 
 Response = TypeVar("Response")
 _OpenedStream = tuple[BankStream, pb.TransactResponse]
@@ -48,6 +45,21 @@ _TOTALS_TIMEOUT_S = 60.0
 _REVOKED = "the bank still uses a revoked certificate"
 
 
+class BankListener(Protocol):
+    """Receives what a bank sends. `nodes.gateway.engine.PaymentEngine` implements it."""
+
+    divergence: DivergenceCheck
+
+    def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
+        """Handle the first message of a stream."""
+
+    def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
+        """Handle each later message, with the bank's votes."""
+
+    def bank_disconnected(self, bank: str) -> None:
+        """Handle the loss of the stream."""
+
+
 class BankConnection:
     """The connection to the bank ``name``. `run` keeps it open, and reports to ``engine`` what the bank sends.
 
@@ -58,7 +70,7 @@ class BankConnection:
         self,
         name: str,
         open_channel: Callable[[str, str], grpc.aio.Channel],
-        engine: "PaymentEngine",
+        engine: BankListener,
         log: EventLog,
         *,
         token_keys: Callable[[], Sequence[str]],

@@ -3,7 +3,6 @@
 With the name of one mutant, it also prints every event of that schedule.
 """
 
-import argparse
 import inspect
 import re
 import sys
@@ -13,6 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+import click
 
 from tests.simulation.simulator import mutants as mutants_module
 from tests.simulation.simulator.mutants import MUTANTS, Mutant
@@ -51,29 +52,24 @@ def catch(mutant: Mutant, *, use_known_seed: bool = True) -> Result | None:
     return None
 
 
-def main() -> int:
-    """Print how each mutant, or the named one, is caught. Return 1 if one survives."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation.simulator.mutation", description=__doc__)
-    parser.add_argument("name", nargs="*", help="the words of one mutant's name")
-    parser.add_argument(
-        "--update-seeds",
-        action="store_true",
-        help="search all schedules in order, which takes minutes, and save the first failing seed in mutants.py",
-    )
-    options = parser.parse_args()
-    name = " ".join(options.name)
+@click.command()
+@click.argument("words", nargs=-1, metavar="[NAME]")
+@click.option("--update-seeds", is_flag=True, help="Search for each first failing seed again, and save it.")
+def main(words: tuple[str, ...], update_seeds: bool) -> None:
+    """Print how each mutant, or the named one, is caught. Exit with 1 if one survives."""
+    name = " ".join(words)
     mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
     print(f"{'SEED':>5}  {'MUTANT':<58}  CAUGHT BY")
     seeds: dict[str, int] = {}
     for mutant in mutants:
-        result = catch(mutant, use_known_seed=not options.update_seeds)
+        result = catch(mutant, use_known_seed=not update_seeds)
         _print_result(mutant, result, with_events=bool(name))
         if result:
             seeds[mutant.name] = result.seed
-    if options.update_seeds:
+    if update_seeds:
         _save_seeds(seeds)
     print(f"{len(seeds)} of {len(mutants)} caught")
-    return 0 if mutants and len(seeds) == len(mutants) else 1
+    sys.exit(0 if mutants and len(seeds) == len(mutants) else 1)
 
 
 def _print_result(mutant: Mutant, result: Result | None, *, with_events: bool) -> None:
@@ -97,4 +93,4 @@ def _save_seeds(seeds: dict[str, int]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -105,7 +105,7 @@ def test_the_timeline_merges_all_records_of_a_payment():
         "2 HDFC: chaos: paused and held: process 7",
         "9 client: saved in the outbox: ₹1,000.00 from alice@ICICI to bob@HDFC",
         "10 gateway: started in epoch 3: sent prepare to ICICI and HDFC",
-        "11 HDFC: exited: killed by signal 9",
+        "11 HDFC: backoff: killed by signal 9",
         "12 gateway: decided: committed",
         "13 ICICI: posted",
     ]
