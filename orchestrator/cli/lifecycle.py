@@ -13,7 +13,7 @@ import click
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import enable_failpoints, failpoint
 from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option, require_here
-from orchestrator.config.paths import ClusterFolder, init_folder
+from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, init_folder
 from orchestrator.output.console import Progress, print_result
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
@@ -30,18 +30,31 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
+@click.option("--free-ports", is_flag=True, help="Always pick free ports; safe for tests that run in parallel.")
 @output_option
-def init(*, folder: Path, output: str) -> None:
+def init(*, folder: Path, free_ports: bool, output: str) -> None:
     """Write a commented cluster.yaml and a users.json into FOLDER, creating it if necessary.
+
+    If a default port is in use, all nodes get free ports instead.
 
     \b
     Examples:
       cluster init shop
       cd shop && cluster up
+      cluster init --free-ports -o json /tmp/test-cluster
     """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.ports import assign_free_ports
+
     written = [str(path) for path in init_folder(folder)]
-    message = f"Wrote {' and '.join(written)}.\nEdit the ports and users as needed, then run `cluster up` there."
-    print_result(output, message, written=written)
+    has_other_ports = assign_free_ports(folder / CONFIG_NAME, always=free_ports)
+    addresses = load_config(folder / CONFIG_NAME).addresses
+    lines = [f"Wrote {' and '.join(written)}."]
+    if has_other_ports:
+        cause = "The" if free_ports else "A default port is in use, so the"
+        lines.append(f"{cause} nodes have free ports: the gateway is at {addresses['gateway']}.")
+    lines.append("Edit the ports and users as needed, then run `cluster up` there.")
+    print_result(output, "\n".join(lines), written=written, addresses=addresses)
 
 
 @click.command()

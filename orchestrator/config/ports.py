@@ -1,14 +1,17 @@
 """TCP ports: whether one is free, which process uses it, and how to reserve one."""
 
 import errno
+import re
 import socket
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
 from interbank.sanitize import escape_unprintable
 from orchestrator.proxy.addresses import split_address
 
+_TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
 _NO_IPV6 = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """A machine without IPv6 may still resolve localhost to ::1."""
 
@@ -61,3 +64,14 @@ def reserve_port() -> int:
             listener.accept()[0].close()
             client.recv(1)
     return port
+
+
+def assign_free_ports(config: Path, *, always: bool) -> bool:
+    """Write reserved ports into a new cluster.yaml if any of its own is taken, and return whether it changed."""
+    text = config.read_text(encoding="utf-8")
+    defaults = set(_TEMPLATE_ADDRESS.findall(text))
+    if not always and not any(map(bind_error, defaults)):
+        return False
+    free = {address: f"localhost:{reserve_port()}" for address in defaults}
+    config.write_text(_TEMPLATE_ADDRESS.sub(lambda match: free[match[0]], text), encoding="utf-8")
+    return True

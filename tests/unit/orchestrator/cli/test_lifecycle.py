@@ -2,10 +2,13 @@
 
 import io
 import json
+import socket
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
+from orchestrator.config import ports
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
 from orchestrator.supervisor import up
@@ -36,7 +39,8 @@ def interrupt(*_, **__):
     raise KeyboardInterrupt
 
 
-def test_init_writes_private_copies_of_the_default_files(run, tmp_path):
+def test_init_writes_private_copies_of_the_default_files(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(ports, "bind_error", lambda _: None)
     code, stdout, stderr = run("init", "new/shop")
     assert (code, stdout, "cluster up" in stderr) == (0, "", True)
     shop = tmp_path / "new" / "shop"
@@ -44,6 +48,21 @@ def test_init_writes_private_copies_of_the_default_files(run, tmp_path):
         assert (shop / name).read_bytes() == (ROOT / name).read_bytes()
         assert (shop / name).stat().st_mode & 0o077 == 0
     assert read_users(load_config(shop / "cluster.yaml"))[0].name == "alice"
+
+
+def test_init_picks_free_ports_if_a_default_one_is_taken(run, tmp_path):
+    with ExitStack() as stack:
+        with suppress(OSError):  # already taken
+            stack.enter_context(socket.create_server(("127.0.0.1", 60052)))
+        code, _, stderr = run("init")
+        addresses = load_config(tmp_path / "cluster.yaml").addresses
+        assert [ports.bind_error(address) for address in addresses.values()] == [None] * 4
+    assert (code, "A default port is in use" in stderr, addresses["gateway"] in stderr) == (0, True, True)
+
+
+def test_clusters_with_free_ports_share_none_before_they_are_up(run):
+    results = [json.loads(run("init", "--free-ports", "-o", "json", name)[1]) for name in "ab"]
+    assert len({address for result in results for address in result["addresses"].values()}) == 8
 
 
 @pytest.mark.parametrize("name", ["cluster.yaml", "users.json"])
