@@ -113,8 +113,8 @@ lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml requirements/fuzz.in -c requirements/runtime.txt -o requirements/fuzz.txt
 	$(COMPILE) requirements/bench.in -c requirements/runtime.txt -o requirements/bench.txt
 
-wheel: setup ## build the package into dist/
-	$(PY) -m pip wheel --quiet --no-deps -w dist .
+wheel: setup ## build the wheels of the server and of the client library into dist/
+	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./nodes/client
 
 clean: ## remove everything generated here except certs, logs and state
 	rm -rf .venv .venv-proto .venv-fuzz .venv-bench dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -4,10 +4,10 @@ import os
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from importlib.metadata import PackageNotFoundError, version
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from interbank import __version__
 from interbank.tls import Tls
 from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
@@ -37,7 +37,7 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
             role=role,
             instance=instance,
             pid=os.getpid(),
-            version=_version(),
+            version=__version__,
             started_at=Timestamp(seconds=int(time.time())),
         )
         self._describe = describe
@@ -74,10 +74,3 @@ def _certificate_problem(tls: Tls) -> str:
     if tls.not_before > now:
         return f"is not valid before {tls.not_before:%Y-%m-%d %H:%M} UTC"
     return f"expired at {tls.not_after:%Y-%m-%d %H:%M} UTC" if tls.not_after < now else ""
-
-
-def _version() -> str:
-    try:
-        return version("secure-distributed-payment-gateway")
-    except PackageNotFoundError:
-        return "not installed"

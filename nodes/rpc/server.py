@@ -1,4 +1,4 @@
-"""A node's gRPC server: mutual TLS, the interceptors, and health checks.
+"""A node's gRPC server: mutual TLS, the interceptors, health checks and reflection.
 
 A new certificate, CA or revocation list on disk takes effect without a restart. Open connections stay, but their
 calls are denied once the client's certificate is revoked or has expired.
@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import grpc
 from grpc_health.v1 import health_pb2_grpc
+from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
 from interbank.tls import Tls, reload_revocations
 from nodes.common.errors import ConfigError, TransientError
@@ -21,6 +22,7 @@ from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
+from nodes.rpc.reflection_service import reflection_service
 from nodes.rpc.transport import require_free_address, server_options
 from nodes.security.tls import ServerCertificate, reload_server_tls
 from nodes.telemetry.audit_log import Denial
@@ -78,7 +80,8 @@ class NodeServer:
 
     async def start(self) -> None:
         """Start serving. Raises `ConfigError` if a method has no access rule or the address is unusable."""
-        rules = load_access_rules(handler.service_name() for handler in self._services.handlers)
+        self.add(add_ServerReflectionServicer_to_server, reflection_service(self._services.names))
+        rules = load_access_rules(self._services.names)
         require_free_address(self._listen)
         self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate)
         interceptors = [
@@ -155,6 +158,11 @@ class ServiceRegistry:
 
     def __init__(self) -> None:
         self.handlers: list[grpc.ServiceRpcHandler] = []
+
+    @property
+    def names(self) -> list[str]:
+        """The full names of the services."""
+        return [handler.service_name() for handler in self.handlers]
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.ServiceRpcHandler]) -> None:
         """Collect the handlers of a service."""

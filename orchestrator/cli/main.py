@@ -14,6 +14,7 @@ from typing import NoReturn
 
 import click
 
+from interbank import __version__
 from orchestrator.output.errors import FAILED, INTERRUPTED, OK, STATUS_UNKNOWN
 
 COMMANDS = {
@@ -64,26 +65,8 @@ class _LazyGroup(click.Group):
             formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items()])
 
 
-def _show_version(ctx: click.Context, _: click.Parameter, is_requested: bool) -> None:
-    if is_requested:
-        from importlib.metadata import PackageNotFoundError, version
-
-        try:
-            click.echo(f"cluster {version('secure-distributed-payment-gateway')}")
-        except PackageNotFoundError:
-            click.echo("cluster, from a checkout that is not installed")
-        ctx.exit()
-
-
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
-@click.option(
-    "--version",
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    callback=_show_version,
-    help="Show the version and exit.",
-)
+@click.version_option(__version__, message="cluster %(version)s")
 def cluster() -> None:
     """Run a cluster of a payment gateway and banks on this machine.
 

@@ -138,6 +138,9 @@ __all__ = [
     "new_payment_id",
 ]
 
+__version__ = "0.1.0"
+"""The version of the library and of the server. Both builds read it here."""
+
 
 def __getattr__(name: str) -> object:
     # Imported on first use, so that `interbank.money` and `interbank.names` do not load gRPC.

@@ -17,7 +17,7 @@ from nodes.common.errors import ConfigError
 from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 
-_HEALTH_SERVICE = "grpc.health.v1.Health"
+_STANDARD_SERVICES = ("grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection")
 
 
 class AccessRule(NamedTuple):
@@ -65,8 +65,8 @@ def load_access_rules(services: Iterable[str]) -> dict[str, AccessRule]:
 
 def _access_rule(method: MethodDescriptor) -> AccessRule:
     service = method.containing_service.full_name
-    if service == _HEALTH_SERVICE:
-        return _ANY_CERTIFICATE  # its .proto file belongs to gRPC, and cannot carry a rule
+    if service in _STANDARD_SERVICES:
+        return _ANY_CERTIFICATE  # their .proto files belong to gRPC, and cannot carry a rule
     declared = method.GetOptions().Extensions[access_pb2.access]
     if not declared.peers:
         raise ConfigError(

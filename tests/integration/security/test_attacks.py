@@ -22,6 +22,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2, registry_pb2
@@ -181,6 +182,16 @@ def unknown(rpc: str) -> Callable[[AttackTarget], CallResult]:
     return lambda target: target.call(rpc, files=target.operator)
 
 
+def reflect(**wrong: Any) -> Callable[[AttackTarget], CallResult]:
+    def attack(target: AttackTarget) -> CallResult:
+        rpc = "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+        request = ServerReflectionRequest(list_services="")
+        assert target.call(rpc, request).code is CODE.OK
+        return target.call(rpc, request, files=target.custom_leaf(**wrong))
+
+    return attack
+
+
 def traversing_name(target: AttackTarget) -> CallResult:
     files = target.custom_leaf(uris=[f"spiffe://{CLUSTER}/bank/..%2f..%2fgateway"])
     request = registry_pb2.RegisterBankRequest(name="../../gateway", address="localhost:1")
@@ -251,12 +262,8 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ("another user's name", signed(sub="bob"), CODE.UNAUTHENTICATED),
     ("another role", signed(role=3), CODE.UNAUTHENTICATED),
     ("a compressed message", compressed, CODE.UNIMPLEMENTED),
-    ("reflection v1", unknown("grpc.reflection.v1.ServerReflection/ServerReflectionInfo"), CODE.UNIMPLEMENTED),
-    (
-        "reflection v1alpha",
-        unknown("grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"),
-        CODE.UNIMPLEMENTED,
-    ),
+    ("reflection without a SPIFFE URI", reflect(uris=[]), CODE.PERMISSION_DENIED),
+    ("reflection from another cluster", reflect(uris=["spiffe://other.test/client/x"]), CODE.PERMISSION_DENIED),
     ("channelz", unknown("grpc.channelz.v1.Channelz/GetServers"), CODE.UNIMPLEMENTED),
     ("a failpoint", unknown("interbank.v1.DebugService/SetFailpoint"), CODE.UNIMPLEMENTED),
     ("a path in a certificate's name", traversing_name, CODE.PERMISSION_DENIED),

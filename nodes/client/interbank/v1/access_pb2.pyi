@@ -7,30 +7,30 @@ Every RPC declares its access rule next to its definition. A server does not sta
 if one of its RPCs has no rule.
 """
 
-from collections import abc as _abc
-from google.protobuf import descriptor as _descriptor
-from google.protobuf import descriptor_pb2 as _descriptor_pb2
-from google.protobuf import message as _message
-from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from google.protobuf.internal import extension_dict as _extension_dict
-import builtins as _builtins
+import builtins
+import collections.abc
+import google.protobuf.descriptor
+import google.protobuf.descriptor_pb2
+import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
+import google.protobuf.internal.extension_dict
+import google.protobuf.message
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import TypeAlias as _TypeAlias, Never as _Never
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
 else:
-    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
+    import typing_extensions
 
-DESCRIPTOR: _descriptor.FileDescriptor
+DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 class _PeerKind:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _PeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PeerKind.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _PeerKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PeerKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     PEER_KIND_UNSPECIFIED: _PeerKind.ValueType  # 0
     PEER_KIND_CLIENT: _PeerKind.ValueType  # 1
     PEER_KIND_OPERATOR: _PeerKind.ValueType  # 2
@@ -47,14 +47,14 @@ PEER_KIND_CLIENT: PeerKind.ValueType  # 1
 PEER_KIND_OPERATOR: PeerKind.ValueType  # 2
 PEER_KIND_BANK: PeerKind.ValueType  # 3
 PEER_KIND_GATEWAY: PeerKind.ValueType  # 4
-Global___PeerKind: _TypeAlias = PeerKind  # noqa: Y015
+Global___PeerKind: typing_extensions.TypeAlias = PeerKind
 
 class _Role:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _RoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Role.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _RoleEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Role.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     ROLE_UNSPECIFIED: _Role.ValueType  # 0
     ROLE_CUSTOMER: _Role.ValueType  # 1
     ROLE_OPERATOR: _Role.ValueType  # 2
@@ -67,40 +67,36 @@ ROLE_UNSPECIFIED: Role.ValueType  # 0
 ROLE_CUSTOMER: Role.ValueType  # 1
 ROLE_OPERATOR: Role.ValueType  # 2
 ROLE_AUDITOR: Role.ValueType  # 3
-Global___Role: _TypeAlias = Role  # noqa: Y015
+Global___Role: typing_extensions.TypeAlias = Role
 
-@_typing.final
-class AccessRule(_message.Message):
+@typing.final
+class AccessRule(google.protobuf.message.Message):
     """Who may call an RPC. All other callers are denied."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PEERS_FIELD_NUMBER: _builtins.int
-    ROLES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def peers(self) -> _containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
+    PEERS_FIELD_NUMBER: builtins.int
+    ROLES_FIELD_NUMBER: builtins.int
+    @property
+    def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
         """The kinds of peer that may call. Never empty."""
 
-    @_builtins.property
-    def roles(self) -> _containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
+    @property
+    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
         """The roles that may call. If empty, the certificate is sufficient and no token is required."""
 
     def __init__(
         self,
         *,
-        peers: _abc.Iterable[Global___PeerKind.ValueType] | None = ...,
-        roles: _abc.Iterable[Global___Role.ValueType] | None = ...,
+        peers: collections.abc.Iterable[Global___PeerKind.ValueType] | None = ...,
+        roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["peers", b"peers", "roles", b"roles"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["peers", b"peers", "roles", b"roles"]) -> None: ...
 
-Global___AccessRule: _TypeAlias = AccessRule  # noqa: Y015
+Global___AccessRule: typing_extensions.TypeAlias = AccessRule
 
-ACCESS_FIELD_NUMBER: _builtins.int
-SENSITIVE_FIELD_NUMBER: _builtins.int
-access: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___AccessRule]
-sensitive: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
+ACCESS_FIELD_NUMBER: builtins.int
+SENSITIVE_FIELD_NUMBER: builtins.int
+access: google.protobuf.internal.extension_dict._ExtensionFieldDescriptor[google.protobuf.descriptor_pb2.MethodOptions, Global___AccessRule]
+sensitive: google.protobuf.internal.extension_dict._ExtensionFieldDescriptor[google.protobuf.descriptor_pb2.FieldOptions, builtins.bool]
 """Logs show "***" instead of the value."""

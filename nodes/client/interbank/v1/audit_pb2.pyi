@@ -5,241 +5,218 @@ The service that an auditor calls on every node. It returns the node's hash-chai
 page by page, as of one consistent snapshot (OperatorService.CreateSnapshot).
 """
 
-from collections import abc as _abc
-from google.protobuf import descriptor as _descriptor
-from google.protobuf import message as _message
-from google.protobuf.internal import containers as _containers
-from interbank.v1 import bank_pb2 as _bank_pb2
-import builtins as _builtins
+import builtins
+import collections.abc
+import google.protobuf.descriptor
+import google.protobuf.internal.containers
+import google.protobuf.message
+import interbank.v1.bank_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import TypeAlias as _TypeAlias, Never as _Never
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
 else:
-    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
+    import typing_extensions
 
-DESCRIPTOR: _descriptor.FileDescriptor
+DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
-@_typing.final
-class ReadSnapshotRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ReadSnapshotRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    SNAPSHOT_NUMBER_FIELD_NUMBER: _builtins.int
-    START_FIELD_NUMBER: _builtins.int
-    snapshot_number: _builtins.int
+    SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
+    START_FIELD_NUMBER: builtins.int
+    snapshot_number: builtins.int
     """A snapshot that was created with retain_state. A bank retains the last three."""
-    start: _builtins.int
+    start: builtins.int
     """0 for the first page, then next_start of the previous page."""
     def __init__(
         self,
         *,
-        snapshot_number: _builtins.int = ...,
-        start: _builtins.int = ...,
+        snapshot_number: builtins.int = ...,
+        start: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshot_number", b"snapshot_number", "start", b"start"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["snapshot_number", b"snapshot_number", "start", b"start"]) -> None: ...
 
-Global___ReadSnapshotRequest: _TypeAlias = ReadSnapshotRequest  # noqa: Y015
+Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
 
-@_typing.final
-class ReadSnapshotResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ReadSnapshotResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    ACCOUNTS_FIELD_NUMBER: _builtins.int
-    HOLDS_FIELD_NUMBER: _builtins.int
-    CONTRADICTIONS_FIELD_NUMBER: _builtins.int
-    NEXT_START_FIELD_NUMBER: _builtins.int
-    RESOLUTIONS_FIELD_NUMBER: _builtins.int
-    RECOVERIES_FIELD_NUMBER: _builtins.int
-    next_start: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: builtins.int
+    HOLDS_FIELD_NUMBER: builtins.int
+    CONTRADICTIONS_FIELD_NUMBER: builtins.int
+    NEXT_START_FIELD_NUMBER: builtins.int
+    RESOLUTIONS_FIELD_NUMBER: builtins.int
+    RECOVERIES_FIELD_NUMBER: builtins.int
+    next_start: builtins.int
     """0 on the last page."""
-    @_builtins.property
-    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccountRecord]: ...
-    @_builtins.property
-    def holds(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.HoldRecord]: ...
-    @_builtins.property
-    def contradictions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.Contradiction]:
+    @property
+    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AccountRecord]: ...
+    @property
+    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.HoldRecord]: ...
+    @property
+    def contradictions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.Contradiction]:
         """Gateway only."""
 
-    @_builtins.property
-    def resolutions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolutionRecord]:
+    @property
+    def resolutions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ResolutionRecord]:
         """Gateway only: heuristic decisions made by operators."""
 
-    @_builtins.property
-    def recoveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecoveryRecord]:
+    @property
+    def recoveries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RecoveryRecord]:
         """Gateway only: recoveries of the gateway's database and of banks' databases."""
 
     def __init__(
         self,
         *,
-        accounts: _abc.Iterable[Global___AccountRecord] | None = ...,
-        holds: _abc.Iterable[_bank_pb2.HoldRecord] | None = ...,
-        contradictions: _abc.Iterable[_bank_pb2.Contradiction] | None = ...,
-        next_start: _builtins.int = ...,
-        resolutions: _abc.Iterable[Global___ResolutionRecord] | None = ...,
-        recoveries: _abc.Iterable[Global___RecoveryRecord] | None = ...,
+        accounts: collections.abc.Iterable[Global___AccountRecord] | None = ...,
+        holds: collections.abc.Iterable[interbank.v1.bank_pb2.HoldRecord] | None = ...,
+        contradictions: collections.abc.Iterable[interbank.v1.bank_pb2.Contradiction] | None = ...,
+        next_start: builtins.int = ...,
+        resolutions: collections.abc.Iterable[Global___ResolutionRecord] | None = ...,
+        recoveries: collections.abc.Iterable[Global___RecoveryRecord] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "contradictions", b"contradictions", "holds", b"holds", "next_start", b"next_start", "recoveries", b"recoveries", "resolutions", b"resolutions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "contradictions", b"contradictions", "holds", b"holds", "next_start", b"next_start", "recoveries", b"recoveries", "resolutions", b"resolutions"]) -> None: ...
 
-Global___ReadSnapshotResponse: _TypeAlias = ReadSnapshotResponse  # noqa: Y015
+Global___ReadSnapshotResponse: typing_extensions.TypeAlias = ReadSnapshotResponse
 
-@_typing.final
-class AccountRecord(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class AccountRecord(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    POSTED_MINOR_FIELD_NUMBER: _builtins.int
-    HELD_MINOR_FIELD_NUMBER: _builtins.int
-    INCOMING_MINOR_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    currency: _builtins.str
-    posted_minor: _builtins.int
-    held_minor: _builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    POSTED_MINOR_FIELD_NUMBER: builtins.int
+    HELD_MINOR_FIELD_NUMBER: builtins.int
+    INCOMING_MINOR_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    currency: builtins.str
+    posted_minor: builtins.int
+    held_minor: builtins.int
     """The sum of the holds that debit this account."""
-    incoming_minor: _builtins.int
+    incoming_minor: builtins.int
     """The sum of the holds that credit this account."""
     def __init__(
         self,
         *,
-        name: _builtins.str = ...,
-        currency: _builtins.str = ...,
-        posted_minor: _builtins.int = ...,
-        held_minor: _builtins.int = ...,
-        incoming_minor: _builtins.int = ...,
+        name: builtins.str = ...,
+        currency: builtins.str = ...,
+        posted_minor: builtins.int = ...,
+        held_minor: builtins.int = ...,
+        incoming_minor: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "held_minor", b"held_minor", "incoming_minor", b"incoming_minor", "name", b"name", "posted_minor", b"posted_minor"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "held_minor", b"held_minor", "incoming_minor", b"incoming_minor", "name", b"name", "posted_minor", b"posted_minor"]) -> None: ...
 
-Global___AccountRecord: _TypeAlias = AccountRecord  # noqa: Y015
+Global___AccountRecord: typing_extensions.TypeAlias = AccountRecord
 
-@_typing.final
-class ResolutionRecord(_message.Message):
+@typing.final
+class ResolutionRecord(google.protobuf.message.Message):
     """A heuristic decision (OperatorService.ResolveInDoubt)."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: _builtins.int
-    COMMIT_FIELD_NUMBER: _builtins.int
-    ACTOR_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    AT_US_FIELD_NUMBER: _builtins.int
-    CHAIN_ENTRY_FIELD_NUMBER: _builtins.int
-    commit: _builtins.bool
-    actor: _builtins.str
-    reason: _builtins.str
-    at_us: _builtins.int
-    chain_entry: _builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    COMMIT_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    AT_US_FIELD_NUMBER: builtins.int
+    CHAIN_ENTRY_FIELD_NUMBER: builtins.int
+    commit: builtins.bool
+    actor: builtins.str
+    reason: builtins.str
+    at_us: builtins.int
+    chain_entry: builtins.int
     """The number of the entry of the gateway's chain that covers this record."""
-    @_builtins.property
-    def key(self) -> _bank_pb2.TransactionKey: ...
+    @property
+    def key(self) -> interbank.v1.bank_pb2.TransactionKey: ...
     def __init__(
         self,
         *,
-        key: _bank_pb2.TransactionKey | None = ...,
-        commit: _builtins.bool = ...,
-        actor: _builtins.str = ...,
-        reason: _builtins.str = ...,
-        at_us: _builtins.int = ...,
-        chain_entry: _builtins.int = ...,
+        key: interbank.v1.bank_pb2.TransactionKey | None = ...,
+        commit: builtins.bool = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        at_us: builtins.int = ...,
+        chain_entry: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at_us", b"at_us", "chain_entry", b"chain_entry", "commit", b"commit", "key", b"key", "reason", b"reason"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "at_us", b"at_us", "chain_entry", b"chain_entry", "commit", b"commit", "key", b"key", "reason", b"reason"]) -> None: ...
 
-Global___ResolutionRecord: _TypeAlias = ResolutionRecord  # noqa: Y015
+Global___ResolutionRecord: typing_extensions.TypeAlias = ResolutionRecord
 
-@_typing.final
-class RecoveryRecord(_message.Message):
+@typing.final
+class RecoveryRecord(google.protobuf.message.Message):
     """The rebuilding of a lost database from the records of the other nodes."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    CHAIN_ENTRY_FIELD_NUMBER: _builtins.int
-    PREVIOUS_ENTRY_FIELD_NUMBER: _builtins.int
-    ACTOR_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    AT_US_FIELD_NUMBER: _builtins.int
-    PEER_CHECKPOINTS_FIELD_NUMBER: _builtins.int
-    NODE_FIELD_NUMBER: _builtins.int
-    chain_entry: _builtins.int
+    CHAIN_ENTRY_FIELD_NUMBER: builtins.int
+    PREVIOUS_ENTRY_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    AT_US_FIELD_NUMBER: builtins.int
+    PEER_CHECKPOINTS_FIELD_NUMBER: builtins.int
+    NODE_FIELD_NUMBER: builtins.int
+    chain_entry: builtins.int
     """The number of the entry of the gateway's chain that covers this record."""
-    previous_entry: _builtins.int
+    previous_entry: builtins.int
     """The number of the preceding entry. The entries between the two were lost."""
-    actor: _builtins.str
-    reason: _builtins.str
-    at_us: _builtins.int
-    peer_checkpoints: _builtins.str
+    actor: builtins.str
+    reason: builtins.str
+    at_us: builtins.int
+    peer_checkpoints: builtins.str
     """The peers' checkpoints of the lost chain, in the encoding that is hashed."""
-    node: _builtins.str
+    node: builtins.str
     """The node that was recovered: "gateway" or a bank's name."""
     def __init__(
         self,
         *,
-        chain_entry: _builtins.int = ...,
-        previous_entry: _builtins.int = ...,
-        actor: _builtins.str = ...,
-        reason: _builtins.str = ...,
-        at_us: _builtins.int = ...,
-        peer_checkpoints: _builtins.str = ...,
-        node: _builtins.str = ...,
+        chain_entry: builtins.int = ...,
+        previous_entry: builtins.int = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        at_us: builtins.int = ...,
+        peer_checkpoints: builtins.str = ...,
+        node: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at_us", b"at_us", "chain_entry", b"chain_entry", "node", b"node", "peer_checkpoints", b"peer_checkpoints", "previous_entry", b"previous_entry", "reason", b"reason"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "at_us", b"at_us", "chain_entry", b"chain_entry", "node", b"node", "peer_checkpoints", b"peer_checkpoints", "previous_entry", b"previous_entry", "reason", b"reason"]) -> None: ...
 
-Global___RecoveryRecord: _TypeAlias = RecoveryRecord  # noqa: Y015
+Global___RecoveryRecord: typing_extensions.TypeAlias = RecoveryRecord
 
-@_typing.final
-class ReadRecordsRequest(_message.Message):
+@typing.final
+class ReadRecordsRequest(google.protobuf.message.Message):
     """Requests the first page of records with sequence numbers in (after, until]."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: _builtins.int
-    UNTIL_FIELD_NUMBER: _builtins.int
-    after: _builtins.int
-    until: _builtins.int
+    AFTER_FIELD_NUMBER: builtins.int
+    UNTIL_FIELD_NUMBER: builtins.int
+    after: builtins.int
+    until: builtins.int
     def __init__(
         self,
         *,
-        after: _builtins.int = ...,
-        until: _builtins.int = ...,
+        after: builtins.int = ...,
+        until: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "until", b"until"]) -> None: ...
 
-Global___ReadRecordsRequest: _TypeAlias = ReadRecordsRequest  # noqa: Y015
+Global___ReadRecordsRequest: typing_extensions.TypeAlias = ReadRecordsRequest
 
-@_typing.final
-class ReadRecordsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ReadRecordsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: _builtins.int
-    DECISIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
+    ENTRIES_FIELD_NUMBER: builtins.int
+    DECISIONS_FIELD_NUMBER: builtins.int
+    @property
     def entries(self) -> Global___EntryRecords:
         """Banks only."""
 
-    @_builtins.property
+    @property
     def decisions(self) -> Global___DecisionRecords:
         """Gateway only."""
 
@@ -249,260 +226,227 @@ class ReadRecordsResponse(_message.Message):
         entries: Global___EntryRecords | None = ...,
         decisions: Global___DecisionRecords | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "entries", b"entries"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "entries", b"entries"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "entries", b"entries"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "entries", b"entries"]) -> None: ...
 
-Global___ReadRecordsResponse: _TypeAlias = ReadRecordsResponse  # noqa: Y015
+Global___ReadRecordsResponse: typing_extensions.TypeAlias = ReadRecordsResponse
 
-@_typing.final
-class EntryRecords(_message.Message):
+@typing.final
+class EntryRecords(google.protobuf.message.Message):
     """A page of a journal, in columns: the n-th values of all fields form one entry."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    SEQUENCES_FIELD_NUMBER: _builtins.int
-    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
-    PAYERS_FIELD_NUMBER: _builtins.int
-    EPOCHS_FIELD_NUMBER: _builtins.int
-    OUTCOMES_FIELD_NUMBER: _builtins.int
-    REASONS_FIELD_NUMBER: _builtins.int
-    DEBIT_ACCOUNTS_FIELD_NUMBER: _builtins.int
-    CREDIT_ACCOUNTS_FIELD_NUMBER: _builtins.int
-    AMOUNTS_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCIES_FIELD_NUMBER: _builtins.int
-    AT_US_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+    SEQUENCES_FIELD_NUMBER: builtins.int
+    PAYMENT_IDS_FIELD_NUMBER: builtins.int
+    PAYERS_FIELD_NUMBER: builtins.int
+    EPOCHS_FIELD_NUMBER: builtins.int
+    OUTCOMES_FIELD_NUMBER: builtins.int
+    REASONS_FIELD_NUMBER: builtins.int
+    DEBIT_ACCOUNTS_FIELD_NUMBER: builtins.int
+    CREDIT_ACCOUNTS_FIELD_NUMBER: builtins.int
+    AMOUNTS_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCIES_FIELD_NUMBER: builtins.int
+    AT_US_FIELD_NUMBER: builtins.int
+    @property
+    def sequences(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """Empty for an account's opening balance."""
 
-    @_builtins.property
-    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def outcomes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def debit_accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def credit_accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def amounts_minor(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def currencies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def at_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @property
+    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def outcomes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def debit_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def credit_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def amounts_minor(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def currencies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def at_us(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
         self,
         *,
-        sequences: _abc.Iterable[_builtins.int] | None = ...,
-        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
-        payers: _abc.Iterable[_builtins.str] | None = ...,
-        epochs: _abc.Iterable[_builtins.int] | None = ...,
-        outcomes: _abc.Iterable[_builtins.int] | None = ...,
-        reasons: _abc.Iterable[_builtins.int] | None = ...,
-        debit_accounts: _abc.Iterable[_builtins.str] | None = ...,
-        credit_accounts: _abc.Iterable[_builtins.str] | None = ...,
-        amounts_minor: _abc.Iterable[_builtins.int] | None = ...,
-        currencies: _abc.Iterable[_builtins.str] | None = ...,
-        at_us: _abc.Iterable[_builtins.int] | None = ...,
+        sequences: collections.abc.Iterable[builtins.int] | None = ...,
+        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
+        payers: collections.abc.Iterable[builtins.str] | None = ...,
+        epochs: collections.abc.Iterable[builtins.int] | None = ...,
+        outcomes: collections.abc.Iterable[builtins.int] | None = ...,
+        reasons: collections.abc.Iterable[builtins.int] | None = ...,
+        debit_accounts: collections.abc.Iterable[builtins.str] | None = ...,
+        credit_accounts: collections.abc.Iterable[builtins.str] | None = ...,
+        amounts_minor: collections.abc.Iterable[builtins.int] | None = ...,
+        currencies: collections.abc.Iterable[builtins.str] | None = ...,
+        at_us: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amounts_minor", b"amounts_minor", "at_us", b"at_us", "credit_accounts", b"credit_accounts", "currencies", b"currencies", "debit_accounts", b"debit_accounts", "epochs", b"epochs", "outcomes", b"outcomes", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons", "sequences", b"sequences"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amounts_minor", b"amounts_minor", "at_us", b"at_us", "credit_accounts", b"credit_accounts", "currencies", b"currencies", "debit_accounts", b"debit_accounts", "epochs", b"epochs", "outcomes", b"outcomes", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons", "sequences", b"sequences"]) -> None: ...
 
-Global___EntryRecords: _TypeAlias = EntryRecords  # noqa: Y015
+Global___EntryRecords: typing_extensions.TypeAlias = EntryRecords
 
-@_typing.final
-class DecisionRecords(_message.Message):
+@typing.final
+class DecisionRecords(google.protobuf.message.Message):
     """A page of decisions, in columns."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    SEQUENCES_FIELD_NUMBER: _builtins.int
-    EPOCHS_FIELD_NUMBER: _builtins.int
-    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
-    PAYERS_FIELD_NUMBER: _builtins.int
-    PAYER_BANKS_FIELD_NUMBER: _builtins.int
-    PAYEES_FIELD_NUMBER: _builtins.int
-    PAYEE_BANKS_FIELD_NUMBER: _builtins.int
-    AMOUNTS_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCIES_FIELD_NUMBER: _builtins.int
-    MEMOS_FIELD_NUMBER: _builtins.int
-    OUTCOMES_FIELD_NUMBER: _builtins.int
-    REASONS_FIELD_NUMBER: _builtins.int
-    CREATED_AT_US_FIELD_NUMBER: _builtins.int
-    DECIDED_AT_US_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def payer_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def payees(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def payee_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def amounts_minor(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def currencies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def memos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    SEQUENCES_FIELD_NUMBER: builtins.int
+    EPOCHS_FIELD_NUMBER: builtins.int
+    PAYMENT_IDS_FIELD_NUMBER: builtins.int
+    PAYERS_FIELD_NUMBER: builtins.int
+    PAYER_BANKS_FIELD_NUMBER: builtins.int
+    PAYEES_FIELD_NUMBER: builtins.int
+    PAYEE_BANKS_FIELD_NUMBER: builtins.int
+    AMOUNTS_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCIES_FIELD_NUMBER: builtins.int
+    MEMOS_FIELD_NUMBER: builtins.int
+    OUTCOMES_FIELD_NUMBER: builtins.int
+    REASONS_FIELD_NUMBER: builtins.int
+    CREATED_AT_US_FIELD_NUMBER: builtins.int
+    DECIDED_AT_US_FIELD_NUMBER: builtins.int
+    @property
+    def sequences(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    @property
+    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def payer_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def payees(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def payee_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def amounts_minor(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def currencies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def memos(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Included because the hash covers them."""
 
-    @_builtins.property
-    def outcomes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def created_at_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def decided_at_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @property
+    def outcomes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def created_at_us(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def decided_at_us(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
         self,
         *,
-        sequences: _abc.Iterable[_builtins.int] | None = ...,
-        epochs: _abc.Iterable[_builtins.int] | None = ...,
-        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
-        payers: _abc.Iterable[_builtins.str] | None = ...,
-        payer_banks: _abc.Iterable[_builtins.str] | None = ...,
-        payees: _abc.Iterable[_builtins.str] | None = ...,
-        payee_banks: _abc.Iterable[_builtins.str] | None = ...,
-        amounts_minor: _abc.Iterable[_builtins.int] | None = ...,
-        currencies: _abc.Iterable[_builtins.str] | None = ...,
-        memos: _abc.Iterable[_builtins.str] | None = ...,
-        outcomes: _abc.Iterable[_builtins.int] | None = ...,
-        reasons: _abc.Iterable[_builtins.int] | None = ...,
-        created_at_us: _abc.Iterable[_builtins.int] | None = ...,
-        decided_at_us: _abc.Iterable[_builtins.int] | None = ...,
+        sequences: collections.abc.Iterable[builtins.int] | None = ...,
+        epochs: collections.abc.Iterable[builtins.int] | None = ...,
+        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
+        payers: collections.abc.Iterable[builtins.str] | None = ...,
+        payer_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        payees: collections.abc.Iterable[builtins.str] | None = ...,
+        payee_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        amounts_minor: collections.abc.Iterable[builtins.int] | None = ...,
+        currencies: collections.abc.Iterable[builtins.str] | None = ...,
+        memos: collections.abc.Iterable[builtins.str] | None = ...,
+        outcomes: collections.abc.Iterable[builtins.int] | None = ...,
+        reasons: collections.abc.Iterable[builtins.int] | None = ...,
+        created_at_us: collections.abc.Iterable[builtins.int] | None = ...,
+        decided_at_us: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amounts_minor", b"amounts_minor", "created_at_us", b"created_at_us", "currencies", b"currencies", "decided_at_us", b"decided_at_us", "epochs", b"epochs", "memos", b"memos", "outcomes", b"outcomes", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons", "sequences", b"sequences"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amounts_minor", b"amounts_minor", "created_at_us", b"created_at_us", "currencies", b"currencies", "decided_at_us", b"decided_at_us", "epochs", b"epochs", "memos", b"memos", "outcomes", b"outcomes", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons", "sequences", b"sequences"]) -> None: ...
 
-Global___DecisionRecords: _TypeAlias = DecisionRecords  # noqa: Y015
+Global___DecisionRecords: typing_extensions.TypeAlias = DecisionRecords
 
-@_typing.final
-class ReadChainRequest(_message.Message):
+@typing.final
+class ReadChainRequest(google.protobuf.message.Message):
     """Requests the first page of chain entries with numbers in (after, until]."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: _builtins.int
-    UNTIL_FIELD_NUMBER: _builtins.int
-    after: _builtins.int
-    until: _builtins.int
+    AFTER_FIELD_NUMBER: builtins.int
+    UNTIL_FIELD_NUMBER: builtins.int
+    after: builtins.int
+    until: builtins.int
     def __init__(
         self,
         *,
-        after: _builtins.int = ...,
-        until: _builtins.int = ...,
+        after: builtins.int = ...,
+        until: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "until", b"until"]) -> None: ...
 
-Global___ReadChainRequest: _TypeAlias = ReadChainRequest  # noqa: Y015
+Global___ReadChainRequest: typing_extensions.TypeAlias = ReadChainRequest
 
-@_typing.final
-class ReadChainResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ReadChainResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: _builtins.int
-    PEER_CHECKPOINTS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def entries(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.ChainHead]: ...
-    @_builtins.property
-    def peer_checkpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerCheckpoint]: ...
+    ENTRIES_FIELD_NUMBER: builtins.int
+    PEER_CHECKPOINTS_FIELD_NUMBER: builtins.int
+    @property
+    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.ChainHead]: ...
+    @property
+    def peer_checkpoints(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PeerCheckpoint]: ...
     def __init__(
         self,
         *,
-        entries: _abc.Iterable[_bank_pb2.ChainHead] | None = ...,
-        peer_checkpoints: _abc.Iterable[Global___PeerCheckpoint] | None = ...,
+        entries: collections.abc.Iterable[interbank.v1.bank_pb2.ChainHead] | None = ...,
+        peer_checkpoints: collections.abc.Iterable[Global___PeerCheckpoint] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "peer_checkpoints", b"peer_checkpoints"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["entries", b"entries", "peer_checkpoints", b"peer_checkpoints"]) -> None: ...
 
-Global___ReadChainResponse: _TypeAlias = ReadChainResponse  # noqa: Y015
+Global___ReadChainResponse: typing_extensions.TypeAlias = ReadChainResponse
 
-@_typing.final
-class PeerCheckpoint(_message.Message):
+@typing.final
+class PeerCheckpoint(google.protobuf.message.Message):
     """The head of a peer's chain, as recorded in this node's chain."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    CHAIN_ENTRY_FIELD_NUMBER: _builtins.int
-    NODE_FIELD_NUMBER: _builtins.int
-    NUMBER_FIELD_NUMBER: _builtins.int
-    HASH_FIELD_NUMBER: _builtins.int
-    chain_entry: _builtins.int
+    CHAIN_ENTRY_FIELD_NUMBER: builtins.int
+    NODE_FIELD_NUMBER: builtins.int
+    NUMBER_FIELD_NUMBER: builtins.int
+    HASH_FIELD_NUMBER: builtins.int
+    chain_entry: builtins.int
     """The number of the entry of this node's chain that covers the checkpoint."""
-    node: _builtins.str
+    node: builtins.str
     """The peer, and the number and hash of its chain head."""
-    number: _builtins.int
-    hash: _builtins.bytes
+    number: builtins.int
+    hash: builtins.bytes
     def __init__(
         self,
         *,
-        chain_entry: _builtins.int = ...,
-        node: _builtins.str = ...,
-        number: _builtins.int = ...,
-        hash: _builtins.bytes = ...,
+        chain_entry: builtins.int = ...,
+        node: builtins.str = ...,
+        number: builtins.int = ...,
+        hash: builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_entry", b"chain_entry", "hash", b"hash", "node", b"node", "number", b"number"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["chain_entry", b"chain_entry", "hash", b"hash", "node", b"node", "number", b"number"]) -> None: ...
 
-Global___PeerCheckpoint: _TypeAlias = PeerCheckpoint  # noqa: Y015
+Global___PeerCheckpoint: typing_extensions.TypeAlias = PeerCheckpoint
 
-@_typing.final
-class ResumeCheckpointsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ResumeCheckpointsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResumeCheckpointsRequest: _TypeAlias = ResumeCheckpointsRequest  # noqa: Y015
+Global___ResumeCheckpointsRequest: typing_extensions.TypeAlias = ResumeCheckpointsRequest
 
-@_typing.final
-class ResumeCheckpointsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ResumeCheckpointsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResumeCheckpointsResponse: _TypeAlias = ResumeCheckpointsResponse  # noqa: Y015
+Global___ResumeCheckpointsResponse: typing_extensions.TypeAlias = ResumeCheckpointsResponse

@@ -5,92 +5,199 @@ The service that an auditor calls on every node. It returns the node's hash-chai
 page by page, as of one consistent snapshot (OperatorService.CreateSnapshot).
 """
 
-from collections import abc as _abc
-from grpc import aio as _aio
-from interbank.v1 import audit_pb2 as _audit_pb2
-import abc as _abc_1
-import grpc as _grpc
+import abc
+import collections.abc
+import grpc
+import grpc.aio
+import interbank.v1.audit_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import Self as _Self
+if sys.version_info >= (3, 13):
+    import typing as typing_extensions
 else:
-    from typing_extensions import Self as _Self
+    import typing_extensions
 
-_T = _typing.TypeVar("_T")
+_T = typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
 
-class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
+_AuditServiceReadSnapshotType = typing_extensions.TypeVar(
+    '_AuditServiceReadSnapshotType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadSnapshotRequest,
+        interbank.v1.audit_pb2.ReadSnapshotResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadSnapshotRequest,
+        interbank.v1.audit_pb2.ReadSnapshotResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadSnapshotRequest,
+        interbank.v1.audit_pb2.ReadSnapshotResponse,
+    ],
+)
 
-class AuditServiceStub:
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> AuditServiceAsyncStub: ...
-    ReadSnapshot: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReadSnapshotRequest, _audit_pb2.ReadSnapshotResponse]
+_AuditServiceReadRecordsType = typing_extensions.TypeVar(
+    '_AuditServiceReadRecordsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadRecordsRequest,
+        interbank.v1.audit_pb2.ReadRecordsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadRecordsRequest,
+        interbank.v1.audit_pb2.ReadRecordsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadRecordsRequest,
+        interbank.v1.audit_pb2.ReadRecordsResponse,
+    ],
+)
+
+_AuditServiceReadChainType = typing_extensions.TypeVar(
+    '_AuditServiceReadChainType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadChainRequest,
+        interbank.v1.audit_pb2.ReadChainResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadChainRequest,
+        interbank.v1.audit_pb2.ReadChainResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadChainRequest,
+        interbank.v1.audit_pb2.ReadChainResponse,
+    ],
+)
+
+_AuditServiceResumeCheckpointsType = typing_extensions.TypeVar(
+    '_AuditServiceResumeCheckpointsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ResumeCheckpointsRequest,
+        interbank.v1.audit_pb2.ResumeCheckpointsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ResumeCheckpointsRequest,
+        interbank.v1.audit_pb2.ResumeCheckpointsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ResumeCheckpointsRequest,
+        interbank.v1.audit_pb2.ResumeCheckpointsResponse,
+    ],
+)
+
+class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServiceReadRecordsType, _AuditServiceReadChainType, _AuditServiceResumeCheckpointsType]):
+    @typing.overload
+    def __init__(self: AuditServiceStub[
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ReadSnapshotRequest,
+            interbank.v1.audit_pb2.ReadSnapshotResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ReadRecordsRequest,
+            interbank.v1.audit_pb2.ReadRecordsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ReadChainRequest,
+            interbank.v1.audit_pb2.ReadChainResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ResumeCheckpointsRequest,
+            interbank.v1.audit_pb2.ResumeCheckpointsResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: AuditServiceStub[
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ReadSnapshotRequest,
+            interbank.v1.audit_pb2.ReadSnapshotResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ReadRecordsRequest,
+            interbank.v1.audit_pb2.ReadRecordsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ReadChainRequest,
+            interbank.v1.audit_pb2.ReadChainResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.audit_pb2.ResumeCheckpointsRequest,
+            interbank.v1.audit_pb2.ResumeCheckpointsResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    ReadSnapshot: _AuditServiceReadSnapshotType
     """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
     contradictions, heuristic decisions and recoveries.
     """
-    ReadRecords: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReadRecordsRequest, _audit_pb2.ReadRecordsResponse]
+
+    ReadRecords: _AuditServiceReadRecordsType
     """Returns append-only records: the gateway's decisions or a bank's journal entries."""
-    ReadChain: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReadChainRequest, _audit_pb2.ReadChainResponse]
+
+    ReadChain: _AuditServiceReadChainType
     """Returns the hash chain over the records, with the node's checkpoints of its peers' chains."""
-    ResumeCheckpoints: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ResumeCheckpointsRequest, _audit_pb2.ResumeCheckpointsResponse]
+
+    ResumeCheckpoints: _AuditServiceResumeCheckpointsType
     """Resumes the WAL checkpoints that a snapshot paused for a backup."""
 
-@_typing.type_check_only
-class AuditServiceAsyncStub(AuditServiceStub):
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    ReadSnapshot: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReadSnapshotRequest, _audit_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
-    """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
-    contradictions, heuristic decisions and recoveries.
-    """
-    ReadRecords: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReadRecordsRequest, _audit_pb2.ReadRecordsResponse]  # type: ignore[assignment]
-    """Returns append-only records: the gateway's decisions or a bank's journal entries."""
-    ReadChain: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReadChainRequest, _audit_pb2.ReadChainResponse]  # type: ignore[assignment]
-    """Returns the hash chain over the records, with the node's checkpoints of its peers' chains."""
-    ResumeCheckpoints: _aio.UnaryUnaryMultiCallable[_audit_pb2.ResumeCheckpointsRequest, _audit_pb2.ResumeCheckpointsResponse]  # type: ignore[assignment]
-    """Resumes the WAL checkpoints that a snapshot paused for a backup."""
+AuditServiceAsyncStub: typing_extensions.TypeAlias = AuditServiceStub[
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadSnapshotRequest,
+        interbank.v1.audit_pb2.ReadSnapshotResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadRecordsRequest,
+        interbank.v1.audit_pb2.ReadRecordsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ReadChainRequest,
+        interbank.v1.audit_pb2.ReadChainResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.audit_pb2.ResumeCheckpointsRequest,
+        interbank.v1.audit_pb2.ResumeCheckpointsResponse,
+    ],
+]
 
-class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
-    @_abc_1.abstractmethod
+class AuditServiceServicer(metaclass=abc.ABCMeta):
+    @abc.abstractmethod
     def ReadSnapshot(
         self,
-        request: _audit_pb2.ReadSnapshotRequest,
+        request: interbank.v1.audit_pb2.ReadSnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_audit_pb2.ReadSnapshotResponse, _abc.Awaitable[_audit_pb2.ReadSnapshotResponse]]:
+    ) -> typing.Union[interbank.v1.audit_pb2.ReadSnapshotResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadSnapshotResponse]]:
         """Returns mutable state: a bank's accounts and holds as of a snapshot, or the gateway's
         contradictions, heuristic decisions and recoveries.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ReadRecords(
         self,
-        request: _audit_pb2.ReadRecordsRequest,
+        request: interbank.v1.audit_pb2.ReadRecordsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_audit_pb2.ReadRecordsResponse, _abc.Awaitable[_audit_pb2.ReadRecordsResponse]]:
+    ) -> typing.Union[interbank.v1.audit_pb2.ReadRecordsResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadRecordsResponse]]:
         """Returns append-only records: the gateway's decisions or a bank's journal entries."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ReadChain(
         self,
-        request: _audit_pb2.ReadChainRequest,
+        request: interbank.v1.audit_pb2.ReadChainRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_audit_pb2.ReadChainResponse, _abc.Awaitable[_audit_pb2.ReadChainResponse]]:
+    ) -> typing.Union[interbank.v1.audit_pb2.ReadChainResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadChainResponse]]:
         """Returns the hash chain over the records, with the node's checkpoints of its peers' chains."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ResumeCheckpoints(
         self,
-        request: _audit_pb2.ResumeCheckpointsRequest,
+        request: interbank.v1.audit_pb2.ResumeCheckpointsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_audit_pb2.ResumeCheckpointsResponse, _abc.Awaitable[_audit_pb2.ResumeCheckpointsResponse]]:
+    ) -> typing.Union[interbank.v1.audit_pb2.ResumeCheckpointsResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ResumeCheckpointsResponse]]:
         """Resumes the WAL checkpoints that a snapshot paused for a backup."""
 
-def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

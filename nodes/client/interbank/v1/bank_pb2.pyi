@@ -3,29 +3,29 @@
 isort:skip_file
 The service that the gateway calls on each bank: two-phase commit, in batches."""
 
-from collections import abc as _abc
-from google.protobuf import descriptor as _descriptor
-from google.protobuf import message as _message
-from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from interbank.v1 import payment_pb2 as _payment_pb2
-import builtins as _builtins
+import builtins
+import collections.abc
+import google.protobuf.descriptor
+import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
+import google.protobuf.message
+import interbank.v1.payment_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import TypeAlias as _TypeAlias, Never as _Never
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
 else:
-    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
+    import typing_extensions
 
-DESCRIPTOR: _descriptor.FileDescriptor
+DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 class _VoteKind:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _VoteKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_VoteKind.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _VoteKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_VoteKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     VOTE_KIND_UNSPECIFIED: _VoteKind.ValueType  # 0
     VOTE_KIND_YES: _VoteKind.ValueType  # 1
     VOTE_KIND_NO: _VoteKind.ValueType  # 2
@@ -41,14 +41,14 @@ VOTE_KIND_NO: VoteKind.ValueType  # 2
 VOTE_KIND_COMMITTED: VoteKind.ValueType  # 3
 """The transaction has already ended at this bank, with this outcome."""
 VOTE_KIND_ABORTED: VoteKind.ValueType  # 4
-Global___VoteKind: _TypeAlias = VoteKind  # noqa: Y015
+Global___VoteKind: typing_extensions.TypeAlias = VoteKind
 
 class _TransactionState:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _TransactionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TransactionState.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _TransactionStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     TRANSACTION_STATE_UNSPECIFIED: _TransactionState.ValueType  # 0
     TRANSACTION_STATE_PREPARED: _TransactionState.ValueType  # 1
     TRANSACTION_STATE_COMMITTED: _TransactionState.ValueType  # 2
@@ -60,74 +60,70 @@ TRANSACTION_STATE_UNSPECIFIED: TransactionState.ValueType  # 0
 TRANSACTION_STATE_PREPARED: TransactionState.ValueType  # 1
 TRANSACTION_STATE_COMMITTED: TransactionState.ValueType  # 2
 TRANSACTION_STATE_ABORTED: TransactionState.ValueType  # 3
-Global___TransactionState: _TypeAlias = TransactionState  # noqa: Y015
+Global___TransactionState: typing_extensions.TypeAlias = TransactionState
 
-@_typing.final
-class TransactionKey(_message.Message):
+@typing.final
+class TransactionKey(google.protobuf.message.Message):
     """Identifies one attempt by the gateway to execute a payment."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    PAYER_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.bytes
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYER_FIELD_NUMBER: builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    payment_id: builtins.bytes
     """16 bytes."""
-    payer: _builtins.str
+    payer: builtins.str
     """The user who pays. Different users may use the same payment id."""
-    epoch: _builtins.int
+    epoch: builtins.int
     def __init__(
         self,
         *,
-        payment_id: _builtins.bytes = ...,
-        payer: _builtins.str = ...,
-        epoch: _builtins.int = ...,
+        payment_id: builtins.bytes = ...,
+        payer: builtins.str = ...,
+        epoch: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "payer", b"payer", "payment_id", b"payment_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "payer", b"payer", "payment_id", b"payment_id"]) -> None: ...
 
-Global___TransactionKey: _TypeAlias = TransactionKey  # noqa: Y015
+Global___TransactionKey: typing_extensions.TypeAlias = TransactionKey
 
-@_typing.final
-class TransactRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class TransactRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: _builtins.int
-    PREPARES_FIELD_NUMBER: _builtins.int
-    DECISIONS_FIELD_NUMBER: _builtins.int
-    NUMBER_FIELD_NUMBER: _builtins.int
-    HEAD_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_NUMBER_FIELD_NUMBER: _builtins.int
-    RETAIN_STATE_FIELD_NUMBER: _builtins.int
-    TOKEN_KEYS_FIELD_NUMBER: _builtins.int
-    PAUSE_CHECKPOINTS_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    PREPARES_FIELD_NUMBER: builtins.int
+    DECISIONS_FIELD_NUMBER: builtins.int
+    NUMBER_FIELD_NUMBER: builtins.int
+    HEAD_FIELD_NUMBER: builtins.int
+    SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
+    RETAIN_STATE_FIELD_NUMBER: builtins.int
+    TOKEN_KEYS_FIELD_NUMBER: builtins.int
+    PAUSE_CHECKPOINTS_FIELD_NUMBER: builtins.int
+    epoch: builtins.int
     """The gateway's epoch, which applies to every prepare in this message."""
-    number: _builtins.int
+    number: builtins.int
     """The sequence number of this message in the stream, starting at 1."""
-    snapshot_number: _builtins.int
+    snapshot_number: builtins.int
     """If not 0, this message is a snapshot barrier: the bank applies it and responds with a
     `BankSnapshot` before it applies any later message.
     """
-    retain_state: _builtins.bool
+    retain_state: builtins.bool
     """Retain the snapshot's accounts and holds for `AuditService.ReadSnapshot`."""
-    pause_checkpoints: _builtins.bool
+    pause_checkpoints: builtins.bool
     """Pause WAL checkpoints at the snapshot, for a backup, until `AuditService.ResumeCheckpoints`."""
-    @_builtins.property
+    @property
     def prepares(self) -> Global___Prepares: ...
-    @_builtins.property
+    @property
     def decisions(self) -> Global___Decisions:
         """Applied before the prepares, so that a payment can spend what the previous one credited."""
 
-    @_builtins.property
+    @property
     def head(self) -> Global___ChainHead:
         """The gateway's chain head, which the bank records as a peer checkpoint."""
 
-    @_builtins.property
-    def token_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def token_keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The public keys (PEM, P-256) that verify tokens. Every message with prepares includes
         them, so that a bank learns of a new key before the first token that the key signed.
         """
@@ -135,193 +131,178 @@ class TransactRequest(_message.Message):
     def __init__(
         self,
         *,
-        epoch: _builtins.int = ...,
+        epoch: builtins.int = ...,
         prepares: Global___Prepares | None = ...,
         decisions: Global___Decisions | None = ...,
-        number: _builtins.int = ...,
+        number: builtins.int = ...,
         head: Global___ChainHead | None = ...,
-        snapshot_number: _builtins.int = ...,
-        retain_state: _builtins.bool = ...,
-        token_keys: _abc.Iterable[_builtins.str] | None = ...,
-        pause_checkpoints: _builtins.bool = ...,
+        snapshot_number: builtins.int = ...,
+        retain_state: builtins.bool = ...,
+        token_keys: collections.abc.Iterable[builtins.str] | None = ...,
+        pause_checkpoints: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "head", b"head", "prepares", b"prepares"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "pause_checkpoints", b"pause_checkpoints", "prepares", b"prepares", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "head", b"head", "prepares", b"prepares"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "pause_checkpoints", b"pause_checkpoints", "prepares", b"prepares", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]) -> None: ...
 
-Global___TransactRequest: _TypeAlias = TransactRequest  # noqa: Y015
+Global___TransactRequest: typing_extensions.TypeAlias = TransactRequest
 
-@_typing.final
-class ChainHead(_message.Message):
+@typing.final
+class ChainHead(google.protobuf.message.Message):
     """An entry of a node's hash chain; the newest entry unless stated otherwise."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: _builtins.int
-    LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
-    HASH_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    last_sequence: _builtins.int
+    NUMBER_FIELD_NUMBER: builtins.int
+    LAST_SEQUENCE_FIELD_NUMBER: builtins.int
+    HASH_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    last_sequence: builtins.int
     """The sequence number of the last record that the entry covers."""
-    hash: _builtins.bytes
+    hash: builtins.bytes
     def __init__(
         self,
         *,
-        number: _builtins.int = ...,
-        last_sequence: _builtins.int = ...,
-        hash: _builtins.bytes = ...,
+        number: builtins.int = ...,
+        last_sequence: builtins.int = ...,
+        hash: builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "last_sequence", b"last_sequence", "number", b"number"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hash", b"hash", "last_sequence", b"last_sequence", "number", b"number"]) -> None: ...
 
-Global___ChainHead: _TypeAlias = ChainHead  # noqa: Y015
+Global___ChainHead: typing_extensions.TypeAlias = ChainHead
 
-@_typing.final
-class Prepares(_message.Message):
+@typing.final
+class Prepares(google.protobuf.message.Message):
     """Prepare requests, in columns: the n-th values of all fields except `tokens` form one request.
     One list per field is much cheaper to encode than one message per payment.
     """
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
-    PAYERS_FIELD_NUMBER: _builtins.int
-    PAYER_BANKS_FIELD_NUMBER: _builtins.int
-    PAYEES_FIELD_NUMBER: _builtins.int
-    PAYEE_BANKS_FIELD_NUMBER: _builtins.int
-    AMOUNTS_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCIES_FIELD_NUMBER: _builtins.int
-    TOKENS_FIELD_NUMBER: _builtins.int
-    TOKEN_INDEXES_FIELD_NUMBER: _builtins.int
-    FINGERPRINTS_FIELD_NUMBER: _builtins.int
-    ACCEPTED_AT_US_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+    PAYMENT_IDS_FIELD_NUMBER: builtins.int
+    PAYERS_FIELD_NUMBER: builtins.int
+    PAYER_BANKS_FIELD_NUMBER: builtins.int
+    PAYEES_FIELD_NUMBER: builtins.int
+    PAYEE_BANKS_FIELD_NUMBER: builtins.int
+    AMOUNTS_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCIES_FIELD_NUMBER: builtins.int
+    TOKENS_FIELD_NUMBER: builtins.int
+    TOKEN_INDEXES_FIELD_NUMBER: builtins.int
+    FINGERPRINTS_FIELD_NUMBER: builtins.int
+    ACCEPTED_AT_US_FIELD_NUMBER: builtins.int
+    @property
+    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """16 bytes each."""
 
-    @_builtins.property
-    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """User names, without @BANK."""
 
-    @_builtins.property
-    def payer_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def payees(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def payee_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def amounts_minor(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def currencies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def payer_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def payees(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def payee_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def amounts_minor(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def currencies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The payers' distinct tokens. With the next three fields they form the payer authorization;
         a bank votes no on a payment that is not authorized.
         """
 
-    @_builtins.property
-    def token_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    @property
+    def token_indexes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The index of each payment's token in `tokens`."""
 
-    @_builtins.property
-    def fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    @property
+    def fingerprints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """A checksum of the fields that the payer requested."""
 
-    @_builtins.property
-    def accepted_at_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    @property
+    def accepted_at_us(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """When the gateway accepted the request, as Unix time in microseconds."""
 
     def __init__(
         self,
         *,
-        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
-        payers: _abc.Iterable[_builtins.str] | None = ...,
-        payer_banks: _abc.Iterable[_builtins.str] | None = ...,
-        payees: _abc.Iterable[_builtins.str] | None = ...,
-        payee_banks: _abc.Iterable[_builtins.str] | None = ...,
-        amounts_minor: _abc.Iterable[_builtins.int] | None = ...,
-        currencies: _abc.Iterable[_builtins.str] | None = ...,
-        tokens: _abc.Iterable[_builtins.str] | None = ...,
-        token_indexes: _abc.Iterable[_builtins.int] | None = ...,
-        fingerprints: _abc.Iterable[_builtins.int] | None = ...,
-        accepted_at_us: _abc.Iterable[_builtins.int] | None = ...,
+        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
+        payers: collections.abc.Iterable[builtins.str] | None = ...,
+        payer_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        payees: collections.abc.Iterable[builtins.str] | None = ...,
+        payee_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        amounts_minor: collections.abc.Iterable[builtins.int] | None = ...,
+        currencies: collections.abc.Iterable[builtins.str] | None = ...,
+        tokens: collections.abc.Iterable[builtins.str] | None = ...,
+        token_indexes: collections.abc.Iterable[builtins.int] | None = ...,
+        fingerprints: collections.abc.Iterable[builtins.int] | None = ...,
+        accepted_at_us: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "token_indexes", b"token_indexes", "tokens", b"tokens"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "token_indexes", b"token_indexes", "tokens", b"tokens"]) -> None: ...
 
-Global___Prepares: _TypeAlias = Prepares  # noqa: Y015
+Global___Prepares: typing_extensions.TypeAlias = Prepares
 
-@_typing.final
-class Decisions(_message.Message):
+@typing.final
+class Decisions(google.protobuf.message.Message):
     """Commit and abort decisions, in columns."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
-    PAYERS_FIELD_NUMBER: _builtins.int
-    EPOCHS_FIELD_NUMBER: _builtins.int
-    COMMITS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+    PAYMENT_IDS_FIELD_NUMBER: builtins.int
+    PAYERS_FIELD_NUMBER: builtins.int
+    EPOCHS_FIELD_NUMBER: builtins.int
+    COMMITS_FIELD_NUMBER: builtins.int
+    @property
+    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    @property
+    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def commits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
         """True to commit, false to abort."""
 
     def __init__(
         self,
         *,
-        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
-        payers: _abc.Iterable[_builtins.str] | None = ...,
-        epochs: _abc.Iterable[_builtins.int] | None = ...,
-        commits: _abc.Iterable[_builtins.bool] | None = ...,
+        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
+        payers: collections.abc.Iterable[builtins.str] | None = ...,
+        epochs: collections.abc.Iterable[builtins.int] | None = ...,
+        commits: collections.abc.Iterable[builtins.bool] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "epochs", b"epochs", "payers", b"payers", "payment_ids", b"payment_ids"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["commits", b"commits", "epochs", b"epochs", "payers", b"payers", "payment_ids", b"payment_ids"]) -> None: ...
 
-Global___Decisions: _TypeAlias = Decisions  # noqa: Y015
+Global___Decisions: typing_extensions.TypeAlias = Decisions
 
-@_typing.final
-class TransactResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class TransactResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    VOTES_FIELD_NUMBER: _builtins.int
-    ACKED_NUMBER_FIELD_NUMBER: _builtins.int
-    IN_DOUBT_FIELD_NUMBER: _builtins.int
-    CONTRADICTIONS_FIELD_NUMBER: _builtins.int
-    HEAD_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    acked_number: _builtins.int
+    VOTES_FIELD_NUMBER: builtins.int
+    ACKED_NUMBER_FIELD_NUMBER: builtins.int
+    IN_DOUBT_FIELD_NUMBER: builtins.int
+    CONTRADICTIONS_FIELD_NUMBER: builtins.int
+    HEAD_FIELD_NUMBER: builtins.int
+    SNAPSHOT_FIELD_NUMBER: builtins.int
+    acked_number: builtins.int
     """Cumulative acknowledgement: all requests up to this number are applied and durable."""
-    @_builtins.property
+    @property
     def votes(self) -> Global___Votes: ...
-    @_builtins.property
-    def in_doubt(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
+    @property
+    def in_doubt(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
         """Only in the first message of a stream: the bank's in-doubt transactions."""
 
-    @_builtins.property
-    def contradictions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Contradiction]:
+    @property
+    def contradictions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Contradiction]:
         """Requests that contradict this bank's records. They were not applied."""
 
-    @_builtins.property
+    @property
     def head(self) -> Global___ChainHead:
         """This bank's chain head, which the gateway records as a peer checkpoint."""
 
-    @_builtins.property
+    @property
     def snapshot(self) -> Global___BankSnapshot:
         """The response to a snapshot barrier."""
 
@@ -329,216 +310,192 @@ class TransactResponse(_message.Message):
         self,
         *,
         votes: Global___Votes | None = ...,
-        acked_number: _builtins.int = ...,
-        in_doubt: _abc.Iterable[Global___TransactionKey] | None = ...,
-        contradictions: _abc.Iterable[Global___Contradiction] | None = ...,
+        acked_number: builtins.int = ...,
+        in_doubt: collections.abc.Iterable[Global___TransactionKey] | None = ...,
+        contradictions: collections.abc.Iterable[Global___Contradiction] | None = ...,
         head: Global___ChainHead | None = ...,
         snapshot: Global___BankSnapshot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "snapshot", b"snapshot", "votes", b"votes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
 
-Global___TransactResponse: _TypeAlias = TransactResponse  # noqa: Y015
+Global___TransactResponse: typing_extensions.TypeAlias = TransactResponse
 
-@_typing.final
-class BankSnapshot(_message.Message):
+@typing.final
+class BankSnapshot(google.protobuf.message.Message):
     """A bank's ledger at a snapshot barrier: all earlier decisions are applied, and no later one."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: _builtins.int
-    BANK_FIELD_NUMBER: _builtins.int
-    HEAD_FIELD_NUMBER: _builtins.int
-    TOTALS_FIELD_NUMBER: _builtins.int
-    IN_DOUBT_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    bank: _builtins.str
-    in_doubt: _builtins.int
-    @_builtins.property
+    NUMBER_FIELD_NUMBER: builtins.int
+    BANK_FIELD_NUMBER: builtins.int
+    HEAD_FIELD_NUMBER: builtins.int
+    TOTALS_FIELD_NUMBER: builtins.int
+    IN_DOUBT_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    bank: builtins.str
+    in_doubt: builtins.int
+    @property
     def head(self) -> Global___ChainHead: ...
-    @_builtins.property
-    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotTotals]: ...
+    @property
+    def totals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___SnapshotTotals]: ...
     def __init__(
         self,
         *,
-        number: _builtins.int = ...,
-        bank: _builtins.str = ...,
+        number: builtins.int = ...,
+        bank: builtins.str = ...,
         head: Global___ChainHead | None = ...,
-        totals: _abc.Iterable[Global___SnapshotTotals] | None = ...,
-        in_doubt: _builtins.int = ...,
+        totals: collections.abc.Iterable[Global___SnapshotTotals] | None = ...,
+        in_doubt: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "head", b"head", "in_doubt", b"in_doubt", "number", b"number", "totals", b"totals"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "head", b"head", "in_doubt", b"in_doubt", "number", b"number", "totals", b"totals"]) -> None: ...
 
-Global___BankSnapshot: _TypeAlias = BankSnapshot  # noqa: Y015
+Global___BankSnapshot: typing_extensions.TypeAlias = BankSnapshot
 
-@_typing.final
-class SnapshotTotals(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class SnapshotTotals(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    @_typing.final
-    class DueToMinorEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
+    @typing.final
+    class DueToMinorEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
         def __init__(
             self,
             *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    PAID_IN_MINOR_FIELD_NUMBER: _builtins.int
-    DUE_TO_MINOR_FIELD_NUMBER: _builtins.int
-    currency: _builtins.str
-    paid_in_minor: _builtins.int
-    @_builtins.property
-    def due_to_minor(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+    CURRENCY_FIELD_NUMBER: builtins.int
+    PAID_IN_MINOR_FIELD_NUMBER: builtins.int
+    DUE_TO_MINOR_FIELD_NUMBER: builtins.int
+    currency: builtins.str
+    paid_in_minor: builtins.int
+    @property
+    def due_to_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """What this bank owes each other bank. Negative if it is owed money."""
 
     def __init__(
         self,
         *,
-        currency: _builtins.str = ...,
-        paid_in_minor: _builtins.int = ...,
-        due_to_minor: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        currency: builtins.str = ...,
+        paid_in_minor: builtins.int = ...,
+        due_to_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "due_to_minor", b"due_to_minor", "paid_in_minor", b"paid_in_minor"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "due_to_minor", b"due_to_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
 
-Global___SnapshotTotals: _TypeAlias = SnapshotTotals  # noqa: Y015
+Global___SnapshotTotals: typing_extensions.TypeAlias = SnapshotTotals
 
-@_typing.final
-class Votes(_message.Message):
+@typing.final
+class Votes(google.protobuf.message.Message):
     """Votes, in columns."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
-    PAYERS_FIELD_NUMBER: _builtins.int
-    EPOCHS_FIELD_NUMBER: _builtins.int
-    KINDS_FIELD_NUMBER: _builtins.int
-    REASONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___VoteKind.ValueType]: ...
-    @_builtins.property
-    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_payment_pb2.DeclineReason.ValueType]: ...
+    PAYMENT_IDS_FIELD_NUMBER: builtins.int
+    PAYERS_FIELD_NUMBER: builtins.int
+    EPOCHS_FIELD_NUMBER: builtins.int
+    KINDS_FIELD_NUMBER: builtins.int
+    REASONS_FIELD_NUMBER: builtins.int
+    @property
+    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    @property
+    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___VoteKind.ValueType]: ...
+    @property
+    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.payment_pb2.DeclineReason.ValueType]: ...
     def __init__(
         self,
         *,
-        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
-        payers: _abc.Iterable[_builtins.str] | None = ...,
-        epochs: _abc.Iterable[_builtins.int] | None = ...,
-        kinds: _abc.Iterable[Global___VoteKind.ValueType] | None = ...,
-        reasons: _abc.Iterable[_payment_pb2.DeclineReason.ValueType] | None = ...,
+        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
+        payers: collections.abc.Iterable[builtins.str] | None = ...,
+        epochs: collections.abc.Iterable[builtins.int] | None = ...,
+        kinds: collections.abc.Iterable[Global___VoteKind.ValueType] | None = ...,
+        reasons: collections.abc.Iterable[interbank.v1.payment_pb2.DeclineReason.ValueType] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epochs", b"epochs", "kinds", b"kinds", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epochs", b"epochs", "kinds", b"kinds", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons"]) -> None: ...
 
-Global___Votes: _TypeAlias = Votes  # noqa: Y015
+Global___Votes: typing_extensions.TypeAlias = Votes
 
-@_typing.final
-class Contradiction(_message.Message):
+@typing.final
+class Contradiction(google.protobuf.message.Message):
     """A request from the gateway that is inconsistent with a bank's records."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TRANSACTION_FIELD_NUMBER: _builtins.int
-    RECEIVED_FIELD_NUMBER: _builtins.int
-    RECORDED_FIELD_NUMBER: _builtins.int
-    received: _builtins.str
+    TRANSACTION_FIELD_NUMBER: builtins.int
+    RECEIVED_FIELD_NUMBER: builtins.int
+    RECORDED_FIELD_NUMBER: builtins.int
+    received: builtins.str
     """What the gateway sent, such as "commit", "abort", "prepare with another body"."""
-    recorded: _builtins.str
+    recorded: builtins.str
     """What the bank has recorded, such as "nothing", "committed", "aborted", "held by epoch 7"."""
-    @_builtins.property
+    @property
     def transaction(self) -> Global___TransactionKey: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionKey | None = ...,
-        received: _builtins.str = ...,
-        recorded: _builtins.str = ...,
+        received: builtins.str = ...,
+        recorded: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["received", b"received", "recorded", b"recorded", "transaction", b"transaction"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["transaction", b"transaction"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["received", b"received", "recorded", b"recorded", "transaction", b"transaction"]) -> None: ...
 
-Global___Contradiction: _TypeAlias = Contradiction  # noqa: Y015
+Global___Contradiction: typing_extensions.TypeAlias = Contradiction
 
-@_typing.final
-class CompareHeadsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CompareHeadsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: _builtins.int
-    COMMITTED_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
+    NUMBER_FIELD_NUMBER: builtins.int
+    COMMITTED_FIELD_NUMBER: builtins.int
+    number: builtins.int
     """The entry number in the gateway's newest checkpoint of this bank's chain; 0 if it has none."""
-    @_builtins.property
+    @property
     def committed(self) -> Global___TransactionKey:
         """The newest committed transaction that involves this bank; absent if there was none recently."""
 
     def __init__(
         self,
         *,
-        number: _builtins.int = ...,
+        number: builtins.int = ...,
         committed: Global___TransactionKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed", "number", b"number"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["committed", b"committed"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["committed", b"committed", "number", b"number"]) -> None: ...
 
-Global___CompareHeadsRequest: _TypeAlias = CompareHeadsRequest  # noqa: Y015
+Global___CompareHeadsRequest: typing_extensions.TypeAlias = CompareHeadsRequest
 
-@_typing.final
-class CompareHeadsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CompareHeadsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    ENTRY_FIELD_NUMBER: _builtins.int
-    PEER_CHECKPOINT_FIELD_NUMBER: _builtins.int
-    KNOWS_COMMITTED_FIELD_NUMBER: _builtins.int
-    POSTED_FIELD_NUMBER: _builtins.int
-    knows_committed: _builtins.bool
+    ENTRY_FIELD_NUMBER: builtins.int
+    PEER_CHECKPOINT_FIELD_NUMBER: builtins.int
+    KNOWS_COMMITTED_FIELD_NUMBER: builtins.int
+    POSTED_FIELD_NUMBER: builtins.int
+    knows_committed: builtins.bool
     """Whether `committed` is posted or held here."""
-    @_builtins.property
+    @property
     def entry(self) -> Global___ChainHead:
         """The requested entry of this bank's chain; absent if the chain does not have it."""
 
-    @_builtins.property
+    @property
     def peer_checkpoint(self) -> Global___ChainHead:
         """This bank's newest checkpoint of the gateway's chain; absent if it has none."""
 
-    @_builtins.property
+    @property
     def posted(self) -> Global___TransactionKey:
         """The newest transaction that is posted here; absent if there was none recently."""
 
@@ -547,279 +504,231 @@ class CompareHeadsResponse(_message.Message):
         *,
         entry: Global___ChainHead | None = ...,
         peer_checkpoint: Global___ChainHead | None = ...,
-        knows_committed: _builtins.bool = ...,
+        knows_committed: builtins.bool = ...,
         posted: Global___TransactionKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "knows_committed", b"knows_committed", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["entry", b"entry", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "knows_committed", b"knows_committed", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted"]) -> None: ...
 
-Global___CompareHeadsResponse: _TypeAlias = CompareHeadsResponse  # noqa: Y015
+Global___CompareHeadsResponse: typing_extensions.TypeAlias = CompareHeadsResponse
 
-@_typing.final
-class GetBalancesRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetBalancesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    USER_FIELD_NUMBER: _builtins.int
-    user: _builtins.str
+    USER_FIELD_NUMBER: builtins.int
+    user: builtins.str
     def __init__(
         self,
         *,
-        user: _builtins.str = ...,
+        user: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
 
-Global___GetBalancesRequest: _TypeAlias = GetBalancesRequest  # noqa: Y015
+Global___GetBalancesRequest: typing_extensions.TypeAlias = GetBalancesRequest
 
-@_typing.final
-class GetBalancesResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetBalancesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BALANCES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def balances(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.Balance]: ...
+    BALANCES_FIELD_NUMBER: builtins.int
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]: ...
     def __init__(
         self,
         *,
-        balances: _abc.Iterable[_payment_pb2.Balance] | None = ...,
+        balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances"]) -> None: ...
 
-Global___GetBalancesResponse: _TypeAlias = GetBalancesResponse  # noqa: Y015
+Global___GetBalancesResponse: typing_extensions.TypeAlias = GetBalancesResponse
 
-@_typing.final
-class GetTransactionsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetTransactionsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.bytes
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    payment_id: builtins.bytes
     def __init__(
         self,
         *,
-        payment_id: _builtins.bytes = ...,
+        payment_id: builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_id", b"payment_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payment_id", b"payment_id"]) -> None: ...
 
-Global___GetTransactionsRequest: _TypeAlias = GetTransactionsRequest  # noqa: Y015
+Global___GetTransactionsRequest: typing_extensions.TypeAlias = GetTransactionsRequest
 
-@_typing.final
-class GetTransactionsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetTransactionsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransaction]: ...
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransaction]: ...
     def __init__(
         self,
         *,
-        transactions: _abc.Iterable[Global___BankTransaction] | None = ...,
+        transactions: collections.abc.Iterable[Global___BankTransaction] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
 
-Global___GetTransactionsResponse: _TypeAlias = GetTransactionsResponse  # noqa: Y015
+Global___GetTransactionsResponse: typing_extensions.TypeAlias = GetTransactionsResponse
 
-@_typing.final
-class BankTransaction(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class BankTransaction(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: _builtins.int
-    STATE_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    AT_US_FIELD_NUMBER: _builtins.int
-    DEBIT_ACCOUNT_FIELD_NUMBER: _builtins.int
-    CREDIT_ACCOUNT_FIELD_NUMBER: _builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    AT_US_FIELD_NUMBER: builtins.int
+    DEBIT_ACCOUNT_FIELD_NUMBER: builtins.int
+    CREDIT_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
     state: Global___TransactionState.ValueType
-    reason: _payment_pb2.DeclineReason.ValueType
-    at_us: _builtins.int
+    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    at_us: builtins.int
     """When the transaction was prepared or ended, as Unix time in microseconds."""
-    debit_account: _builtins.str
+    debit_account: builtins.str
     """The hold or journal entry; empty if the transaction was aborted."""
-    credit_account: _builtins.str
-    amount_minor: _builtins.int
-    currency: _builtins.str
-    @_builtins.property
+    credit_account: builtins.str
+    amount_minor: builtins.int
+    currency: builtins.str
+    @property
     def key(self) -> Global___TransactionKey: ...
     def __init__(
         self,
         *,
         key: Global___TransactionKey | None = ...,
         state: Global___TransactionState.ValueType = ...,
-        reason: _payment_pb2.DeclineReason.ValueType = ...,
-        at_us: _builtins.int = ...,
-        debit_account: _builtins.str = ...,
-        credit_account: _builtins.str = ...,
-        amount_minor: _builtins.int = ...,
-        currency: _builtins.str = ...,
+        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
+        at_us: builtins.int = ...,
+        debit_account: builtins.str = ...,
+        credit_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        currency: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "key", b"key", "reason", b"reason", "state", b"state"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "key", b"key", "reason", b"reason", "state", b"state"]) -> None: ...
 
-Global___BankTransaction: _TypeAlias = BankTransaction  # noqa: Y015
+Global___BankTransaction: typing_extensions.TypeAlias = BankTransaction
 
-@_typing.final
-class HoldRecord(_message.Message):
+@typing.final
+class HoldRecord(google.protobuf.message.Message):
     """Funds reserved for a prepared transaction."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: _builtins.int
-    DEBIT_ACCOUNT_FIELD_NUMBER: _builtins.int
-    CREDIT_ACCOUNT_FIELD_NUMBER: _builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    AT_US_FIELD_NUMBER: _builtins.int
-    debit_account: _builtins.str
-    credit_account: _builtins.str
-    amount_minor: _builtins.int
-    currency: _builtins.str
-    at_us: _builtins.int
-    @_builtins.property
+    KEY_FIELD_NUMBER: builtins.int
+    DEBIT_ACCOUNT_FIELD_NUMBER: builtins.int
+    CREDIT_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    AT_US_FIELD_NUMBER: builtins.int
+    debit_account: builtins.str
+    credit_account: builtins.str
+    amount_minor: builtins.int
+    currency: builtins.str
+    at_us: builtins.int
+    @property
     def key(self) -> Global___TransactionKey: ...
     def __init__(
         self,
         *,
         key: Global___TransactionKey | None = ...,
-        debit_account: _builtins.str = ...,
-        credit_account: _builtins.str = ...,
-        amount_minor: _builtins.int = ...,
-        currency: _builtins.str = ...,
-        at_us: _builtins.int = ...,
+        debit_account: builtins.str = ...,
+        credit_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        currency: builtins.str = ...,
+        at_us: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "key", b"key"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "key", b"key"]) -> None: ...
 
-Global___HoldRecord: _TypeAlias = HoldRecord  # noqa: Y015
+Global___HoldRecord: typing_extensions.TypeAlias = HoldRecord
 
-@_typing.final
-class ListInDoubtRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ListInDoubtRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListInDoubtRequest: _TypeAlias = ListInDoubtRequest  # noqa: Y015
+Global___ListInDoubtRequest: typing_extensions.TypeAlias = ListInDoubtRequest
 
-@_typing.final
-class ListInDoubtResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ListInDoubtResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    HOLDS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldRecord]: ...
+    HOLDS_FIELD_NUMBER: builtins.int
+    @property
+    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___HoldRecord]: ...
     def __init__(
         self,
         *,
-        holds: _abc.Iterable[Global___HoldRecord] | None = ...,
+        holds: collections.abc.Iterable[Global___HoldRecord] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds", b"holds"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["holds", b"holds"]) -> None: ...
 
-Global___ListInDoubtResponse: _TypeAlias = ListInDoubtResponse  # noqa: Y015
+Global___ListInDoubtResponse: typing_extensions.TypeAlias = ListInDoubtResponse
 
-@_typing.final
-class SendInquiryRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class SendInquiryRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SendInquiryRequest: _TypeAlias = SendInquiryRequest  # noqa: Y015
+Global___SendInquiryRequest: typing_extensions.TypeAlias = SendInquiryRequest
 
-@_typing.final
-class SendInquiryResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class SendInquiryResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    REQUESTED_FIELD_NUMBER: _builtins.int
-    DECIDED_FIELD_NUMBER: _builtins.int
-    requested: _builtins.int
+    REQUESTED_FIELD_NUMBER: builtins.int
+    DECIDED_FIELD_NUMBER: builtins.int
+    requested: builtins.int
     """The number of transactions in the inquiry."""
-    decided: _builtins.int
+    decided: builtins.int
     """The number for which the gateway returned a decision."""
     def __init__(
         self,
         *,
-        requested: _builtins.int = ...,
-        decided: _builtins.int = ...,
+        requested: builtins.int = ...,
+        decided: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided", b"decided", "requested", b"requested"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decided", b"decided", "requested", b"requested"]) -> None: ...
 
-Global___SendInquiryResponse: _TypeAlias = SendInquiryResponse  # noqa: Y015
+Global___SendInquiryResponse: typing_extensions.TypeAlias = SendInquiryResponse
 
-@_typing.final
-class GetTotalsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetTotalsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTotalsRequest: _TypeAlias = GetTotalsRequest  # noqa: Y015
+Global___GetTotalsRequest: typing_extensions.TypeAlias = GetTotalsRequest
 
-@_typing.final
-class GetTotalsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetTotalsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: _builtins.int
-    TOTALS_FIELD_NUMBER: _builtins.int
-    IN_DOUBT_FIELD_NUMBER: _builtins.int
-    DISCREPANCIES_FIELD_NUMBER: _builtins.int
-    bank: _builtins.str
-    in_doubt: _builtins.int
+    BANK_FIELD_NUMBER: builtins.int
+    TOTALS_FIELD_NUMBER: builtins.int
+    IN_DOUBT_FIELD_NUMBER: builtins.int
+    DISCREPANCIES_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    in_doubt: builtins.int
     """The number of in-doubt transactions."""
-    @_builtins.property
-    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___CurrencyTotals]: ...
-    @_builtins.property
-    def discrepancies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def totals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CurrencyTotals]: ...
+    @property
+    def discrepancies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """One description per discrepancy. Empty if every balance matches the journal and the
         entries sum to zero.
         """
@@ -827,72 +736,60 @@ class GetTotalsResponse(_message.Message):
     def __init__(
         self,
         *,
-        bank: _builtins.str = ...,
-        totals: _abc.Iterable[Global___CurrencyTotals] | None = ...,
-        in_doubt: _builtins.int = ...,
-        discrepancies: _abc.Iterable[_builtins.str] | None = ...,
+        bank: builtins.str = ...,
+        totals: collections.abc.Iterable[Global___CurrencyTotals] | None = ...,
+        in_doubt: builtins.int = ...,
+        discrepancies: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "discrepancies", b"discrepancies", "in_doubt", b"in_doubt", "totals", b"totals"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "discrepancies", b"discrepancies", "in_doubt", b"in_doubt", "totals", b"totals"]) -> None: ...
 
-Global___GetTotalsResponse: _TypeAlias = GetTotalsResponse  # noqa: Y015
+Global___GetTotalsResponse: typing_extensions.TypeAlias = GetTotalsResponse
 
-@_typing.final
-class CurrencyTotals(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CurrencyTotals(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    @_typing.final
-    class DueToMinorEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
+    @typing.final
+    class DueToMinorEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
         def __init__(
             self,
             *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    CUSTOMERS_MINOR_FIELD_NUMBER: _builtins.int
-    PAID_IN_MINOR_FIELD_NUMBER: _builtins.int
-    HELD_MINOR_FIELD_NUMBER: _builtins.int
-    DUE_TO_MINOR_FIELD_NUMBER: _builtins.int
-    currency: _builtins.str
-    customers_minor: _builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    CUSTOMERS_MINOR_FIELD_NUMBER: builtins.int
+    PAID_IN_MINOR_FIELD_NUMBER: builtins.int
+    HELD_MINOR_FIELD_NUMBER: builtins.int
+    DUE_TO_MINOR_FIELD_NUMBER: builtins.int
+    currency: builtins.str
+    customers_minor: builtins.int
     """The sum of the customers' posted balances."""
-    paid_in_minor: _builtins.int
+    paid_in_minor: builtins.int
     """The sum of the accounts' opening balances, paid in from outside."""
-    held_minor: _builtins.int
+    held_minor: builtins.int
     """Held for payments in flight."""
-    @_builtins.property
-    def due_to_minor(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+    @property
+    def due_to_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """What this bank owes each other bank, net. Negative if it is owed money."""
 
     def __init__(
         self,
         *,
-        currency: _builtins.str = ...,
-        customers_minor: _builtins.int = ...,
-        paid_in_minor: _builtins.int = ...,
-        held_minor: _builtins.int = ...,
-        due_to_minor: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        currency: builtins.str = ...,
+        customers_minor: builtins.int = ...,
+        paid_in_minor: builtins.int = ...,
+        held_minor: builtins.int = ...,
+        due_to_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
 
-Global___CurrencyTotals: _TypeAlias = CurrencyTotals  # noqa: Y015
+Global___CurrencyTotals: typing_extensions.TypeAlias = CurrencyTotals

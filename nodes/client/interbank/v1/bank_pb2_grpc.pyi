@@ -3,137 +3,322 @@
 isort:skip_file
 The service that the gateway calls on each bank: two-phase commit, in batches."""
 
-from collections import abc as _abc
-from grpc import aio as _aio
-from interbank.v1 import bank_pb2 as _bank_pb2
-import abc as _abc_1
-import grpc as _grpc
+import abc
+import collections.abc
+import grpc
+import grpc.aio
+import interbank.v1.bank_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import Self as _Self
+if sys.version_info >= (3, 13):
+    import typing as typing_extensions
 else:
-    from typing_extensions import Self as _Self
+    import typing_extensions
 
-_T = _typing.TypeVar("_T")
+_T = typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
 
-class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
+_BankServiceTransactType = typing_extensions.TypeVar(
+    '_BankServiceTransactType',
+    grpc.StreamStreamMultiCallable[
+        interbank.v1.bank_pb2.TransactRequest,
+        interbank.v1.bank_pb2.TransactResponse,
+    ],
+    grpc.aio.StreamStreamMultiCallable[
+        interbank.v1.bank_pb2.TransactRequest,
+        interbank.v1.bank_pb2.TransactResponse,
+    ],
+    default=grpc.StreamStreamMultiCallable[
+        interbank.v1.bank_pb2.TransactRequest,
+        interbank.v1.bank_pb2.TransactResponse,
+    ],
+)
 
-class BankServiceStub:
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> BankServiceAsyncStub: ...
-    Transact: _grpc.StreamStreamMultiCallable[_bank_pb2.TransactRequest, _bank_pb2.TransactResponse]
+_BankServiceCompareHeadsType = typing_extensions.TypeVar(
+    '_BankServiceCompareHeadsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.CompareHeadsRequest,
+        interbank.v1.bank_pb2.CompareHeadsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.CompareHeadsRequest,
+        interbank.v1.bank_pb2.CompareHeadsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.CompareHeadsRequest,
+        interbank.v1.bank_pb2.CompareHeadsResponse,
+    ],
+)
+
+_BankServiceGetBalancesType = typing_extensions.TypeVar(
+    '_BankServiceGetBalancesType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetBalancesRequest,
+        interbank.v1.bank_pb2.GetBalancesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetBalancesRequest,
+        interbank.v1.bank_pb2.GetBalancesResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetBalancesRequest,
+        interbank.v1.bank_pb2.GetBalancesResponse,
+    ],
+)
+
+_BankServiceGetTransactionsType = typing_extensions.TypeVar(
+    '_BankServiceGetTransactionsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTransactionsRequest,
+        interbank.v1.bank_pb2.GetTransactionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTransactionsRequest,
+        interbank.v1.bank_pb2.GetTransactionsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTransactionsRequest,
+        interbank.v1.bank_pb2.GetTransactionsResponse,
+    ],
+)
+
+_BankServiceListInDoubtType = typing_extensions.TypeVar(
+    '_BankServiceListInDoubtType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListInDoubtRequest,
+        interbank.v1.bank_pb2.ListInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListInDoubtRequest,
+        interbank.v1.bank_pb2.ListInDoubtResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListInDoubtRequest,
+        interbank.v1.bank_pb2.ListInDoubtResponse,
+    ],
+)
+
+_BankServiceSendInquiryType = typing_extensions.TypeVar(
+    '_BankServiceSendInquiryType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.SendInquiryRequest,
+        interbank.v1.bank_pb2.SendInquiryResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.SendInquiryRequest,
+        interbank.v1.bank_pb2.SendInquiryResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.SendInquiryRequest,
+        interbank.v1.bank_pb2.SendInquiryResponse,
+    ],
+)
+
+_BankServiceGetTotalsType = typing_extensions.TypeVar(
+    '_BankServiceGetTotalsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTotalsRequest,
+        interbank.v1.bank_pb2.GetTotalsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTotalsRequest,
+        interbank.v1.bank_pb2.GetTotalsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTotalsRequest,
+        interbank.v1.bank_pb2.GetTotalsResponse,
+    ],
+)
+
+class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompareHeadsType, _BankServiceGetBalancesType, _BankServiceGetTransactionsType, _BankServiceListInDoubtType, _BankServiceSendInquiryType, _BankServiceGetTotalsType]):
+    @typing.overload
+    def __init__(self: BankServiceStub[
+        grpc.StreamStreamMultiCallable[
+            interbank.v1.bank_pb2.TransactRequest,
+            interbank.v1.bank_pb2.TransactResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.CompareHeadsRequest,
+            interbank.v1.bank_pb2.CompareHeadsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.GetBalancesRequest,
+            interbank.v1.bank_pb2.GetBalancesResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.GetTransactionsRequest,
+            interbank.v1.bank_pb2.GetTransactionsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.ListInDoubtRequest,
+            interbank.v1.bank_pb2.ListInDoubtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.SendInquiryRequest,
+            interbank.v1.bank_pb2.SendInquiryResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.GetTotalsRequest,
+            interbank.v1.bank_pb2.GetTotalsResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: BankServiceStub[
+        grpc.aio.StreamStreamMultiCallable[
+            interbank.v1.bank_pb2.TransactRequest,
+            interbank.v1.bank_pb2.TransactResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.CompareHeadsRequest,
+            interbank.v1.bank_pb2.CompareHeadsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.GetBalancesRequest,
+            interbank.v1.bank_pb2.GetBalancesResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.GetTransactionsRequest,
+            interbank.v1.bank_pb2.GetTransactionsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.ListInDoubtRequest,
+            interbank.v1.bank_pb2.ListInDoubtResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.SendInquiryRequest,
+            interbank.v1.bank_pb2.SendInquiryResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.GetTotalsRequest,
+            interbank.v1.bank_pb2.GetTotalsResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    Transact: _BankServiceTransactType
     """One long-lived stream carries every payment of this bank. Each message, in either
     direction, is one batch. The bank sends first: an opening message that lists its in-doubt
     transactions.
     """
-    CompareHeads: _grpc.UnaryUnaryMultiCallable[_bank_pb2.CompareHeadsRequest, _bank_pb2.CompareHeadsResponse]
+
+    CompareHeads: _BankServiceCompareHeadsType
     """Compares each side's hash chain with the other side's checkpoint of it. The gateway calls
     this before it opens a stream, to detect a database that is stale, truncated or rewritten.
     """
-    GetBalances: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetBalancesRequest, _bank_pb2.GetBalancesResponse]
+
+    GetBalances: _BankServiceGetBalancesType
     """Returns the balance of a user, who has at most one account at each bank."""
-    GetTransactions: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse]
+
+    GetTransactions: _BankServiceGetTransactionsType
     """Returns this bank's transactions with a payment id, for all payers and epochs."""
-    ListInDoubt: _grpc.UnaryUnaryMultiCallable[_bank_pb2.ListInDoubtRequest, _bank_pb2.ListInDoubtResponse]
+
+    ListInDoubt: _BankServiceListInDoubtType
     """Lists the in-doubt transactions, oldest first: prepared here, with the decision unknown."""
-    SendInquiry: _grpc.UnaryUnaryMultiCallable[_bank_pb2.SendInquiryRequest, _bank_pb2.SendInquiryResponse]
+
+    SendInquiry: _BankServiceSendInquiryType
     """Makes the bank request the decisions on all in-doubt transactions from the gateway now."""
-    GetTotals: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetTotalsRequest, _bank_pb2.GetTotalsResponse]
+
+    GetTotals: _BankServiceGetTotalsType
     """Returns the totals of the accounts, and verifies the balances against the journal."""
 
-@_typing.type_check_only
-class BankServiceAsyncStub(BankServiceStub):
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    Transact: _aio.StreamStreamMultiCallable[_bank_pb2.TransactRequest, _bank_pb2.TransactResponse]  # type: ignore[assignment]
-    """One long-lived stream carries every payment of this bank. Each message, in either
-    direction, is one batch. The bank sends first: an opening message that lists its in-doubt
-    transactions.
-    """
-    CompareHeads: _aio.UnaryUnaryMultiCallable[_bank_pb2.CompareHeadsRequest, _bank_pb2.CompareHeadsResponse]  # type: ignore[assignment]
-    """Compares each side's hash chain with the other side's checkpoint of it. The gateway calls
-    this before it opens a stream, to detect a database that is stale, truncated or rewritten.
-    """
-    GetBalances: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetBalancesRequest, _bank_pb2.GetBalancesResponse]  # type: ignore[assignment]
-    """Returns the balance of a user, who has at most one account at each bank."""
-    GetTransactions: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse]  # type: ignore[assignment]
-    """Returns this bank's transactions with a payment id, for all payers and epochs."""
-    ListInDoubt: _aio.UnaryUnaryMultiCallable[_bank_pb2.ListInDoubtRequest, _bank_pb2.ListInDoubtResponse]  # type: ignore[assignment]
-    """Lists the in-doubt transactions, oldest first: prepared here, with the decision unknown."""
-    SendInquiry: _aio.UnaryUnaryMultiCallable[_bank_pb2.SendInquiryRequest, _bank_pb2.SendInquiryResponse]  # type: ignore[assignment]
-    """Makes the bank request the decisions on all in-doubt transactions from the gateway now."""
-    GetTotals: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetTotalsRequest, _bank_pb2.GetTotalsResponse]  # type: ignore[assignment]
-    """Returns the totals of the accounts, and verifies the balances against the journal."""
+BankServiceAsyncStub: typing_extensions.TypeAlias = BankServiceStub[
+    grpc.aio.StreamStreamMultiCallable[
+        interbank.v1.bank_pb2.TransactRequest,
+        interbank.v1.bank_pb2.TransactResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.CompareHeadsRequest,
+        interbank.v1.bank_pb2.CompareHeadsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetBalancesRequest,
+        interbank.v1.bank_pb2.GetBalancesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTransactionsRequest,
+        interbank.v1.bank_pb2.GetTransactionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListInDoubtRequest,
+        interbank.v1.bank_pb2.ListInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.SendInquiryRequest,
+        interbank.v1.bank_pb2.SendInquiryResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.GetTotalsRequest,
+        interbank.v1.bank_pb2.GetTotalsResponse,
+    ],
+]
 
-class BankServiceServicer(metaclass=_abc_1.ABCMeta):
-    @_abc_1.abstractmethod
+class BankServiceServicer(metaclass=abc.ABCMeta):
+    @abc.abstractmethod
     def Transact(
         self,
-        request_iterator: _MaybeAsyncIterator[_bank_pb2.TransactRequest],
+        request_iterator: _MaybeAsyncIterator[interbank.v1.bank_pb2.TransactRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_bank_pb2.TransactResponse], _abc.AsyncIterator[_bank_pb2.TransactResponse]]:
+    ) -> typing.Union[collections.abc.Iterator[interbank.v1.bank_pb2.TransactResponse], collections.abc.AsyncIterator[interbank.v1.bank_pb2.TransactResponse]]:
         """One long-lived stream carries every payment of this bank. Each message, in either
         direction, is one batch. The bank sends first: an opening message that lists its in-doubt
         transactions.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def CompareHeads(
         self,
-        request: _bank_pb2.CompareHeadsRequest,
+        request: interbank.v1.bank_pb2.CompareHeadsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_bank_pb2.CompareHeadsResponse, _abc.Awaitable[_bank_pb2.CompareHeadsResponse]]:
+    ) -> typing.Union[interbank.v1.bank_pb2.CompareHeadsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.CompareHeadsResponse]]:
         """Compares each side's hash chain with the other side's checkpoint of it. The gateway calls
         this before it opens a stream, to detect a database that is stale, truncated or rewritten.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetBalances(
         self,
-        request: _bank_pb2.GetBalancesRequest,
+        request: interbank.v1.bank_pb2.GetBalancesRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_bank_pb2.GetBalancesResponse, _abc.Awaitable[_bank_pb2.GetBalancesResponse]]:
+    ) -> typing.Union[interbank.v1.bank_pb2.GetBalancesResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetBalancesResponse]]:
         """Returns the balance of a user, who has at most one account at each bank."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetTransactions(
         self,
-        request: _bank_pb2.GetTransactionsRequest,
+        request: interbank.v1.bank_pb2.GetTransactionsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_bank_pb2.GetTransactionsResponse, _abc.Awaitable[_bank_pb2.GetTransactionsResponse]]:
+    ) -> typing.Union[interbank.v1.bank_pb2.GetTransactionsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetTransactionsResponse]]:
         """Returns this bank's transactions with a payment id, for all payers and epochs."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ListInDoubt(
         self,
-        request: _bank_pb2.ListInDoubtRequest,
+        request: interbank.v1.bank_pb2.ListInDoubtRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_bank_pb2.ListInDoubtResponse, _abc.Awaitable[_bank_pb2.ListInDoubtResponse]]:
+    ) -> typing.Union[interbank.v1.bank_pb2.ListInDoubtResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ListInDoubtResponse]]:
         """Lists the in-doubt transactions, oldest first: prepared here, with the decision unknown."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def SendInquiry(
         self,
-        request: _bank_pb2.SendInquiryRequest,
+        request: interbank.v1.bank_pb2.SendInquiryRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_bank_pb2.SendInquiryResponse, _abc.Awaitable[_bank_pb2.SendInquiryResponse]]:
+    ) -> typing.Union[interbank.v1.bank_pb2.SendInquiryResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.SendInquiryResponse]]:
         """Makes the bank request the decisions on all in-doubt transactions from the gateway now."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetTotals(
         self,
-        request: _bank_pb2.GetTotalsRequest,
+        request: interbank.v1.bank_pb2.GetTotalsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_bank_pb2.GetTotalsResponse, _abc.Awaitable[_bank_pb2.GetTotalsResponse]]:
+    ) -> typing.Union[interbank.v1.bank_pb2.GetTotalsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetTotalsResponse]]:
         """Returns the totals of the accounts, and verifies the balances against the journal."""
 
-def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -3,90 +3,85 @@
 isort:skip_file
 The services that require the operator's certificate. The orchestrator calls them."""
 
-from collections import abc as _abc
-from google.protobuf import descriptor as _descriptor
-from google.protobuf import message as _message
-from google.protobuf import timestamp_pb2 as _timestamp_pb2
-from google.protobuf.internal import containers as _containers
-from interbank.v1 import bank_pb2 as _bank_pb2
-from interbank.v1 import payment_pb2 as _payment_pb2
-import builtins as _builtins
+import builtins
+import collections.abc
+import google.protobuf.descriptor
+import google.protobuf.internal.containers
+import google.protobuf.message
+import google.protobuf.timestamp_pb2
+import interbank.v1.bank_pb2
+import interbank.v1.payment_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import TypeAlias as _TypeAlias, Never as _Never
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
 else:
-    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
+    import typing_extensions
 
-DESCRIPTOR: _descriptor.FileDescriptor
+DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
-@_typing.final
-class GetStatusRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetStatusRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
+Global___GetStatusRequest: typing_extensions.TypeAlias = GetStatusRequest
 
-@_typing.final
-class GetStatusResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetStatusResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: _builtins.int
-    ROLE_FIELD_NUMBER: _builtins.int
-    INSTANCE_FIELD_NUMBER: _builtins.int
-    PID_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    IS_READY_FIELD_NUMBER: _builtins.int
-    NOT_READY_REASON_FIELD_NUMBER: _builtins.int
-    STARTED_AT_FIELD_NUMBER: _builtins.int
-    GATEWAY_FIELD_NUMBER: _builtins.int
-    BANK_FIELD_NUMBER: _builtins.int
-    COMMITS_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_FIELD_NUMBER: _builtins.int
-    WARNINGS_FIELD_NUMBER: _builtins.int
-    REJECTIONS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    role: _builtins.str
+    NAME_FIELD_NUMBER: builtins.int
+    ROLE_FIELD_NUMBER: builtins.int
+    INSTANCE_FIELD_NUMBER: builtins.int
+    PID_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    IS_READY_FIELD_NUMBER: builtins.int
+    NOT_READY_REASON_FIELD_NUMBER: builtins.int
+    STARTED_AT_FIELD_NUMBER: builtins.int
+    GATEWAY_FIELD_NUMBER: builtins.int
+    BANK_FIELD_NUMBER: builtins.int
+    COMMITS_FIELD_NUMBER: builtins.int
+    CERTIFICATE_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
+    REJECTIONS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    role: builtins.str
     """"gateway" or "bank"."""
-    instance: _builtins.str
+    instance: builtins.str
     """The value of the node's --instance option. It shows that the response comes from that
     process, not from another one on the same port.
     """
-    pid: _builtins.int
-    version: _builtins.str
-    is_ready: _builtins.bool
+    pid: builtins.int
+    version: builtins.str
+    is_ready: builtins.bool
     """Whether the node is ready for payments. A bank is ready once it has registered and the
     gateway has connected.
     """
-    not_ready_reason: _builtins.str
+    not_ready_reason: builtins.str
     """Why the node is not ready, in one line; empty if it is ready."""
-    commits: _builtins.int
+    commits: builtins.int
     """Database transactions committed since the start. Each costs one fsync of the write-ahead
     log; a checkpoint, after about 4 MB of log, costs two more.
     """
-    @_builtins.property
-    def started_at(self) -> _timestamp_pb2.Timestamp: ...
-    @_builtins.property
+    @property
+    def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
     def gateway(self) -> Global___GatewayStatus: ...
-    @_builtins.property
+    @property
     def bank(self) -> Global___BankStatus: ...
-    @_builtins.property
+    @property
     def certificate(self) -> Global___CertificateStatus: ...
-    @_builtins.property
-    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Problems that an operator should fix although the node is serving."""
 
-    @_builtins.property
-    def rejections(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rejections]:
+    @property
+    def rejections(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Rejections]:
         """The requests that the limits on clients have rejected since the start, the largest counts
         first; at most 100 entries.
         """
@@ -94,108 +89,96 @@ class GetStatusResponse(_message.Message):
     def __init__(
         self,
         *,
-        name: _builtins.str = ...,
-        role: _builtins.str = ...,
-        instance: _builtins.str = ...,
-        pid: _builtins.int = ...,
-        version: _builtins.str = ...,
-        is_ready: _builtins.bool = ...,
-        not_ready_reason: _builtins.str = ...,
-        started_at: _timestamp_pb2.Timestamp | None = ...,
+        name: builtins.str = ...,
+        role: builtins.str = ...,
+        instance: builtins.str = ...,
+        pid: builtins.int = ...,
+        version: builtins.str = ...,
+        is_ready: builtins.bool = ...,
+        not_ready_reason: builtins.str = ...,
+        started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         gateway: Global___GatewayStatus | None = ...,
         bank: Global___BankStatus | None = ...,
-        commits: _builtins.int = ...,
+        commits: builtins.int = ...,
         certificate: Global___CertificateStatus | None = ...,
-        warnings: _abc.Iterable[_builtins.str] | None = ...,
-        rejections: _abc.Iterable[Global___Rejections] | None = ...,
+        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        rejections: collections.abc.Iterable[Global___Rejections] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "started_at", b"started_at"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_detail: _TypeAlias = _typing.Literal["gateway", "bank"]  # noqa: Y015
-    _WhichOneofArgType_detail: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_detail) -> _WhichOneofReturnType_detail | None: ...
+    def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "started_at", b"started_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
-Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
 
-@_typing.final
-class Rejections(_message.Message):
+@typing.final
+class Rejections(google.protobuf.message.Message):
     """How often one limit has rejected a request of one client."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    IDENTITY_FIELD_NUMBER: _builtins.int
-    LIMIT_FIELD_NUMBER: _builtins.int
-    COUNT_FIELD_NUMBER: _builtins.int
-    identity: _builtins.str
+    IDENTITY_FIELD_NUMBER: builtins.int
+    LIMIT_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    identity: builtins.str
     """The client, such as "client/shop"."""
-    limit: _builtins.str
+    limit: builtins.str
     """"max_concurrent_calls" or "rate_limit"."""
-    count: _builtins.int
+    count: builtins.int
     def __init__(
         self,
         *,
-        identity: _builtins.str = ...,
-        limit: _builtins.str = ...,
-        count: _builtins.int = ...,
+        identity: builtins.str = ...,
+        limit: builtins.str = ...,
+        count: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "identity", b"identity", "limit", b"limit"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "identity", b"identity", "limit", b"limit"]) -> None: ...
 
-Global___Rejections: _TypeAlias = Rejections  # noqa: Y015
+Global___Rejections: typing_extensions.TypeAlias = Rejections
 
-@_typing.final
-class CertificateStatus(_message.Message):
+@typing.final
+class CertificateStatus(google.protobuf.message.Message):
     """The certificate that the node uses as server and as client, from the next handshake on."""
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    @_typing.final
-    class RevokedEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
+    @typing.final
+    class RevokedEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
         def __init__(
             self,
             *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
-    SERIAL_FIELD_NUMBER: _builtins.int
-    NOT_AFTER_FIELD_NUMBER: _builtins.int
-    AUTHORITIES_FIELD_NUMBER: _builtins.int
-    REVOKED_FIELD_NUMBER: _builtins.int
-    TOKEN_KEY_FIELD_NUMBER: _builtins.int
-    HAS_STALE_STREAMS_FIELD_NUMBER: _builtins.int
-    serial: _builtins.str
+    SERIAL_FIELD_NUMBER: builtins.int
+    NOT_AFTER_FIELD_NUMBER: builtins.int
+    AUTHORITIES_FIELD_NUMBER: builtins.int
+    REVOKED_FIELD_NUMBER: builtins.int
+    TOKEN_KEY_FIELD_NUMBER: builtins.int
+    HAS_STALE_STREAMS_FIELD_NUMBER: builtins.int
+    serial: builtins.str
     """Hexadecimal."""
-    token_key: _builtins.str
+    token_key: builtins.str
     """Gateway only: the thumbprint (RFC 7638) of the key that signs tokens."""
-    has_stale_streams: _builtins.bool
+    has_stale_streams: builtins.bool
     """Gateway only: whether a stream to a bank that was opened with a previous certificate
     is still in use.
     """
-    @_builtins.property
-    def not_after(self) -> _timestamp_pb2.Timestamp: ...
-    @_builtins.property
-    def authorities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def not_after(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def authorities(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The serial numbers of the certificate authorities that the node trusts."""
 
-    @_builtins.property
-    def revoked(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+    @property
+    def revoked(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """Revoked identities. A certificate of such an identity is rejected if its validity starts
         before the given time (Unix time in seconds).
         """
@@ -203,62 +186,59 @@ class CertificateStatus(_message.Message):
     def __init__(
         self,
         *,
-        serial: _builtins.str = ...,
-        not_after: _timestamp_pb2.Timestamp | None = ...,
-        authorities: _abc.Iterable[_builtins.str] | None = ...,
-        revoked: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        token_key: _builtins.str = ...,
-        has_stale_streams: _builtins.bool = ...,
+        serial: builtins.str = ...,
+        not_after: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        authorities: collections.abc.Iterable[builtins.str] | None = ...,
+        revoked: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        token_key: builtins.str = ...,
+        has_stale_streams: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["not_after", b"not_after"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorities", b"authorities", "has_stale_streams", b"has_stale_streams", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["not_after", b"not_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["authorities", b"authorities", "has_stale_streams", b"has_stale_streams", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]) -> None: ...
 
-Global___CertificateStatus: _TypeAlias = CertificateStatus  # noqa: Y015
+Global___CertificateStatus: typing_extensions.TypeAlias = CertificateStatus
 
-@_typing.final
-class GatewayStatus(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GatewayStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: _builtins.int
-    COMMITTED_FIELD_NUMBER: _builtins.int
-    DECLINED_FIELD_NUMBER: _builtins.int
-    IN_FLIGHT_FIELD_NUMBER: _builtins.int
-    BANKS_FIELD_NUMBER: _builtins.int
-    BALANCE_CHECK_FIELD_NUMBER: _builtins.int
-    BALANCE_CHECK_FAILED_FIELD_NUMBER: _builtins.int
-    BALANCE_CHECK_AGE_MS_FIELD_NUMBER: _builtins.int
-    BALANCE_CHECK_ERROR_FIELD_NUMBER: _builtins.int
-    DIVERGED_BANKS_FIELD_NUMBER: _builtins.int
-    DURATIONS_FIELD_NUMBER: _builtins.int
-    DURATIONS_SUM_US_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    committed: _builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    COMMITTED_FIELD_NUMBER: builtins.int
+    DECLINED_FIELD_NUMBER: builtins.int
+    IN_FLIGHT_FIELD_NUMBER: builtins.int
+    BANKS_FIELD_NUMBER: builtins.int
+    BALANCE_CHECK_FIELD_NUMBER: builtins.int
+    BALANCE_CHECK_FAILED_FIELD_NUMBER: builtins.int
+    BALANCE_CHECK_AGE_MS_FIELD_NUMBER: builtins.int
+    BALANCE_CHECK_ERROR_FIELD_NUMBER: builtins.int
+    DIVERGED_BANKS_FIELD_NUMBER: builtins.int
+    DURATIONS_FIELD_NUMBER: builtins.int
+    DURATIONS_SUM_US_FIELD_NUMBER: builtins.int
+    epoch: builtins.int
+    committed: builtins.int
     """The number of decisions on record."""
-    declined: _builtins.int
-    in_flight: _builtins.int
+    declined: builtins.int
+    in_flight: builtins.int
     """The number of payments whose votes are being collected."""
-    balance_check: _builtins.str
+    balance_check: builtins.str
     """The result of the latest check that the banks' ledgers balance; empty before the first check."""
-    balance_check_failed: _builtins.bool
-    balance_check_age_ms: _builtins.int
+    balance_check_failed: builtins.bool
+    balance_check_age_ms: builtins.int
     """The age of that result, in milliseconds."""
-    balance_check_error: _builtins.str
+    balance_check_error: builtins.str
     """Why the check could not be repeated since then; empty if it could."""
-    durations_sum_us: _builtins.int
+    durations_sum_us: builtins.int
     """The sum of these times, in microseconds."""
-    @_builtins.property
-    def banks(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]: ...
-    @_builtins.property
-    def diverged_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    @property
+    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]: ...
+    @property
+    def diverged_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Banks that are not connected because their database or the gateway's is stale or was
         replaced. A warning gives the details.
         """
 
-    @_builtins.property
-    def durations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    @property
+    def durations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """A histogram of the time from request to outcome, since the start. The buckets end at
         1 ms, 2, 5, 10 and so on up to 5 s, and the last has no bound.
         """
@@ -266,373 +246,314 @@ class GatewayStatus(_message.Message):
     def __init__(
         self,
         *,
-        epoch: _builtins.int = ...,
-        committed: _builtins.int = ...,
-        declined: _builtins.int = ...,
-        in_flight: _builtins.int = ...,
-        banks: _abc.Iterable[Global___BankConnectionStatus] | None = ...,
-        balance_check: _builtins.str = ...,
-        balance_check_failed: _builtins.bool = ...,
-        balance_check_age_ms: _builtins.int = ...,
-        balance_check_error: _builtins.str = ...,
-        diverged_banks: _abc.Iterable[_builtins.str] | None = ...,
-        durations: _abc.Iterable[_builtins.int] | None = ...,
-        durations_sum_us: _builtins.int = ...,
+        epoch: builtins.int = ...,
+        committed: builtins.int = ...,
+        declined: builtins.int = ...,
+        in_flight: builtins.int = ...,
+        banks: collections.abc.Iterable[Global___BankConnectionStatus] | None = ...,
+        balance_check: builtins.str = ...,
+        balance_check_failed: builtins.bool = ...,
+        balance_check_age_ms: builtins.int = ...,
+        balance_check_error: builtins.str = ...,
+        diverged_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        durations: collections.abc.Iterable[builtins.int] | None = ...,
+        durations_sum_us: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "declined", b"declined", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "declined", b"declined", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight"]) -> None: ...
 
-Global___GatewayStatus: _TypeAlias = GatewayStatus  # noqa: Y015
+Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 
-@_typing.final
-class BankConnectionStatus(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class BankConnectionStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: _builtins.int
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    IS_CONNECTED_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    address: _builtins.str
-    is_connected: _builtins.bool
+    NAME_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    IS_CONNECTED_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    address: builtins.str
+    is_connected: builtins.bool
     def __init__(
         self,
         *,
-        name: _builtins.str = ...,
-        address: _builtins.str = ...,
-        is_connected: _builtins.bool = ...,
+        name: builtins.str = ...,
+        address: builtins.str = ...,
+        is_connected: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "is_connected", b"is_connected", "name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "is_connected", b"is_connected", "name", b"name"]) -> None: ...
 
-Global___BankConnectionStatus: _TypeAlias = BankConnectionStatus  # noqa: Y015
+Global___BankConnectionStatus: typing_extensions.TypeAlias = BankConnectionStatus
 
-@_typing.final
-class BankStatus(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class BankStatus(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    IN_DOUBT_FIELD_NUMBER: _builtins.int
-    OLDEST_IN_DOUBT_MS_FIELD_NUMBER: _builtins.int
-    GATEWAY_IS_CONNECTED_FIELD_NUMBER: _builtins.int
-    CUSTOMERS_FIELD_NUMBER: _builtins.int
-    NET_DUE_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    in_doubt: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: builtins.int
+    OLDEST_IN_DOUBT_MS_FIELD_NUMBER: builtins.int
+    GATEWAY_IS_CONNECTED_FIELD_NUMBER: builtins.int
+    CUSTOMERS_FIELD_NUMBER: builtins.int
+    NET_DUE_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    in_doubt: builtins.int
     """The number of in-doubt transactions."""
-    oldest_in_doubt_ms: _builtins.int
+    oldest_in_doubt_ms: builtins.int
     """The age of the oldest, in milliseconds; 0 if there is none."""
-    gateway_is_connected: _builtins.bool
-    customers: _builtins.int
-    net_due_minor: _builtins.int
+    gateway_is_connected: builtins.bool
+    customers: builtins.int
+    net_due_minor: builtins.int
     """What this bank owes the others, net. Negative if it is owed money."""
-    currency: _builtins.str
+    currency: builtins.str
     def __init__(
         self,
         *,
-        in_doubt: _builtins.int = ...,
-        oldest_in_doubt_ms: _builtins.int = ...,
-        gateway_is_connected: _builtins.bool = ...,
-        customers: _builtins.int = ...,
-        net_due_minor: _builtins.int = ...,
-        currency: _builtins.str = ...,
+        in_doubt: builtins.int = ...,
+        oldest_in_doubt_ms: builtins.int = ...,
+        gateway_is_connected: builtins.bool = ...,
+        customers: builtins.int = ...,
+        net_due_minor: builtins.int = ...,
+        currency: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms"]) -> None: ...
 
-Global___BankStatus: _TypeAlias = BankStatus  # noqa: Y015
+Global___BankStatus: typing_extensions.TypeAlias = BankStatus
 
-@_typing.final
-class TracePaymentRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class TracePaymentRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.str
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
     def __init__(
         self,
         *,
-        payment_id: _builtins.str = ...,
+        payment_id: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_id", b"payment_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payment_id", b"payment_id"]) -> None: ...
 
-Global___TracePaymentRequest: _TypeAlias = TracePaymentRequest  # noqa: Y015
+Global___TracePaymentRequest: typing_extensions.TypeAlias = TracePaymentRequest
 
-@_typing.final
-class TracePaymentResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class TracePaymentResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TRACES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def traces(self) -> _containers.RepeatedCompositeFieldContainer[Global___PaymentTrace]:
+    TRACES_FIELD_NUMBER: builtins.int
+    @property
+    def traces(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PaymentTrace]:
         """One for each user who has used this id."""
 
     def __init__(
         self,
         *,
-        traces: _abc.Iterable[Global___PaymentTrace] | None = ...,
+        traces: collections.abc.Iterable[Global___PaymentTrace] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["traces", b"traces"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["traces", b"traces"]) -> None: ...
 
-Global___TracePaymentResponse: _TypeAlias = TracePaymentResponse  # noqa: Y015
+Global___TracePaymentResponse: typing_extensions.TypeAlias = TracePaymentResponse
 
-@_typing.final
-class PaymentTrace(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class PaymentTrace(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    BANKS_FIELD_NUMBER: _builtins.int
-    RESOLUTION_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    resolution: _builtins.str
+    PAYMENT_FIELD_NUMBER: builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    BANKS_FIELD_NUMBER: builtins.int
+    RESOLUTION_FIELD_NUMBER: builtins.int
+    epoch: builtins.int
+    resolution: builtins.str
     """The actor and the reason of a heuristic decision; empty if there was none."""
-    @_builtins.property
-    def payment(self) -> _payment_pb2.Payment: ...
-    @_builtins.property
-    def banks(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTrace]: ...
+    @property
+    def payment(self) -> interbank.v1.payment_pb2.Payment: ...
+    @property
+    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTrace]: ...
     def __init__(
         self,
         *,
-        payment: _payment_pb2.Payment | None = ...,
-        epoch: _builtins.int = ...,
-        banks: _abc.Iterable[Global___BankTrace] | None = ...,
-        resolution: _builtins.str = ...,
+        payment: interbank.v1.payment_pb2.Payment | None = ...,
+        epoch: builtins.int = ...,
+        banks: collections.abc.Iterable[Global___BankTrace] | None = ...,
+        resolution: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "epoch", b"epoch", "payment", b"payment", "resolution", b"resolution"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "epoch", b"epoch", "payment", b"payment", "resolution", b"resolution"]) -> None: ...
 
-Global___PaymentTrace: _TypeAlias = PaymentTrace  # noqa: Y015
+Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 
-@_typing.final
-class BankTrace(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class BankTrace(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: _builtins.int
-    TRANSACTIONS_FIELD_NUMBER: _builtins.int
-    ERROR_FIELD_NUMBER: _builtins.int
-    bank: _builtins.str
-    error: _builtins.str
-    @_builtins.property
-    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.BankTransaction]:
+    BANK_FIELD_NUMBER: builtins.int
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    error: builtins.str
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.BankTransaction]:
         """Empty if the bank was unavailable; see error."""
 
     def __init__(
         self,
         *,
-        bank: _builtins.str = ...,
-        transactions: _abc.Iterable[_bank_pb2.BankTransaction] | None = ...,
-        error: _builtins.str = ...,
+        bank: builtins.str = ...,
+        transactions: collections.abc.Iterable[interbank.v1.bank_pb2.BankTransaction] | None = ...,
+        error: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "error", b"error", "transactions", b"transactions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "error", b"error", "transactions", b"transactions"]) -> None: ...
 
-Global___BankTrace: _TypeAlias = BankTrace  # noqa: Y015
+Global___BankTrace: typing_extensions.TypeAlias = BankTrace
 
-@_typing.final
-class GetInDoubtStatusRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetInDoubtStatusRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.TransactionKey]: ...
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.TransactionKey]: ...
     def __init__(
         self,
         *,
-        transactions: _abc.Iterable[_bank_pb2.TransactionKey] | None = ...,
+        transactions: collections.abc.Iterable[interbank.v1.bank_pb2.TransactionKey] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
 
-Global___GetInDoubtStatusRequest: _TypeAlias = GetInDoubtStatusRequest  # noqa: Y015
+Global___GetInDoubtStatusRequest: typing_extensions.TypeAlias = GetInDoubtStatusRequest
 
-@_typing.final
-class GetInDoubtStatusResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetInDoubtStatusResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    STATUSES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def statuses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    STATUSES_FIELD_NUMBER: builtins.int
+    @property
+    def statuses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """One description per requested transaction, in the same order."""
 
     def __init__(
         self,
         *,
-        statuses: _abc.Iterable[_builtins.str] | None = ...,
+        statuses: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["statuses", b"statuses"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["statuses", b"statuses"]) -> None: ...
 
-Global___GetInDoubtStatusResponse: _TypeAlias = GetInDoubtStatusResponse  # noqa: Y015
+Global___GetInDoubtStatusResponse: typing_extensions.TypeAlias = GetInDoubtStatusResponse
 
-@_typing.final
-class ResolveInDoubtRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ResolveInDoubtRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: _builtins.int
-    TRANSACTION_FIELD_NUMBER: _builtins.int
-    COMMIT_FIELD_NUMBER: _builtins.int
-    ACTOR_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    bank: _builtins.str
+    BANK_FIELD_NUMBER: builtins.int
+    TRANSACTION_FIELD_NUMBER: builtins.int
+    COMMIT_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    bank: builtins.str
     """The bank that holds the transaction."""
-    commit: _builtins.bool
-    actor: _builtins.str
+    commit: builtins.bool
+    actor: builtins.str
     """Who makes the decision, and why. Both are recorded and appear in every audit."""
-    reason: _builtins.str
-    @_builtins.property
-    def transaction(self) -> _bank_pb2.TransactionKey: ...
+    reason: builtins.str
+    @property
+    def transaction(self) -> interbank.v1.bank_pb2.TransactionKey: ...
     def __init__(
         self,
         *,
-        bank: _builtins.str = ...,
-        transaction: _bank_pb2.TransactionKey | None = ...,
-        commit: _builtins.bool = ...,
-        actor: _builtins.str = ...,
-        reason: _builtins.str = ...,
+        bank: builtins.str = ...,
+        transaction: interbank.v1.bank_pb2.TransactionKey | None = ...,
+        commit: builtins.bool = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bank", b"bank", "commit", b"commit", "reason", b"reason", "transaction", b"transaction"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["transaction", b"transaction"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "commit", b"commit", "reason", b"reason", "transaction", b"transaction"]) -> None: ...
 
-Global___ResolveInDoubtRequest: _TypeAlias = ResolveInDoubtRequest  # noqa: Y015
+Global___ResolveInDoubtRequest: typing_extensions.TypeAlias = ResolveInDoubtRequest
 
-@_typing.final
-class ResolveInDoubtResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ResolveInDoubtResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveInDoubtResponse: _TypeAlias = ResolveInDoubtResponse  # noqa: Y015
+Global___ResolveInDoubtResponse: typing_extensions.TypeAlias = ResolveInDoubtResponse
 
-@_typing.final
-class CreateSnapshotRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CreateSnapshotRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    RETAIN_STATE_FIELD_NUMBER: _builtins.int
-    PAUSE_CHECKPOINTS_FIELD_NUMBER: _builtins.int
-    retain_state: _builtins.bool
+    RETAIN_STATE_FIELD_NUMBER: builtins.int
+    PAUSE_CHECKPOINTS_FIELD_NUMBER: builtins.int
+    retain_state: builtins.bool
     """Make the banks retain the snapshot's accounts and holds for `AuditService.ReadSnapshot`."""
-    pause_checkpoints: _builtins.bool
+    pause_checkpoints: builtins.bool
     """Make all nodes pause WAL checkpoints at the snapshot, for a backup. Their database files do
     not change until `AuditService.ResumeCheckpoints` is called on each node.
     """
     def __init__(
         self,
         *,
-        retain_state: _builtins.bool = ...,
-        pause_checkpoints: _builtins.bool = ...,
+        retain_state: builtins.bool = ...,
+        pause_checkpoints: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pause_checkpoints", b"pause_checkpoints", "retain_state", b"retain_state"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["pause_checkpoints", b"pause_checkpoints", "retain_state", b"retain_state"]) -> None: ...
 
-Global___CreateSnapshotRequest: _TypeAlias = CreateSnapshotRequest  # noqa: Y015
+Global___CreateSnapshotRequest: typing_extensions.TypeAlias = CreateSnapshotRequest
 
-@_typing.final
-class CreateSnapshotResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CreateSnapshotResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    SNAPSHOT_NUMBER_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    HEAD_FIELD_NUMBER: _builtins.int
-    BANKS_FIELD_NUMBER: _builtins.int
-    snapshot_number: _builtins.int
-    epoch: _builtins.int
-    @_builtins.property
-    def head(self) -> _bank_pb2.ChainHead:
+    SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    HEAD_FIELD_NUMBER: builtins.int
+    BANKS_FIELD_NUMBER: builtins.int
+    snapshot_number: builtins.int
+    epoch: builtins.int
+    @property
+    def head(self) -> interbank.v1.bank_pb2.ChainHead:
         """The gateway's chain head at the snapshot."""
 
-    @_builtins.property
-    def banks(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.BankSnapshot]: ...
+    @property
+    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.BankSnapshot]: ...
     def __init__(
         self,
         *,
-        snapshot_number: _builtins.int = ...,
-        epoch: _builtins.int = ...,
-        head: _bank_pb2.ChainHead | None = ...,
-        banks: _abc.Iterable[_bank_pb2.BankSnapshot] | None = ...,
+        snapshot_number: builtins.int = ...,
+        epoch: builtins.int = ...,
+        head: interbank.v1.bank_pb2.ChainHead | None = ...,
+        banks: collections.abc.Iterable[interbank.v1.bank_pb2.BankSnapshot] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number"]) -> None: ...
 
-Global___CreateSnapshotResponse: _TypeAlias = CreateSnapshotResponse  # noqa: Y015
+Global___CreateSnapshotResponse: typing_extensions.TypeAlias = CreateSnapshotResponse
 
-@_typing.final
-class CollectTotalsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CollectTotalsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CollectTotalsRequest: _TypeAlias = CollectTotalsRequest  # noqa: Y015
+Global___CollectTotalsRequest: typing_extensions.TypeAlias = CollectTotalsRequest
 
-@_typing.final
-class CollectTotalsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class CollectTotalsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BANKS_FIELD_NUMBER: _builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def banks(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.GetTotalsResponse]: ...
-    @_builtins.property
-    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    BANKS_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
+    @property
+    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.GetTotalsResponse]: ...
+    @property
+    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
-        banks: _abc.Iterable[_bank_pb2.GetTotalsResponse] | None = ...,
-        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
+        banks: collections.abc.Iterable[interbank.v1.bank_pb2.GetTotalsResponse] | None = ...,
+        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
-Global___CollectTotalsResponse: _TypeAlias = CollectTotalsResponse  # noqa: Y015
+Global___CollectTotalsResponse: typing_extensions.TypeAlias = CollectTotalsResponse

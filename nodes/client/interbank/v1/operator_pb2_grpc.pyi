@@ -3,150 +3,306 @@
 isort:skip_file
 The services that require the operator's certificate. The orchestrator calls them."""
 
-from collections import abc as _abc
-from grpc import aio as _aio
-from interbank.v1 import operator_pb2 as _operator_pb2
-import abc as _abc_1
-import grpc as _grpc
+import abc
+import collections.abc
+import grpc
+import grpc.aio
+import interbank.v1.operator_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import Self as _Self
+if sys.version_info >= (3, 13):
+    import typing as typing_extensions
 else:
-    from typing_extensions import Self as _Self
+    import typing_extensions
 
-_T = _typing.TypeVar("_T")
+_T = typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
 
-class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
+_NodeServiceGetStatusType = typing_extensions.TypeVar(
+    '_NodeServiceGetStatusType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetStatusRequest,
+        interbank.v1.operator_pb2.GetStatusResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetStatusRequest,
+        interbank.v1.operator_pb2.GetStatusResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetStatusRequest,
+        interbank.v1.operator_pb2.GetStatusResponse,
+    ],
+)
 
-class NodeServiceStub:
+class NodeServiceStub(typing.Generic[_NodeServiceGetStatusType]):
     """Served by every node."""
 
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> NodeServiceAsyncStub: ...
-    GetStatus: _grpc.UnaryUnaryMultiCallable[_operator_pb2.GetStatusRequest, _operator_pb2.GetStatusResponse]
+    @typing.overload
+    def __init__(self: NodeServiceStub[
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetStatusRequest,
+            interbank.v1.operator_pb2.GetStatusResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: NodeServiceStub[
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetStatusRequest,
+            interbank.v1.operator_pb2.GetStatusResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    GetStatus: _NodeServiceGetStatusType
     """Returns the node's readiness and a summary of its state."""
 
-@_typing.type_check_only
-class NodeServiceAsyncStub(NodeServiceStub):
+NodeServiceAsyncStub: typing_extensions.TypeAlias = NodeServiceStub[
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetStatusRequest,
+        interbank.v1.operator_pb2.GetStatusResponse,
+    ],
+]
+
+class NodeServiceServicer(metaclass=abc.ABCMeta):
     """Served by every node."""
 
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    GetStatus: _aio.UnaryUnaryMultiCallable[_operator_pb2.GetStatusRequest, _operator_pb2.GetStatusResponse]  # type: ignore[assignment]
-    """Returns the node's readiness and a summary of its state."""
-
-class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every node."""
-
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetStatus(
         self,
-        request: _operator_pb2.GetStatusRequest,
+        request: interbank.v1.operator_pb2.GetStatusRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_operator_pb2.GetStatusResponse, _abc.Awaitable[_operator_pb2.GetStatusResponse]]:
+    ) -> typing.Union[interbank.v1.operator_pb2.GetStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetStatusResponse]]:
         """Returns the node's readiness and a summary of its state."""
 
-def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
-class OperatorServiceStub:
+_OperatorServiceTracePaymentType = typing_extensions.TypeVar(
+    '_OperatorServiceTracePaymentType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.TracePaymentRequest,
+        interbank.v1.operator_pb2.TracePaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.TracePaymentRequest,
+        interbank.v1.operator_pb2.TracePaymentResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.TracePaymentRequest,
+        interbank.v1.operator_pb2.TracePaymentResponse,
+    ],
+)
+
+_OperatorServiceCreateSnapshotType = typing_extensions.TypeVar(
+    '_OperatorServiceCreateSnapshotType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CreateSnapshotRequest,
+        interbank.v1.operator_pb2.CreateSnapshotResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CreateSnapshotRequest,
+        interbank.v1.operator_pb2.CreateSnapshotResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CreateSnapshotRequest,
+        interbank.v1.operator_pb2.CreateSnapshotResponse,
+    ],
+)
+
+_OperatorServiceGetInDoubtStatusType = typing_extensions.TypeVar(
+    '_OperatorServiceGetInDoubtStatusType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
+    ],
+)
+
+_OperatorServiceResolveInDoubtType = typing_extensions.TypeVar(
+    '_OperatorServiceResolveInDoubtType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ResolveInDoubtRequest,
+        interbank.v1.operator_pb2.ResolveInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ResolveInDoubtRequest,
+        interbank.v1.operator_pb2.ResolveInDoubtResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ResolveInDoubtRequest,
+        interbank.v1.operator_pb2.ResolveInDoubtResponse,
+    ],
+)
+
+_OperatorServiceCollectTotalsType = typing_extensions.TypeVar(
+    '_OperatorServiceCollectTotalsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectTotalsRequest,
+        interbank.v1.operator_pb2.CollectTotalsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectTotalsRequest,
+        interbank.v1.operator_pb2.CollectTotalsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectTotalsRequest,
+        interbank.v1.operator_pb2.CollectTotalsResponse,
+    ],
+)
+
+class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectTotalsType]):
     """Served by the gateway."""
 
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> OperatorServiceAsyncStub: ...
-    TracePayment: _grpc.UnaryUnaryMultiCallable[_operator_pb2.TracePaymentRequest, _operator_pb2.TracePaymentResponse]
+    @typing.overload
+    def __init__(self: OperatorServiceStub[
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.TracePaymentRequest,
+            interbank.v1.operator_pb2.TracePaymentResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.CreateSnapshotRequest,
+            interbank.v1.operator_pb2.CreateSnapshotResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+            interbank.v1.operator_pb2.GetInDoubtStatusResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.ResolveInDoubtRequest,
+            interbank.v1.operator_pb2.ResolveInDoubtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.CollectTotalsRequest,
+            interbank.v1.operator_pb2.CollectTotalsResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: OperatorServiceStub[
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.TracePaymentRequest,
+            interbank.v1.operator_pb2.TracePaymentResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.CreateSnapshotRequest,
+            interbank.v1.operator_pb2.CreateSnapshotResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+            interbank.v1.operator_pb2.GetInDoubtStatusResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.ResolveInDoubtRequest,
+            interbank.v1.operator_pb2.ResolveInDoubtResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.CollectTotalsRequest,
+            interbank.v1.operator_pb2.CollectTotalsResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    TracePayment: _OperatorServiceTracePaymentType
     """Returns all records of a payment id, from the gateway and from the banks."""
-    CreateSnapshot: _grpc.UnaryUnaryMultiCallable[_operator_pb2.CreateSnapshotRequest, _operator_pb2.CreateSnapshotResponse]
+
+    CreateSnapshot: _OperatorServiceCreateSnapshotType
     """Creates a consistent snapshot, in which every bank has applied exactly the same decisions.
     Does not delay payments. Fails with UNAVAILABLE while a bank is unavailable.
     """
-    GetInDoubtStatus: _grpc.UnaryUnaryMultiCallable[_operator_pb2.GetInDoubtStatusRequest, _operator_pb2.GetInDoubtStatusResponse]
+
+    GetInDoubtStatus: _OperatorServiceGetInDoubtStatusType
     """Describes how the gateway would respond to a bank's inquiry about these transactions."""
-    ResolveInDoubt: _grpc.UnaryUnaryMultiCallable[_operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse]
+
+    ResolveInDoubt: _OperatorServiceResolveInDoubtType
     """Records a heuristic decision on a transaction that the gateway cannot decide, because its
     epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
     Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
     """
-    CollectTotals: _grpc.UnaryUnaryMultiCallable[_operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse]
+
+    CollectTotals: _OperatorServiceCollectTotalsType
     """Returns the totals of every bank, to check that no money was created or lost."""
 
-@_typing.type_check_only
-class OperatorServiceAsyncStub(OperatorServiceStub):
+OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.TracePaymentRequest,
+        interbank.v1.operator_pb2.TracePaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CreateSnapshotRequest,
+        interbank.v1.operator_pb2.CreateSnapshotResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ResolveInDoubtRequest,
+        interbank.v1.operator_pb2.ResolveInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.CollectTotalsRequest,
+        interbank.v1.operator_pb2.CollectTotalsResponse,
+    ],
+]
+
+class OperatorServiceServicer(metaclass=abc.ABCMeta):
     """Served by the gateway."""
 
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    TracePayment: _aio.UnaryUnaryMultiCallable[_operator_pb2.TracePaymentRequest, _operator_pb2.TracePaymentResponse]  # type: ignore[assignment]
-    """Returns all records of a payment id, from the gateway and from the banks."""
-    CreateSnapshot: _aio.UnaryUnaryMultiCallable[_operator_pb2.CreateSnapshotRequest, _operator_pb2.CreateSnapshotResponse]  # type: ignore[assignment]
-    """Creates a consistent snapshot, in which every bank has applied exactly the same decisions.
-    Does not delay payments. Fails with UNAVAILABLE while a bank is unavailable.
-    """
-    GetInDoubtStatus: _aio.UnaryUnaryMultiCallable[_operator_pb2.GetInDoubtStatusRequest, _operator_pb2.GetInDoubtStatusResponse]  # type: ignore[assignment]
-    """Describes how the gateway would respond to a bank's inquiry about these transactions."""
-    ResolveInDoubt: _aio.UnaryUnaryMultiCallable[_operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse]  # type: ignore[assignment]
-    """Records a heuristic decision on a transaction that the gateway cannot decide, because its
-    epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
-    Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
-    """
-    CollectTotals: _aio.UnaryUnaryMultiCallable[_operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse]  # type: ignore[assignment]
-    """Returns the totals of every bank, to check that no money was created or lost."""
-
-class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the gateway."""
-
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def TracePayment(
         self,
-        request: _operator_pb2.TracePaymentRequest,
+        request: interbank.v1.operator_pb2.TracePaymentRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_operator_pb2.TracePaymentResponse, _abc.Awaitable[_operator_pb2.TracePaymentResponse]]:
+    ) -> typing.Union[interbank.v1.operator_pb2.TracePaymentResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.TracePaymentResponse]]:
         """Returns all records of a payment id, from the gateway and from the banks."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def CreateSnapshot(
         self,
-        request: _operator_pb2.CreateSnapshotRequest,
+        request: interbank.v1.operator_pb2.CreateSnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_operator_pb2.CreateSnapshotResponse, _abc.Awaitable[_operator_pb2.CreateSnapshotResponse]]:
+    ) -> typing.Union[interbank.v1.operator_pb2.CreateSnapshotResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CreateSnapshotResponse]]:
         """Creates a consistent snapshot, in which every bank has applied exactly the same decisions.
         Does not delay payments. Fails with UNAVAILABLE while a bank is unavailable.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetInDoubtStatus(
         self,
-        request: _operator_pb2.GetInDoubtStatusRequest,
+        request: interbank.v1.operator_pb2.GetInDoubtStatusRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_operator_pb2.GetInDoubtStatusResponse, _abc.Awaitable[_operator_pb2.GetInDoubtStatusResponse]]:
+    ) -> typing.Union[interbank.v1.operator_pb2.GetInDoubtStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetInDoubtStatusResponse]]:
         """Describes how the gateway would respond to a bank's inquiry about these transactions."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ResolveInDoubt(
         self,
-        request: _operator_pb2.ResolveInDoubtRequest,
+        request: interbank.v1.operator_pb2.ResolveInDoubtRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_operator_pb2.ResolveInDoubtResponse, _abc.Awaitable[_operator_pb2.ResolveInDoubtResponse]]:
+    ) -> typing.Union[interbank.v1.operator_pb2.ResolveInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.ResolveInDoubtResponse]]:
         """Records a heuristic decision on a transaction that the gateway cannot decide, because its
         epoch is unknown or its record was lost. The decision becomes the payment's final outcome.
         Fails with FAILED_PRECONDITION if an outcome is recorded or the payment is in flight.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def CollectTotals(
         self,
-        request: _operator_pb2.CollectTotalsRequest,
+        request: interbank.v1.operator_pb2.CollectTotalsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_operator_pb2.CollectTotalsResponse, _abc.Awaitable[_operator_pb2.CollectTotalsResponse]]:
+    ) -> typing.Union[interbank.v1.operator_pb2.CollectTotalsResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CollectTotalsResponse]]:
         """Returns the totals of every bank, to check that no money was created or lost."""
 
-def add_OperatorServiceServicer_to_server(servicer: OperatorServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_OperatorServiceServicer_to_server(servicer: OperatorServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -36,30 +36,30 @@ no response may have been accepted, or may still arrive. Call GetPayment with th
 as payer. Its NOT_FOUND is final only five minutes after the last attempt.
 """
 
-from collections import abc as _abc
-from google.protobuf import descriptor as _descriptor
-from google.protobuf import message as _message
-from google.protobuf import timestamp_pb2 as _timestamp_pb2
-from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from interbank.v1 import access_pb2 as _access_pb2
-import builtins as _builtins
+import builtins
+import collections.abc
+import google.protobuf.descriptor
+import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
+import google.protobuf.message
+import google.protobuf.timestamp_pb2
+import interbank.v1.access_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import TypeAlias as _TypeAlias, Never as _Never
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
 else:
-    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
+    import typing_extensions
 
-DESCRIPTOR: _descriptor.FileDescriptor
+DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 class _Outcome:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _OutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     OUTCOME_UNSPECIFIED: _Outcome.ValueType  # 0
     OUTCOME_PENDING: _Outcome.ValueType  # 1
     """In flight. Poll again."""
@@ -77,14 +77,14 @@ OUTCOME_COMMITTED: Outcome.ValueType  # 2
 """Final: the money has moved."""
 OUTCOME_DECLINED: Outcome.ValueType  # 3
 """Final: no money has moved or will move. See the reason."""
-Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
+Global___Outcome: typing_extensions.TypeAlias = Outcome
 
 class _DeclineReason:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _DeclineReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DeclineReason.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_DeclineReason.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     DECLINE_REASON_UNSPECIFIED: _DeclineReason.ValueType  # 0
     DECLINE_REASON_INSUFFICIENT_FUNDS: _DeclineReason.ValueType  # 1
     DECLINE_REASON_PAYER_ACCOUNT_NOT_FOUND: _DeclineReason.ValueType  # 2
@@ -114,14 +114,14 @@ DECLINE_REASON_ABORTED_BY_BANK: DeclineReason.ValueType  # 7
 """A bank had already recorded an abort for this attempt."""
 DECLINE_REASON_NOT_AUTHORIZED: DeclineReason.ValueType  # 8
 """A bank could not verify that the payer authorized this payment."""
-Global___DeclineReason: _TypeAlias = DeclineReason  # noqa: Y015
+Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 
 class _Direction:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
 
-class _DirectionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Direction.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
+class _DirectionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Direction.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     DIRECTION_UNSPECIFIED: _Direction.ValueType  # 0
     DIRECTION_OUTGOING: _Direction.ValueType  # 1
     DIRECTION_INCOMING: _Direction.ValueType  # 2
@@ -135,304 +135,261 @@ DIRECTION_OUTGOING: Direction.ValueType  # 1
 DIRECTION_INCOMING: Direction.ValueType  # 2
 DIRECTION_BETWEEN_OWN_ACCOUNTS: Direction.ValueType  # 3
 """Between two accounts of the same user."""
-Global___Direction: _TypeAlias = Direction  # noqa: Y015
+Global___Direction: typing_extensions.TypeAlias = Direction
 
-@_typing.final
-class LoginRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class LoginRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    USER_FIELD_NUMBER: _builtins.int
-    PASSWORD_FIELD_NUMBER: _builtins.int
-    NEW_PASSWORD_FIELD_NUMBER: _builtins.int
-    user: _builtins.str
+    USER_FIELD_NUMBER: builtins.int
+    PASSWORD_FIELD_NUMBER: builtins.int
+    NEW_PASSWORD_FIELD_NUMBER: builtins.int
+    user: builtins.str
     """Sensitive because people sometimes type their password here."""
-    password: _builtins.str
-    new_password: _builtins.str
+    password: builtins.str
+    new_password: builtins.str
     """Empty to keep the password. If no response arrives, either password may be valid: try both."""
     def __init__(
         self,
         *,
-        user: _builtins.str = ...,
-        password: _builtins.str = ...,
-        new_password: _builtins.str = ...,
+        user: builtins.str = ...,
+        password: builtins.str = ...,
+        new_password: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["new_password", b"new_password", "password", b"password", "user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["new_password", b"new_password", "password", b"password", "user", b"user"]) -> None: ...
 
-Global___LoginRequest: _TypeAlias = LoginRequest  # noqa: Y015
+Global___LoginRequest: typing_extensions.TypeAlias = LoginRequest
 
-@_typing.final
-class LoginResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class LoginResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: _builtins.int
-    EXPIRES_AT_FIELD_NUMBER: _builtins.int
-    USER_FIELD_NUMBER: _builtins.int
-    ROLE_FIELD_NUMBER: _builtins.int
-    token: _builtins.str
-    user: _builtins.str
-    role: _access_pb2.Role.ValueType
-    @_builtins.property
-    def expires_at(self) -> _timestamp_pb2.Timestamp: ...
+    TOKEN_FIELD_NUMBER: builtins.int
+    EXPIRES_AT_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    ROLE_FIELD_NUMBER: builtins.int
+    token: builtins.str
+    user: builtins.str
+    role: interbank.v1.access_pb2.Role.ValueType
+    @property
+    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        token: _builtins.str = ...,
-        expires_at: _timestamp_pb2.Timestamp | None = ...,
-        user: _builtins.str = ...,
-        role: _access_pb2.Role.ValueType = ...,
+        token: builtins.str = ...,
+        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        user: builtins.str = ...,
+        role: interbank.v1.access_pb2.Role.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "role", b"role", "token", b"token", "user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["expires_at", b"expires_at", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
 
-Global___LoginResponse: _TypeAlias = LoginResponse  # noqa: Y015
+Global___LoginResponse: typing_extensions.TypeAlias = LoginResponse
 
-@_typing.final
-class LogoutRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class LogoutRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    EVERYWHERE_FIELD_NUMBER: _builtins.int
-    everywhere: _builtins.bool
+    EVERYWHERE_FIELD_NUMBER: builtins.int
+    everywhere: builtins.bool
     """End all sessions of the user, not only this one."""
     def __init__(
         self,
         *,
-        everywhere: _builtins.bool = ...,
+        everywhere: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["everywhere", b"everywhere"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["everywhere", b"everywhere"]) -> None: ...
 
-Global___LogoutRequest: _TypeAlias = LogoutRequest  # noqa: Y015
+Global___LogoutRequest: typing_extensions.TypeAlias = LogoutRequest
 
-@_typing.final
-class LogoutResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class LogoutResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LogoutResponse: _TypeAlias = LogoutResponse  # noqa: Y015
+Global___LogoutResponse: typing_extensions.TypeAlias = LogoutResponse
 
-@_typing.final
-class ListSessionsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ListSessionsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListSessionsRequest: _TypeAlias = ListSessionsRequest  # noqa: Y015
+Global___ListSessionsRequest: typing_extensions.TypeAlias = ListSessionsRequest
 
-@_typing.final
-class ListSessionsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ListSessionsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    SESSIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Session]: ...
+    SESSIONS_FIELD_NUMBER: builtins.int
+    @property
+    def sessions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     def __init__(
         self,
         *,
-        sessions: _abc.Iterable[Global___Session] | None = ...,
+        sessions: collections.abc.Iterable[Global___Session] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sessions", b"sessions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["sessions", b"sessions"]) -> None: ...
 
-Global___ListSessionsResponse: _TypeAlias = ListSessionsResponse  # noqa: Y015
+Global___ListSessionsResponse: typing_extensions.TypeAlias = ListSessionsResponse
 
-@_typing.final
-class Session(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class Session(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    CREATED_AT_FIELD_NUMBER: _builtins.int
-    EXPIRES_AT_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_FIELD_NUMBER: _builtins.int
-    IS_CURRENT_FIELD_NUMBER: _builtins.int
-    certificate: _builtins.str
+    CREATED_AT_FIELD_NUMBER: builtins.int
+    EXPIRES_AT_FIELD_NUMBER: builtins.int
+    CERTIFICATE_FIELD_NUMBER: builtins.int
+    IS_CURRENT_FIELD_NUMBER: builtins.int
+    certificate: builtins.str
     """The identity of the certificate that the session is bound to, such as client/shell."""
-    is_current: _builtins.bool
+    is_current: builtins.bool
     """Whether this is the session of the call's own token."""
-    @_builtins.property
-    def created_at(self) -> _timestamp_pb2.Timestamp: ...
-    @_builtins.property
-    def expires_at(self) -> _timestamp_pb2.Timestamp: ...
+    @property
+    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        created_at: _timestamp_pb2.Timestamp | None = ...,
-        expires_at: _timestamp_pb2.Timestamp | None = ...,
-        certificate: _builtins.str = ...,
-        is_current: _builtins.bool = ...,
+        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        certificate: builtins.str = ...,
+        is_current: builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "created_at", b"created_at", "expires_at", b"expires_at", "is_current", b"is_current"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "created_at", b"created_at", "expires_at", b"expires_at", "is_current", b"is_current"]) -> None: ...
 
-Global___Session: _TypeAlias = Session  # noqa: Y015
+Global___Session: typing_extensions.TypeAlias = Session
 
-@_typing.final
-class PayRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class PayRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    MEMO_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.str
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
     """The idempotency key: a UUID, in lower case with hyphens, that the client generates and
     stores before the first attempt. It is scoped to the user and never expires. Version 7
     is the fastest for the ledgers.
     """
-    payer_account: _builtins.str
+    payer_account: builtins.str
     """user@BANK, where the user is the caller."""
-    payee_account: _builtins.str
+    payee_account: builtins.str
     """user@BANK."""
-    amount_minor: _builtins.int
+    amount_minor: builtins.int
     """Positive. Pass an integer or a string of digits: protobuf.js turns 12.50 into 12."""
-    currency: _builtins.str
+    currency: builtins.str
     """ISO 4217, upper-case."""
-    memo: _builtins.str
+    memo: builtins.str
     """Up to 140 characters, on one line."""
     def __init__(
         self,
         *,
-        payment_id: _builtins.str = ...,
-        payer_account: _builtins.str = ...,
-        payee_account: _builtins.str = ...,
-        amount_minor: _builtins.int = ...,
-        currency: _builtins.str = ...,
-        memo: _builtins.str = ...,
+        payment_id: builtins.str = ...,
+        payer_account: builtins.str = ...,
+        payee_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        currency: builtins.str = ...,
+        memo: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
 
-Global___PayRequest: _TypeAlias = PayRequest  # noqa: Y015
+Global___PayRequest: typing_extensions.TypeAlias = PayRequest
 
-@_typing.final
-class PayResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class PayResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    REPLAYED_FIELD_NUMBER: _builtins.int
-    DECIDED_AT_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.str
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    DECIDED_AT_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
     outcome: Global___Outcome.ValueType
     """COMMITTED or DECLINED, durably recorded before this response was sent."""
     reason: Global___DeclineReason.ValueType
-    replayed: _builtins.bool
+    replayed: builtins.bool
     """Set if this outcome was already recorded for an earlier attempt. Do not use it to count
     payments: if two attempts wait at the same time, neither response has it set.
     """
-    @_builtins.property
-    def decided_at(self) -> _timestamp_pb2.Timestamp: ...
+    @property
+    def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        payment_id: _builtins.str = ...,
+        payment_id: builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
         reason: Global___DeclineReason.ValueType = ...,
-        replayed: _builtins.bool = ...,
-        decided_at: _timestamp_pb2.Timestamp | None = ...,
+        replayed: builtins.bool = ...,
+        decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["decided_at", b"decided_at"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["decided_at", b"decided_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
 
-Global___PayResponse: _TypeAlias = PayResponse  # noqa: Y015
+Global___PayResponse: typing_extensions.TypeAlias = PayResponse
 
-@_typing.final
-class PayManyRequest(_message.Message):
+@typing.final
+class PayManyRequest(google.protobuf.message.Message):
     """At most 128 KiB, which holds 1,024 payments of 128 bytes each. A larger message ends the stream
     at once with RESOURCE_EXHAUSTED, without RetryInfo. So does one with more than 4,096 payments.
     """
 
-    DESCRIPTOR: _descriptor.Descriptor
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENTS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def payments(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayRequest]: ...
+    PAYMENTS_FIELD_NUMBER: builtins.int
+    @property
+    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayRequest]: ...
     def __init__(
         self,
         *,
-        payments: _abc.Iterable[Global___PayRequest] | None = ...,
+        payments: collections.abc.Iterable[Global___PayRequest] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["payments", b"payments"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payments", b"payments"]) -> None: ...
 
-Global___PayManyRequest: _TypeAlias = PayManyRequest  # noqa: Y015
+Global___PayManyRequest: typing_extensions.TypeAlias = PayManyRequest
 
-@_typing.final
-class PayManyResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class PayManyResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayResult]: ...
+    RESULTS_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayResult]: ...
     def __init__(
         self,
         *,
-        results: _abc.Iterable[Global___PayResult] | None = ...,
+        results: collections.abc.Iterable[Global___PayResult] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
 
-Global___PayManyResponse: _TypeAlias = PayManyResponse  # noqa: Y015
+Global___PayManyResponse: typing_extensions.TypeAlias = PayManyResponse
 
-@_typing.final
-class PayResult(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class PayResult(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    REPLAYED_FIELD_NUMBER: _builtins.int
-    ERROR_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.str
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
     """As in the request. An invalid one is truncated to 64 characters."""
     outcome: Global___Outcome.ValueType
     reason: Global___DeclineReason.ValueType
-    replayed: _builtins.bool
-    @_builtins.property
+    replayed: builtins.bool
+    @property
     def error(self) -> Global___PayError:
         """Set if there is no outcome: the error that Pay would have returned. The comment at the
         top of payment.proto explains what it means for the payment.
@@ -441,307 +398,266 @@ class PayResult(_message.Message):
     def __init__(
         self,
         *,
-        payment_id: _builtins.str = ...,
+        payment_id: builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
         reason: Global___DeclineReason.ValueType = ...,
-        replayed: _builtins.bool = ...,
+        replayed: builtins.bool = ...,
         error: Global___PayError | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
 
-Global___PayResult: _TypeAlias = PayResult  # noqa: Y015
+Global___PayResult: typing_extensions.TypeAlias = PayResult
 
-@_typing.final
-class PayError(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class PayError(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    CODE_FIELD_NUMBER: _builtins.int
-    MESSAGE_FIELD_NUMBER: _builtins.int
-    VIOLATIONS_FIELD_NUMBER: _builtins.int
-    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
-    code: _builtins.int
+    CODE_FIELD_NUMBER: builtins.int
+    MESSAGE_FIELD_NUMBER: builtins.int
+    VIOLATIONS_FIELD_NUMBER: builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: builtins.int
+    code: builtins.int
     """A gRPC status code."""
-    message: _builtins.str
-    retry_after_ms: _builtins.int
+    message: builtins.str
+    retry_after_ms: builtins.int
     """The delay of google.rpc.RetryInfo; 0 if a retry would not help."""
-    @_builtins.property
-    def violations(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldViolation]:
+    @property
+    def violations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FieldViolation]:
         """The content of google.rpc.BadRequest."""
 
     def __init__(
         self,
         *,
-        code: _builtins.int = ...,
-        message: _builtins.str = ...,
-        violations: _abc.Iterable[Global___FieldViolation] | None = ...,
-        retry_after_ms: _builtins.int = ...,
+        code: builtins.int = ...,
+        message: builtins.str = ...,
+        violations: collections.abc.Iterable[Global___FieldViolation] | None = ...,
+        retry_after_ms: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message", "retry_after_ms", b"retry_after_ms", "violations", b"violations"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "message", b"message", "retry_after_ms", b"retry_after_ms", "violations", b"violations"]) -> None: ...
 
-Global___PayError: _TypeAlias = PayError  # noqa: Y015
+Global___PayError: typing_extensions.TypeAlias = PayError
 
-@_typing.final
-class FieldViolation(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class FieldViolation(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    FIELD_FIELD_NUMBER: _builtins.int
-    DESCRIPTION_FIELD_NUMBER: _builtins.int
-    field: _builtins.str
-    description: _builtins.str
+    FIELD_FIELD_NUMBER: builtins.int
+    DESCRIPTION_FIELD_NUMBER: builtins.int
+    field: builtins.str
+    description: builtins.str
     def __init__(
         self,
         *,
-        field: _builtins.str = ...,
-        description: _builtins.str = ...,
+        field: builtins.str = ...,
+        description: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "field", b"field"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["description", b"description", "field", b"field"]) -> None: ...
 
-Global___FieldViolation: _TypeAlias = FieldViolation  # noqa: Y015
+Global___FieldViolation: typing_extensions.TypeAlias = FieldViolation
 
-@_typing.final
-class GetPaymentRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetPaymentRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    USER_FIELD_NUMBER: _builtins.int
-    PAYER_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.str
-    user: _builtins.str
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    PAYER_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    user: builtins.str
     """Whose payment; empty for the caller's own. Other users require the role auditor."""
-    payer: _builtins.str
+    payer: builtins.str
     """The payer. If empty, the user's own payment with this id, or else any that they received."""
     def __init__(
         self,
         *,
-        payment_id: _builtins.str = ...,
-        user: _builtins.str = ...,
-        payer: _builtins.str = ...,
+        payment_id: builtins.str = ...,
+        user: builtins.str = ...,
+        payer: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["payer", b"payer", "payment_id", b"payment_id", "user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payer", b"payer", "payment_id", b"payment_id", "user", b"user"]) -> None: ...
 
-Global___GetPaymentRequest: _TypeAlias = GetPaymentRequest  # noqa: Y015
+Global___GetPaymentRequest: typing_extensions.TypeAlias = GetPaymentRequest
 
-@_typing.final
-class GetPaymentResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetPaymentResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: _builtins.int
-    @_builtins.property
+    PAYMENT_FIELD_NUMBER: builtins.int
+    @property
     def payment(self) -> Global___Payment: ...
     def __init__(
         self,
         *,
         payment: Global___Payment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payment", b"payment"]) -> None: ...
 
-Global___GetPaymentResponse: _TypeAlias = GetPaymentResponse  # noqa: Y015
+Global___GetPaymentResponse: typing_extensions.TypeAlias = GetPaymentResponse
 
-@_typing.final
-class Payment(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class Payment(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: _builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    MEMO_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    DIRECTION_FIELD_NUMBER: _builtins.int
-    CREATED_AT_FIELD_NUMBER: _builtins.int
-    DECIDED_AT_FIELD_NUMBER: _builtins.int
-    payment_id: _builtins.str
-    payer_account: _builtins.str
-    payee_account: _builtins.str
-    amount_minor: _builtins.int
-    currency: _builtins.str
-    memo: _builtins.str
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    DIRECTION_FIELD_NUMBER: builtins.int
+    CREATED_AT_FIELD_NUMBER: builtins.int
+    DECIDED_AT_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    payer_account: builtins.str
+    payee_account: builtins.str
+    amount_minor: builtins.int
+    currency: builtins.str
+    memo: builtins.str
     outcome: Global___Outcome.ValueType
     reason: Global___DeclineReason.ValueType
     direction: Global___Direction.ValueType
-    @_builtins.property
-    def created_at(self) -> _timestamp_pb2.Timestamp: ...
-    @_builtins.property
-    def decided_at(self) -> _timestamp_pb2.Timestamp:
+    @property
+    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """Absent while the outcome is PENDING."""
 
     def __init__(
         self,
         *,
-        payment_id: _builtins.str = ...,
-        payer_account: _builtins.str = ...,
-        payee_account: _builtins.str = ...,
-        amount_minor: _builtins.int = ...,
-        currency: _builtins.str = ...,
-        memo: _builtins.str = ...,
+        payment_id: builtins.str = ...,
+        payer_account: builtins.str = ...,
+        payee_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        currency: builtins.str = ...,
+        memo: builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
         reason: Global___DeclineReason.ValueType = ...,
         direction: Global___Direction.ValueType = ...,
-        created_at: _timestamp_pb2.Timestamp | None = ...,
-        decided_at: _timestamp_pb2.Timestamp | None = ...,
+        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "memo", b"memo", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "memo", b"memo", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason"]) -> None: ...
 
-Global___Payment: _TypeAlias = Payment  # noqa: Y015
+Global___Payment: typing_extensions.TypeAlias = Payment
 
-@_typing.final
-class ListPaymentsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ListPaymentsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: _builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    USER_FIELD_NUMBER: _builtins.int
-    page_size: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    page_size: builtins.int
     """20 when 0; at most 500."""
-    page_token: _builtins.str
+    page_token: builtins.str
     """Empty for the first page, then next_page_token of the previous page."""
-    user: _builtins.str
+    user: builtins.str
     """Whose payments; empty for the caller's own. Other users require the role auditor."""
     def __init__(
         self,
         *,
-        page_size: _builtins.int = ...,
-        page_token: _builtins.str = ...,
-        user: _builtins.str = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+        user: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
 
-Global___ListPaymentsRequest: _TypeAlias = ListPaymentsRequest  # noqa: Y015
+Global___ListPaymentsRequest: typing_extensions.TypeAlias = ListPaymentsRequest
 
-@_typing.final
-class ListPaymentsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class ListPaymentsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    PAYMENTS_FIELD_NUMBER: _builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    next_page_token: _builtins.str
+    PAYMENTS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
     """Empty on the last page."""
-    @_builtins.property
-    def payments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payment]: ...
+    @property
+    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]: ...
     def __init__(
         self,
         *,
-        payments: _abc.Iterable[Global___Payment] | None = ...,
-        next_page_token: _builtins.str = ...,
+        payments: collections.abc.Iterable[Global___Payment] | None = ...,
+        next_page_token: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "payments", b"payments"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "payments", b"payments"]) -> None: ...
 
-Global___ListPaymentsResponse: _TypeAlias = ListPaymentsResponse  # noqa: Y015
+Global___ListPaymentsResponse: typing_extensions.TypeAlias = ListPaymentsResponse
 
-@_typing.final
-class GetBalanceRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetBalanceRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: _builtins.int
-    USER_FIELD_NUMBER: _builtins.int
-    bank: _builtins.str
+    BANK_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    bank: builtins.str
     """A bank's name; empty for every bank."""
-    user: _builtins.str
+    user: builtins.str
     """Whose balance; empty for the caller's own. Other users require the role auditor."""
     def __init__(
         self,
         *,
-        bank: _builtins.str = ...,
-        user: _builtins.str = ...,
+        bank: builtins.str = ...,
+        user: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "user", b"user"]) -> None: ...
 
-Global___GetBalanceRequest: _TypeAlias = GetBalanceRequest  # noqa: Y015
+Global___GetBalanceRequest: typing_extensions.TypeAlias = GetBalanceRequest
 
-@_typing.final
-class GetBalanceResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetBalanceResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    BALANCES_FIELD_NUMBER: _builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Balance]: ...
-    @_builtins.property
-    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    BALANCES_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Balance]: ...
+    @property
+    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Banks that are unavailable; their balances are missing."""
 
     def __init__(
         self,
         *,
-        balances: _abc.Iterable[Global___Balance] | None = ...,
-        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
+        balances: collections.abc.Iterable[Global___Balance] | None = ...,
+        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
-Global___GetBalanceResponse: _TypeAlias = GetBalanceResponse  # noqa: Y015
+Global___GetBalanceResponse: typing_extensions.TypeAlias = GetBalanceResponse
 
-@_typing.final
-class Balance(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class Balance(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: _builtins.int
-    POSTED_MINOR_FIELD_NUMBER: _builtins.int
-    HELD_MINOR_FIELD_NUMBER: _builtins.int
-    AVAILABLE_MINOR_FIELD_NUMBER: _builtins.int
-    CURRENCY_FIELD_NUMBER: _builtins.int
-    account: _builtins.str
-    posted_minor: _builtins.int
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    POSTED_MINOR_FIELD_NUMBER: builtins.int
+    HELD_MINOR_FIELD_NUMBER: builtins.int
+    AVAILABLE_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    posted_minor: builtins.int
     """The balance in the ledger."""
-    held_minor: _builtins.int
+    held_minor: builtins.int
     """Held for payments in flight."""
-    available_minor: _builtins.int
+    available_minor: builtins.int
     """posted - held: what the user can spend."""
-    currency: _builtins.str
+    currency: builtins.str
     def __init__(
         self,
         *,
-        account: _builtins.str = ...,
-        posted_minor: _builtins.int = ...,
-        held_minor: _builtins.int = ...,
-        available_minor: _builtins.int = ...,
-        currency: _builtins.str = ...,
+        account: builtins.str = ...,
+        posted_minor: builtins.int = ...,
+        held_minor: builtins.int = ...,
+        available_minor: builtins.int = ...,
+        currency: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor"]) -> None: ...
 
-Global___Balance: _TypeAlias = Balance  # noqa: Y015
+Global___Balance: typing_extensions.TypeAlias = Balance

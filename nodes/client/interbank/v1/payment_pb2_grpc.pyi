@@ -36,147 +36,349 @@ no response may have been accepted, or may still arrive. Call GetPayment with th
 as payer. Its NOT_FOUND is final only five minutes after the last attempt.
 """
 
-from collections import abc as _abc
-from grpc import aio as _aio
-from interbank.v1 import payment_pb2 as _payment_pb2
-import abc as _abc_1
-import grpc as _grpc
+import abc
+import collections.abc
+import grpc
+import grpc.aio
+import interbank.v1.payment_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import Self as _Self
+if sys.version_info >= (3, 13):
+    import typing as typing_extensions
 else:
-    from typing_extensions import Self as _Self
+    import typing_extensions
 
-_T = _typing.TypeVar("_T")
+_T = typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
 
-class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
+_PaymentServiceLoginType = typing_extensions.TypeVar(
+    '_PaymentServiceLoginType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LoginRequest,
+        interbank.v1.payment_pb2.LoginResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LoginRequest,
+        interbank.v1.payment_pb2.LoginResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LoginRequest,
+        interbank.v1.payment_pb2.LoginResponse,
+    ],
+)
 
-class PaymentServiceStub:
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> PaymentServiceAsyncStub: ...
-    Login: _grpc.UnaryUnaryMultiCallable[_payment_pb2.LoginRequest, _payment_pb2.LoginResponse]
+_PaymentServiceLogoutType = typing_extensions.TypeVar(
+    '_PaymentServiceLogoutType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LogoutRequest,
+        interbank.v1.payment_pb2.LogoutResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LogoutRequest,
+        interbank.v1.payment_pb2.LogoutResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LogoutRequest,
+        interbank.v1.payment_pb2.LogoutResponse,
+    ],
+)
+
+_PaymentServiceListSessionsType = typing_extensions.TypeVar(
+    '_PaymentServiceListSessionsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListSessionsRequest,
+        interbank.v1.payment_pb2.ListSessionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListSessionsRequest,
+        interbank.v1.payment_pb2.ListSessionsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListSessionsRequest,
+        interbank.v1.payment_pb2.ListSessionsResponse,
+    ],
+)
+
+_PaymentServicePayType = typing_extensions.TypeVar(
+    '_PaymentServicePayType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.PayRequest,
+        interbank.v1.payment_pb2.PayResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.PayRequest,
+        interbank.v1.payment_pb2.PayResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.PayRequest,
+        interbank.v1.payment_pb2.PayResponse,
+    ],
+)
+
+_PaymentServicePayManyType = typing_extensions.TypeVar(
+    '_PaymentServicePayManyType',
+    grpc.StreamStreamMultiCallable[
+        interbank.v1.payment_pb2.PayManyRequest,
+        interbank.v1.payment_pb2.PayManyResponse,
+    ],
+    grpc.aio.StreamStreamMultiCallable[
+        interbank.v1.payment_pb2.PayManyRequest,
+        interbank.v1.payment_pb2.PayManyResponse,
+    ],
+    default=grpc.StreamStreamMultiCallable[
+        interbank.v1.payment_pb2.PayManyRequest,
+        interbank.v1.payment_pb2.PayManyResponse,
+    ],
+)
+
+_PaymentServiceGetPaymentType = typing_extensions.TypeVar(
+    '_PaymentServiceGetPaymentType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetPaymentRequest,
+        interbank.v1.payment_pb2.GetPaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetPaymentRequest,
+        interbank.v1.payment_pb2.GetPaymentResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetPaymentRequest,
+        interbank.v1.payment_pb2.GetPaymentResponse,
+    ],
+)
+
+_PaymentServiceListPaymentsType = typing_extensions.TypeVar(
+    '_PaymentServiceListPaymentsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListPaymentsRequest,
+        interbank.v1.payment_pb2.ListPaymentsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListPaymentsRequest,
+        interbank.v1.payment_pb2.ListPaymentsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListPaymentsRequest,
+        interbank.v1.payment_pb2.ListPaymentsResponse,
+    ],
+)
+
+_PaymentServiceGetBalanceType = typing_extensions.TypeVar(
+    '_PaymentServiceGetBalanceType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetBalanceRequest,
+        interbank.v1.payment_pb2.GetBalanceResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetBalanceRequest,
+        interbank.v1.payment_pb2.GetBalanceResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetBalanceRequest,
+        interbank.v1.payment_pb2.GetBalanceResponse,
+    ],
+)
+
+class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServiceLogoutType, _PaymentServiceListSessionsType, _PaymentServicePayType, _PaymentServicePayManyType, _PaymentServiceGetPaymentType, _PaymentServiceListPaymentsType, _PaymentServiceGetBalanceType]):
+    @typing.overload
+    def __init__(self: PaymentServiceStub[
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.LoginRequest,
+            interbank.v1.payment_pb2.LoginResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.LogoutRequest,
+            interbank.v1.payment_pb2.LogoutResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.ListSessionsRequest,
+            interbank.v1.payment_pb2.ListSessionsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.PayRequest,
+            interbank.v1.payment_pb2.PayResponse,
+        ],
+        grpc.StreamStreamMultiCallable[
+            interbank.v1.payment_pb2.PayManyRequest,
+            interbank.v1.payment_pb2.PayManyResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.GetPaymentRequest,
+            interbank.v1.payment_pb2.GetPaymentResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.ListPaymentsRequest,
+            interbank.v1.payment_pb2.ListPaymentsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.GetBalanceRequest,
+            interbank.v1.payment_pb2.GetBalanceResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: PaymentServiceStub[
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.LoginRequest,
+            interbank.v1.payment_pb2.LoginResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.LogoutRequest,
+            interbank.v1.payment_pb2.LogoutResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.ListSessionsRequest,
+            interbank.v1.payment_pb2.ListSessionsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.PayRequest,
+            interbank.v1.payment_pb2.PayResponse,
+        ],
+        grpc.aio.StreamStreamMultiCallable[
+            interbank.v1.payment_pb2.PayManyRequest,
+            interbank.v1.payment_pb2.PayManyResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.GetPaymentRequest,
+            interbank.v1.payment_pb2.GetPaymentResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.ListPaymentsRequest,
+            interbank.v1.payment_pb2.ListPaymentsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.GetBalanceRequest,
+            interbank.v1.payment_pb2.GetBalanceResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    Login: _PaymentServiceLoginType
     """Starts a session: exchanges a user name and password for a token that is valid for at
     most an hour and bound to the client certificate. If new_password is set, it replaces
     the password, and all other sessions of the user end.
     """
-    Logout: _grpc.UnaryUnaryMultiCallable[_payment_pb2.LogoutRequest, _payment_pb2.LogoutResponse]
+
+    Logout: _PaymentServiceLogoutType
     """Ends the session of the call's token, or all sessions of its user."""
-    ListSessions: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListSessionsRequest, _payment_pb2.ListSessionsResponse]
+
+    ListSessions: _PaymentServiceListSessionsType
     """Lists the active sessions of the calling user, newest first."""
-    Pay: _grpc.UnaryUnaryMultiCallable[_payment_pb2.PayRequest, _payment_pb2.PayResponse]
+
+    Pay: _PaymentServicePayType
     """Moves money exactly once for each (user, payment_id). A retry of the same request
     returns the recorded outcome. A different request with the same idempotency key fails
     with FAILED_PRECONDITION and the name of the field that differs. The comment at the top
     of payment.proto explains what each error means for the payment.
     """
-    PayMany: _grpc.StreamStreamMultiCallable[_payment_pb2.PayManyRequest, _payment_pb2.PayManyResponse]
+
+    PayMany: _PaymentServicePayManyType
     """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
     payment does not affect the others. The stream ends once the client has closed its side
     and every payment has a result. If it ends earlier, with any code, the outcome of the
     payments without a result is unknown: retry them. Each payment counts towards the client's
     rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
     """
-    GetPayment: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]
+
+    GetPayment: _PaymentServiceGetPaymentType
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
     means that no such payment has arrived yet; it may still arrive. A payee should set
     `payer`, because different payers may use the same payment_id.
     """
-    ListPayments: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]
+
+    ListPayments: _PaymentServiceListPaymentsType
     """Lists the completed payments of the calling user, newest first; an auditor names the user."""
-    GetBalance: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetBalanceRequest, _payment_pb2.GetBalanceResponse]
+
+    GetBalance: _PaymentServiceGetBalanceType
     """Returns the calling user's balances at one bank or at all; an auditor names the user."""
 
-@_typing.type_check_only
-class PaymentServiceAsyncStub(PaymentServiceStub):
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    Login: _aio.UnaryUnaryMultiCallable[_payment_pb2.LoginRequest, _payment_pb2.LoginResponse]  # type: ignore[assignment]
-    """Starts a session: exchanges a user name and password for a token that is valid for at
-    most an hour and bound to the client certificate. If new_password is set, it replaces
-    the password, and all other sessions of the user end.
-    """
-    Logout: _aio.UnaryUnaryMultiCallable[_payment_pb2.LogoutRequest, _payment_pb2.LogoutResponse]  # type: ignore[assignment]
-    """Ends the session of the call's token, or all sessions of its user."""
-    ListSessions: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListSessionsRequest, _payment_pb2.ListSessionsResponse]  # type: ignore[assignment]
-    """Lists the active sessions of the calling user, newest first."""
-    Pay: _aio.UnaryUnaryMultiCallable[_payment_pb2.PayRequest, _payment_pb2.PayResponse]  # type: ignore[assignment]
-    """Moves money exactly once for each (user, payment_id). A retry of the same request
-    returns the recorded outcome. A different request with the same idempotency key fails
-    with FAILED_PRECONDITION and the name of the field that differs. The comment at the top
-    of payment.proto explains what each error means for the payment.
-    """
-    PayMany: _aio.StreamStreamMultiCallable[_payment_pb2.PayManyRequest, _payment_pb2.PayManyResponse]  # type: ignore[assignment]
-    """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
-    payment does not affect the others. The stream ends once the client has closed its side
-    and every payment has a result. If it ends earlier, with any code, the outcome of the
-    payments without a result is unknown: retry them. Each payment counts towards the client's
-    rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
-    """
-    GetPayment: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]  # type: ignore[assignment]
-    """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
-    means that no such payment has arrived yet; it may still arrive. A payee should set
-    `payer`, because different payers may use the same payment_id.
-    """
-    ListPayments: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]  # type: ignore[assignment]
-    """Lists the completed payments of the calling user, newest first; an auditor names the user."""
-    GetBalance: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetBalanceRequest, _payment_pb2.GetBalanceResponse]  # type: ignore[assignment]
-    """Returns the calling user's balances at one bank or at all; an auditor names the user."""
+PaymentServiceAsyncStub: typing_extensions.TypeAlias = PaymentServiceStub[
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LoginRequest,
+        interbank.v1.payment_pb2.LoginResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LogoutRequest,
+        interbank.v1.payment_pb2.LogoutResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListSessionsRequest,
+        interbank.v1.payment_pb2.ListSessionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.PayRequest,
+        interbank.v1.payment_pb2.PayResponse,
+    ],
+    grpc.aio.StreamStreamMultiCallable[
+        interbank.v1.payment_pb2.PayManyRequest,
+        interbank.v1.payment_pb2.PayManyResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetPaymentRequest,
+        interbank.v1.payment_pb2.GetPaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.ListPaymentsRequest,
+        interbank.v1.payment_pb2.ListPaymentsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.GetBalanceRequest,
+        interbank.v1.payment_pb2.GetBalanceResponse,
+    ],
+]
 
-class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
-    @_abc_1.abstractmethod
+class PaymentServiceServicer(metaclass=abc.ABCMeta):
+    @abc.abstractmethod
     def Login(
         self,
-        request: _payment_pb2.LoginRequest,
+        request: interbank.v1.payment_pb2.LoginRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.LoginResponse, _abc.Awaitable[_payment_pb2.LoginResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.LoginResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.LoginResponse]]:
         """Starts a session: exchanges a user name and password for a token that is valid for at
         most an hour and bound to the client certificate. If new_password is set, it replaces
         the password, and all other sessions of the user end.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def Logout(
         self,
-        request: _payment_pb2.LogoutRequest,
+        request: interbank.v1.payment_pb2.LogoutRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.LogoutResponse, _abc.Awaitable[_payment_pb2.LogoutResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.LogoutResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.LogoutResponse]]:
         """Ends the session of the call's token, or all sessions of its user."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ListSessions(
         self,
-        request: _payment_pb2.ListSessionsRequest,
+        request: interbank.v1.payment_pb2.ListSessionsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.ListSessionsResponse, _abc.Awaitable[_payment_pb2.ListSessionsResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.ListSessionsResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.ListSessionsResponse]]:
         """Lists the active sessions of the calling user, newest first."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def Pay(
         self,
-        request: _payment_pb2.PayRequest,
+        request: interbank.v1.payment_pb2.PayRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.PayResponse, _abc.Awaitable[_payment_pb2.PayResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.PayResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.PayResponse]]:
         """Moves money exactly once for each (user, payment_id). A retry of the same request
         returns the recorded outcome. A different request with the same idempotency key fails
         with FAILED_PRECONDITION and the name of the field that differs. The comment at the top
         of payment.proto explains what each error means for the payment.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def PayMany(
         self,
-        request_iterator: _MaybeAsyncIterator[_payment_pb2.PayManyRequest],
+        request_iterator: _MaybeAsyncIterator[interbank.v1.payment_pb2.PayManyRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_payment_pb2.PayManyResponse], _abc.AsyncIterator[_payment_pb2.PayManyResponse]]:
+    ) -> typing.Union[collections.abc.Iterator[interbank.v1.payment_pb2.PayManyResponse], collections.abc.AsyncIterator[interbank.v1.payment_pb2.PayManyResponse]]:
         """Like Pay, with many payments per message. Each gets one result, in any order. An invalid
         payment does not affect the others. The stream ends once the client has closed its side
         and every payment has a result. If it ends earlier, with any code, the outcome of the
@@ -184,31 +386,31 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
         rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetPayment(
         self,
-        request: _payment_pb2.GetPaymentRequest,
+        request: interbank.v1.payment_pb2.GetPaymentRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.GetPaymentResponse, _abc.Awaitable[_payment_pb2.GetPaymentResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.GetPaymentResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.GetPaymentResponse]]:
         """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
         means that no such payment has arrived yet; it may still arrive. A payee should set
         `payer`, because different payers may use the same payment_id.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def ListPayments(
         self,
-        request: _payment_pb2.ListPaymentsRequest,
+        request: interbank.v1.payment_pb2.ListPaymentsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.ListPaymentsResponse, _abc.Awaitable[_payment_pb2.ListPaymentsResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.ListPaymentsResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.ListPaymentsResponse]]:
         """Lists the completed payments of the calling user, newest first; an auditor names the user."""
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetBalance(
         self,
-        request: _payment_pb2.GetBalanceRequest,
+        request: interbank.v1.payment_pb2.GetBalanceRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_payment_pb2.GetBalanceResponse, _abc.Awaitable[_payment_pb2.GetBalanceResponse]]:
+    ) -> typing.Union[interbank.v1.payment_pb2.GetBalanceResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.GetBalanceResponse]]:
         """Returns the calling user's balances at one bank or at all; an auditor names the user."""
 
-def add_PaymentServiceServicer_to_server(servicer: PaymentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_PaymentServiceServicer_to_server(servicer: PaymentServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -3,92 +3,80 @@
 isort:skip_file
 The service that banks call on the gateway."""
 
-from collections import abc as _abc
-from google.protobuf import descriptor as _descriptor
-from google.protobuf import message as _message
-from google.protobuf.internal import containers as _containers
-from interbank.v1 import bank_pb2 as _bank_pb2
-import builtins as _builtins
+import builtins
+import collections.abc
+import google.protobuf.descriptor
+import google.protobuf.internal.containers
+import google.protobuf.message
+import interbank.v1.bank_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import TypeAlias as _TypeAlias, Never as _Never
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
 else:
-    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
+    import typing_extensions
 
-DESCRIPTOR: _descriptor.FileDescriptor
+DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
-@_typing.final
-class RegisterBankRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class RegisterBankRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: _builtins.int
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    address: _builtins.str
+    NAME_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    address: builtins.str
     """The host:port that the gateway connects to."""
     def __init__(
         self,
         *,
-        name: _builtins.str = ...,
-        address: _builtins.str = ...,
+        name: builtins.str = ...,
+        address: builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "name", b"name"]) -> None: ...
 
-Global___RegisterBankRequest: _TypeAlias = RegisterBankRequest  # noqa: Y015
+Global___RegisterBankRequest: typing_extensions.TypeAlias = RegisterBankRequest
 
-@_typing.final
-class RegisterBankResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class RegisterBankResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    epoch: builtins.int
     """The gateway's epoch."""
     def __init__(
         self,
         *,
-        epoch: _builtins.int = ...,
+        epoch: builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch"]) -> None: ...
 
-Global___RegisterBankResponse: _TypeAlias = RegisterBankResponse  # noqa: Y015
+Global___RegisterBankResponse: typing_extensions.TypeAlias = RegisterBankResponse
 
-@_typing.final
-class GetDecisionsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetDecisionsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.TransactionKey]: ...
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.TransactionKey]: ...
     def __init__(
         self,
         *,
-        transactions: _abc.Iterable[_bank_pb2.TransactionKey] | None = ...,
+        transactions: collections.abc.Iterable[interbank.v1.bank_pb2.TransactionKey] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
 
-Global___GetDecisionsRequest: _TypeAlias = GetDecisionsRequest  # noqa: Y015
+Global___GetDecisionsRequest: typing_extensions.TypeAlias = GetDecisionsRequest
 
-@_typing.final
-class GetDecisionsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+@typing.final
+class GetDecisionsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    DECISIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def decisions(self) -> _bank_pb2.Decisions:
+    DECISIONS_FIELD_NUMBER: builtins.int
+    @property
+    def decisions(self) -> interbank.v1.bank_pb2.Decisions:
         """One per requested transaction that is decided. Transactions that are still in flight
         are omitted; the bank repeats the inquiry later.
         """
@@ -96,12 +84,9 @@ class GetDecisionsResponse(_message.Message):
     def __init__(
         self,
         *,
-        decisions: _bank_pb2.Decisions | None = ...,
+        decisions: interbank.v1.bank_pb2.Decisions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["decisions", b"decisions"]) -> None: ...
 
-Global___GetDecisionsResponse: _TypeAlias = GetDecisionsResponse  # noqa: Y015
+Global___GetDecisionsResponse: typing_extensions.TypeAlias = GetDecisionsResponse

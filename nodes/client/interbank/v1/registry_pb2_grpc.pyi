@@ -3,68 +3,121 @@
 isort:skip_file
 The service that banks call on the gateway."""
 
-from collections import abc as _abc
-from grpc import aio as _aio
-from interbank.v1 import registry_pb2 as _registry_pb2
-import abc as _abc_1
-import grpc as _grpc
+import abc
+import collections.abc
+import grpc
+import grpc.aio
+import interbank.v1.registry_pb2
 import sys
-import typing as _typing
+import typing
 
-if sys.version_info >= (3, 11):
-    from typing import Self as _Self
+if sys.version_info >= (3, 13):
+    import typing as typing_extensions
 else:
-    from typing_extensions import Self as _Self
+    import typing_extensions
 
-_T = _typing.TypeVar("_T")
+_T = typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
 
-class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
+_RegistryServiceRegisterBankType = typing_extensions.TypeVar(
+    '_RegistryServiceRegisterBankType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.RegisterBankRequest,
+        interbank.v1.registry_pb2.RegisterBankResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.RegisterBankRequest,
+        interbank.v1.registry_pb2.RegisterBankResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.RegisterBankRequest,
+        interbank.v1.registry_pb2.RegisterBankResponse,
+    ],
+)
 
-class RegistryServiceStub:
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> RegistryServiceAsyncStub: ...
-    RegisterBank: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse]
+_RegistryServiceGetDecisionsType = typing_extensions.TypeVar(
+    '_RegistryServiceGetDecisionsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.GetDecisionsRequest,
+        interbank.v1.registry_pb2.GetDecisionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.GetDecisionsRequest,
+        interbank.v1.registry_pb2.GetDecisionsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.GetDecisionsRequest,
+        interbank.v1.registry_pb2.GetDecisionsResponse,
+    ],
+)
+
+class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _RegistryServiceGetDecisionsType]):
+    @typing.overload
+    def __init__(self: RegistryServiceStub[
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.registry_pb2.RegisterBankRequest,
+            interbank.v1.registry_pb2.RegisterBankResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.registry_pb2.GetDecisionsRequest,
+            interbank.v1.registry_pb2.GetDecisionsResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: RegistryServiceStub[
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.registry_pb2.RegisterBankRequest,
+            interbank.v1.registry_pb2.RegisterBankResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.registry_pb2.GetDecisionsRequest,
+            interbank.v1.registry_pb2.GetDecisionsResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    RegisterBank: _RegistryServiceRegisterBankType
     """Registers a bank's address. A bank can register only under the name in its certificate.
     The gateway stores the address durably and connects to it.
     """
-    GetDecisions: _grpc.UnaryUnaryMultiCallable[_registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse]
+
+    GetDecisions: _RegistryServiceGetDecisionsType
     """The inquiry of two-phase commit: returns the decisions on a bank's in-doubt transactions."""
 
-@_typing.type_check_only
-class RegistryServiceAsyncStub(RegistryServiceStub):
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    RegisterBank: _aio.UnaryUnaryMultiCallable[_registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse]  # type: ignore[assignment]
-    """Registers a bank's address. A bank can register only under the name in its certificate.
-    The gateway stores the address durably and connects to it.
-    """
-    GetDecisions: _aio.UnaryUnaryMultiCallable[_registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse]  # type: ignore[assignment]
-    """The inquiry of two-phase commit: returns the decisions on a bank's in-doubt transactions."""
+RegistryServiceAsyncStub: typing_extensions.TypeAlias = RegistryServiceStub[
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.RegisterBankRequest,
+        interbank.v1.registry_pb2.RegisterBankResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.GetDecisionsRequest,
+        interbank.v1.registry_pb2.GetDecisionsResponse,
+    ],
+]
 
-class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
-    @_abc_1.abstractmethod
+class RegistryServiceServicer(metaclass=abc.ABCMeta):
+    @abc.abstractmethod
     def RegisterBank(
         self,
-        request: _registry_pb2.RegisterBankRequest,
+        request: interbank.v1.registry_pb2.RegisterBankRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_registry_pb2.RegisterBankResponse, _abc.Awaitable[_registry_pb2.RegisterBankResponse]]:
+    ) -> typing.Union[interbank.v1.registry_pb2.RegisterBankResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.RegisterBankResponse]]:
         """Registers a bank's address. A bank can register only under the name in its certificate.
         The gateway stores the address durably and connects to it.
         """
 
-    @_abc_1.abstractmethod
+    @abc.abstractmethod
     def GetDecisions(
         self,
-        request: _registry_pb2.GetDecisionsRequest,
+        request: interbank.v1.registry_pb2.GetDecisionsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_registry_pb2.GetDecisionsResponse, _abc.Awaitable[_registry_pb2.GetDecisionsResponse]]:
+    ) -> typing.Union[interbank.v1.registry_pb2.GetDecisionsResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.GetDecisionsResponse]]:
         """The inquiry of two-phase commit: returns the decisions on a bank's in-doubt transactions."""
 
-def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

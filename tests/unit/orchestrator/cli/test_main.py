@@ -52,6 +52,7 @@ def test_help_imports_only_click_and_the_list_of_commands():
     assert "Usage: cluster" in output.stdout
     loaded = set(output.stderr.split())
     ours = {
+        "interbank",  # for its version
         "orchestrator",
         "orchestrator.cli",
         "orchestrator.cli.main",
