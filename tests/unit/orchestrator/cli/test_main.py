@@ -60,7 +60,7 @@ def test_help_imports_only_click_and_the_list_of_commands():
         "orchestrator.output.errors",
     }
     assert {name for name in loaded if name.startswith(("orchestrator", "nodes", "interbank"))} == ours
-    assert {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names == {"orchestrator", "click"}
+    assert {name.partition(".")[0] for name in loaded - ours} - sys.stdlib_module_names == {"click"}
     assert not loaded & SLOW_IMPORTS
 
 
