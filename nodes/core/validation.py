@@ -4,7 +4,6 @@ The rules assume valid names, 16-byte payment ids and positive amounts. Text is 
 and never sanitized, so rejected text is never stored.
 """
 
-import unicodedata
 from binascii import unhexlify
 from collections.abc import Iterable, Sequence
 from operator import eq
@@ -19,11 +18,8 @@ from interbank.names import (
     is_user_name,
     split_account,
 )
-from interbank.sanitize import JOINERS
+from interbank.sanitize import validate_memo
 from nodes.core.models import PAYMENT_ID_BYTES, DecisionMessage, Payment, Prepare, TransactionKey, make
-
-MEMO_MAX = 140
-"""The maximum length of a memo, in characters."""
 
 EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
@@ -36,8 +32,6 @@ INQUIRY_MAX = 1000
 
 FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
-
-_CONTROL_CATEGORIES = frozenset({"Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp"})
 
 _CACHED_USERS_MAX = 100_000
 _valid_users: set[str] = set()
@@ -68,6 +62,8 @@ def parse_payment(
     """
     payer = split_account(accounts[0])
     payee = split_account(accounts[1])
+    if currency not in EXPONENTS and currency.isascii():
+        currency = currency.upper()
     # The fast path for valid requests. `_check_payment` applies the same rules, and explains them.
     is_valid = (
         payer != payee
@@ -104,24 +100,22 @@ def _check_payment(
     for field, account in zip(("payer_account", "payee_account"), accounts, strict=True):
         if split_account(account) is None:
             violations.append((field, "must be an account written user@BANK, such as bob@HDFC"))
-    if accounts[0] == accounts[1]:
+    if accounts[0].lower() == accounts[1].lower():
         violations.append(("payee_account", "must not be the payer's account"))
     if amount_minor <= 0:
         violations.append(("amount_minor", "must be more than 0"))
     if amount_minor > PAYMENT_MAX:
         violations.append(("amount_minor", f"must be at most {PAYMENT_MAX}"))
     if currency not in EXPONENTS:
-        violations.append(("currency", "must be an ISO 4217 code in upper case, such as INR"))
+        violations.append(("currency", "must be a current ISO 4217 code, such as INR"))
     return violations + _check_memo(memo)
 
 
 def _check_memo(memo: str) -> list[FieldViolation]:
-    if len(memo) > MEMO_MAX:
-        return [("memo", f"must have at most {MEMO_MAX} characters, has {len(memo)}")]
-    if memo.isascii() and memo.isprintable():
-        return []
-    if any(unicodedata.category(char) in _CONTROL_CATEGORIES and char not in JOINERS for char in memo):
-        return [("memo", "must be one line of text without control characters")]
+    try:
+        validate_memo(memo)
+    except ValueError as error:
+        return [("memo", str(error))]
     return []
 
 

@@ -13,6 +13,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from decimal import Decimal
 from enum import IntEnum
 from pathlib import Path
 from typing import Annotated, Literal
@@ -21,14 +22,16 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, PlainValidator, Vali
 from pydantic_core import ErrorDetails
 
 from interbank.money import parse_amount
-from interbank.names import BANK_NAME_RULE, USER_NAME_RULE, is_bank_name, is_user_name
+from interbank.names import USER_NAME_RULE, normalize_bank, normalize_user
+from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue, TransientError
 from nodes.security.passwords import validate_password_hash
 
 _USERS_PER_STEP = 500
-_AMOUNT_LENGTH_MAX = 40
+_VALUE_SHOWN_MAX = 64
+"""Shorter than a password hash, which may be in the wrong field."""
 _KEY_SHOWN_MAX = 30
-_PLAIN_KEY = re.compile(rf"[A-Za-z_][A-Za-z0-9_-]{{0,{_KEY_SHOWN_MAX}}}")
+_PLAIN_KEY = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_-]{{0,{_KEY_SHOWN_MAX}}}")
 _DUPLICATE = object()
 """Replaces the value of a duplicate key. No field accepts it, so validation reports the key with its path."""
 _MESSAGES = {
@@ -36,7 +39,7 @@ _MESSAGES = {
     "model_type": "must be an object",
     "dict_type": 'must be an object like {"HDFC": "5,000.00"}',
     "list_type": "must be a list of users",
-    "string_type": "must be a string",
+    "string_type": "must be a string in quotes",
     "bool_type": "must be true or false",
     "literal_error": "must be customer, operator or auditor",
 }
@@ -68,13 +71,13 @@ class User:
 def read_users_file(path: Path) -> str:
     """Return the text of a users file. Raises `ConfigError`, or `TransientError` if a retry may succeed."""
     try:
-        return path.read_text(encoding="utf-8-sig")
+        return decode_text(path.read_bytes())
     except FileNotFoundError as error:
         raise ConfigError(
             f"{path}: is missing: put it back (every backup has a copy), or correct `users` in cluster.yaml"
         ) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: is not UTF-8 text at byte {error.start}; save it as UTF-8") from error
+    except UnicodeError as error:
+        raise ConfigError(f"{path}: {error}") from error
     except OSError as error:
         raise TransientError(f"{path}: cannot be read: {error.strerror}") from error
 
@@ -104,7 +107,7 @@ def parse_user_batches(text: str, currency: str | None = None, *, file: object) 
         else:
             batch.append(user)
             if (first := first_index.setdefault(user.name, index)) != index:
-                message = f'"{user.name}" is already the name of users[{first}]'
+                message = f'"{user.name}" is already the name of users[{first}]; case is ignored'
                 issues.append(ConfigIssue(f"users[{index}].name", message))
         if index % _USERS_PER_STEP == 0:
             yield batch
@@ -118,25 +121,28 @@ def parse_user_batches(text: str, currency: str | None = None, *, file: object) 
 
 
 def _validate_user_name(name: str) -> str:
-    if not is_user_name(name):
+    if len(name) > _VALUE_SHOWN_MAX:
         raise ValueError(f"must be {USER_NAME_RULE}")
-    return name
+    return normalize_user(name)
 
 
-def _validate_bank_name(name: str) -> str:
-    if not is_bank_name(name):
-        raise ValueError(f"is not the name of a bank, which must be {BANK_NAME_RULE}")
-    return name
+def _validate_bank_names(accounts: dict[str, int | None]) -> dict[str, int | None]:
+    spellings: dict[str, str] = {}
+    for name in accounts:
+        if (first := spellings.setdefault(normalize_bank(name[:_VALUE_SHOWN_MAX]), name)) != name:
+            raise ValueError(f"{first} and {name} are the same bank; keep one")
+    return {bank: accounts[name] for bank, name in spellings.items()}
 
 
 def _validate_amount(amount: object, info: ValidationInfo) -> int | None:
     """Return minor units, or None if the validation context names no currency."""
-    if not isinstance(amount, str) or len(amount) > _AMOUNT_LENGTH_MAX:
-        raise ValueError('must be an amount in quotes, such as "5,000.00"')
+    if type(amount) is int:
+        amount = Decimal(amount)
+    if not isinstance(amount, str | Decimal) or len(str(amount)) > _VALUE_SHOWN_MAX:
+        raise ValueError('must be an amount, such as "5,000.00" or 5000')
     return parse_amount(amount, info.context) if info.context else None
 
 
-_BankName = Annotated[str, AfterValidator(_validate_bank_name)]
 _Amount = Annotated[int | None, PlainValidator(_validate_amount)]
 
 
@@ -153,7 +159,7 @@ class _UserSchema(_Schema):
     name: Annotated[str, AfterValidator(_validate_user_name)]
     role: Literal["customer", "operator", "auditor"]
     password_hash: Annotated[str, AfterValidator(validate_password_hash)]
-    accounts: dict[_BankName, _Amount] = {}
+    accounts: Annotated[dict[str, _Amount], AfterValidator(_validate_bank_names)] = {}
     disabled: bool = False
 
     def to_user(self) -> User:
@@ -164,12 +170,13 @@ class _UserSchema(_Schema):
 
 def _parse_rows(text: str, file: object) -> list[object]:
     try:
-        return _FileSchema.model_validate(json.loads(text, object_pairs_hook=_mark_duplicates)).users
+        content = json.loads(text, object_pairs_hook=_mark_duplicates, parse_float=Decimal)
+        return _FileSchema.model_validate(content).users
     except json.JSONDecodeError as error:
         issues = [ConfigIssue("", f"column {error.colno}: not JSON: {error.msg}", error.lineno)]
     except ValidationError as error:
         issues = [_to_issue(details, _FileSchema) for details in error.errors()]
-    except (ValueError, RecursionError):
+    except (ValueError, ArithmeticError, RecursionError):
         issues = [ConfigIssue("", "not usable JSON: a number is too long, or the nesting is too deep")]
     raise ConfigError.from_issues(file, issues)
 
@@ -188,7 +195,7 @@ def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) 
         message = "appears twice; keep one"
     else:
         message = _MESSAGES.get(details["type"], details["msg"].removeprefix("Value error, "))
-    path = "".join(_format_step(step) for step in (*prefix, *details["loc"]) if step != "[key]")
+    path = "".join(_format_step(step) for step in (*prefix, *details["loc"]))
     return ConfigIssue(path.removeprefix("."), message)
 
 

@@ -11,6 +11,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from interbank import Client, ClientError, PaymentRequest, Unauthenticated, new_payment_id
+from interbank.money import format_money
 from nodes.core.settlement import check_positions, sum_paid_in
 from nodes.security.users import Role
 from orchestrator.chaos.harness.checker import snapshot_positions
@@ -20,7 +21,6 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError
-from orchestrator.output.formats import format_money
 from orchestrator.supervisor.control import stream_command
 
 _AMOUNT_MINOR = 10_000

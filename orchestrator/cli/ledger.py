@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from interbank.money import format_money
 from orchestrator.cli.options import (
     PAYMENT_ID,
     Group,
@@ -23,7 +24,6 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, OK, CommandError
-from orchestrator.output.formats import format_money
 
 if TYPE_CHECKING:
     from interbank.v1.operator_pb2 import PaymentTrace

@@ -2,6 +2,7 @@
 
 import json
 
+from interbank.names import normalize_user
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.security.passwords import verify_password
 from nodes.security.users import User, parse_users, read_users_file
@@ -46,4 +47,5 @@ def ensure_accounts(config: ClusterConfig) -> list[str]:
 def users_with_demo_password(config: ClusterConfig) -> list[str]:
     """Return those of the first few users whose password is their name followed by 123. The file must be valid."""
     rows = json.loads(read_users_file(config.users))["users"][:_DEMO_USERS_MAX]
-    return [row["name"] for row in rows if verify_password(f"{row['name']}123", row["password_hash"])]
+    hashes = {normalize_user(row["name"]): row["password_hash"] for row in rows}
+    return [name for name, password_hash in hashes.items() if verify_password(f"{name}123", password_hash)]

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from interbank import NotFound, Outbox, OutboxItem, OutcomeUnknown, Unavailable
+from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
@@ -25,7 +26,6 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.logs import LogFilter, LogLine, read_last
 from orchestrator.output.errors import CommandError
-from orchestrator.output.formats import format_money
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 _NODE_EVENTS_MAX = 10_000

@@ -1,40 +1,11 @@
-"""Amounts, counts, times and durations as people read and write them."""
+"""Counts, times and durations as people read and write them."""
 
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from functools import cache
 
 _DURATION = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)(ms|s|m|h)")
 _UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
-
-
-def format_money(minor: int, currency: str) -> str:
-    """Format minor units with the currency's symbol and digit grouping: ``₹1,00,000.00``, ``CHF 100,000.00``.
-
-    The number of decimals is that of ISO 4217. The separators are always those that `parse_amount` accepts.
-    """
-    from babel.numbers import format_decimal
-
-    from interbank.money import EXPONENTS, SYMBOLS
-
-    exponent = EXPONENTS.get(currency, 0)
-    whole, fraction = divmod(abs(minor), 10**exponent)
-    digits = format_decimal(whole, _grouping_pattern(currency), "en")
-    decimals = f".{fraction:0{exponent}}" if exponent else ""
-    return f"{'-' if minor < 0 else ''}{SYMBOLS.get(currency, currency + ' ')}{digits}{decimals}"
-
-
-@cache
-def _grouping_pattern(currency: str) -> str:
-    """Return the number pattern of the currency's country, whose code is the first two letters of its own."""
-    from babel import Locale, UnknownLocaleError
-
-    try:
-        locale = Locale("en", currency[:2])
-    except (UnknownLocaleError, ValueError):
-        locale = Locale("en")
-    return str(locale.decimal_formats[None].pattern)
 
 
 def pluralize(count: int, singular: str, plural: str = "") -> str:

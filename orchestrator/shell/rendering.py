@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from interbank import ActiveSession, Balances, OutboxItem, OutboxState, PaymentRequest, PaymentView, SessionInfo
 from interbank.errors import GATEWAY
+from interbank.money import format_money
 from orchestrator.output.console import render_table
-from orchestrator.output.formats import format_money
 from orchestrator.shell.statement import Period, Statement
 
 _STATES = {

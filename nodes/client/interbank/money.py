@@ -5,9 +5,12 @@ The exponents are those of ISO 4217 (INR 2, JPY 0, BHD 3). Locale data differs f
 
 import re
 from collections.abc import Mapping
+from decimal import Decimal
 from types import MappingProxyType
 
 from iso4217 import Currency
+
+from interbank.sanitize import describe_character, quote
 
 AMOUNT_MAX = 10**15
 """The largest amount that can be entered, in minor units. JSON numbers are exact up to this value."""
@@ -24,38 +27,143 @@ EXPONENTS: Mapping[str, int] = MappingProxyType(
 )
 """The number of decimals by currency code. Codes without a minor unit, such as XAU for gold, are excluded."""
 
-SYMBOLS = MappingProxyType({"INR": "₹", "USD": "$", "EUR": "€", "GBP": "£", "JPY": "¥"})
+_SYMBOLS = {"INR": "₹", "USD": "$", "EUR": "€", "GBP": "£", "JPY": "¥"}
+"""Other currencies are shown with their code."""
+_LOCAL_SYMBOLS = {
+    **dict.fromkeys(["ARS", "AUD", "CAD", "CLP", "COP", "HKD", "MXN", "NZD", "SGD", "TWD"], "$"),
+    **dict.fromkeys(["INR", "LKR", "NPR", "PKR"], "Rs. Rs ₨"),
+    **dict.fromkeys(["DKK", "ISK", "NOK", "SEK"], "kr. kr"),
+    **{"BDT": "৳", "BRL": "R$", "CNY": "¥ ￥ 元", "CZK": "Kč", "HUF": "Ft", "IDR": "Rp", "ILS": "₪"},
+    **{"JPY": "￥ 円", "KRW": "₩ 원", "MYR": "RM", "NGN": "₦", "PHP": "₱", "PLN": "zł", "RUB": "₽"},
+    **{"THB": "฿", "TRY": "₺", "UAH": "₴", "USD": "US$", "VND": "₫", "ZAR": "R"},
+}
+"""Further symbols that may be typed, separated by spaces."""
+_LAKH_CURRENCIES = frozenset({"BDT", "BTN", "INR", "NPR"})
+"""Their digits are grouped in lakhs and crores: 1,00,00,000."""
+_LAKH_COMMAS = re.compile(r"(?<=\d)(?=(\d\d)*\d{3}$)")
 
-_WESTERN = r"[0-9]{1,3}(,[0-9]{3})+"
-_INDIAN = r"[0-9]{1,2}(,[0-9]{2})+,[0-9]{3}"
-# The last group has three digits: "1,00" means one in half of the world and must not be read as a hundred.
-_AMOUNT = re.compile(rf"(?P<whole>{_WESTERN}|{_INDIAN}|[0-9]{{1,19}})(\.(?P<fraction>[0-9]+))?")
+_TEXT_MAX = 60
+_PADDING = r"[\s\u061c\u200b\u200e\u200f\u202a-\u202d\u2066-\u2069\ufeff]*"
+"""Spaces, and the invisible marks that surround a copied number. U+202E would reverse its digits."""
+_UNIT = r"[^\s\d.,+\-\u061c\u200b-\u202e\u2066-\u2069\u2212\ufeff]+\.?"
+_PARTS = re.compile(
+    rf"{_PADDING}(?P<before>{_UNIT})?{_PADDING}(?P<number>[0-9](.*[0-9])?){_PADDING}(?P<after>{_UNIT})?{_PADDING}"
+)
+_WESTERN = r"[1-9][0-9]{0,2}(,[0-9]{3})+"
+_INDIAN = r"[1-9][0-9]?(,[0-9]{2})+,[0-9]{3}"
+_NUMBER = re.compile(rf"(?P<whole>{_WESTERN}|{_INDIAN}|[0-9]+)(\.(?P<fraction>[0-9]+))?")
+_ONE_SEPARATOR = re.compile(r"([1-9][0-9]{0,2})([.,])([0-9]{3})")
+_DECIMAL_COMMA = re.compile(r"([0-9]+|[1-9][0-9]{0,2}(?:[.\s][0-9]{3})+),([0-9]+)")
 
 
-def parse_amount(text: str, currency: str) -> int:
-    """Return the minor units of an amount such as ``1000``, ``1,000.50`` or, in INR, ``₹12,00,000``.
+def normalize_currency(text: str) -> str:
+    """Return the ISO 4217 code that ``text`` is in either case. Raises ValueError unless it is in `EXPONENTS`."""
+    code = text.upper() if text.isascii() else text
+    if code in EXPONENTS:
+        return code
+    if any(code == currency.code for currency in Currency):
+        raise ValueError(f"{code} has no minor unit in ISO 4217; write the code of a currency, such as INR")
+    raise ValueError(
+        f"{quote(text)} is not a current ISO 4217 code (unknown or withdrawn); write one such as INR or EUR"
+    )
 
-    Raises ValueError for a sign, an exponent, too many decimals, or an amount above `AMOUNT_MAX`.
+
+def parse_amount(amount: str | Decimal, currency: str) -> int:
+    """Return the minor units of a `Decimal`, or of text such as ``1000``, ``1,000.50`` or ``₹ 12,00,000``.
+
+    The point is the only decimal mark. A comma is accepted only where it can be nothing but a group separator:
+    ``2,500`` is valid in INR, and ambiguous in TND, which has three decimals. The currency's own symbol or code
+    may precede or follow the number. Nothing is rounded.
+
+    Raises ValueError for any other text, an unknown currency, or an amount below 0 or above `AMOUNT_MAX`, and
+    TypeError for a float or an int.
     """
+    currency = normalize_currency(currency)
+    if isinstance(amount, Decimal):
+        text = _decimal_to_text(amount)
+        whole, _, fraction = text.partition(".")
+    elif isinstance(amount, str):
+        text = amount
+        whole, fraction = _split_number(text, currency)
+    else:
+        problem = "cannot hold every amount exactly" if isinstance(amount, float) else "does not state its unit"
+        raise TypeError(
+            f"the {type(amount).__name__} {amount!r} {problem}; pass text such as '10.50', or a Decimal"
+        )
     exponent = EXPONENTS[currency]
-    match = _AMOUNT.fullmatch(text.strip().removeprefix(SYMBOLS.get(currency, "")))
-    if match is None:
-        raise ValueError(f"{text!r} is not an amount; write it like 1000 or 1,000.50")
-    fraction = match["fraction"] or ""
     if len(fraction) > exponent:
-        raise ValueError(f"{text!r} has more than the {exponent} decimals of {currency}")
-    minor = int(match["whole"].replace(",", "") + fraction.ljust(exponent, "0"))
+        raise ValueError(
+            f"{quote(text)} has more than the {exponent} decimals of {currency};"
+            f" write it like {format_amount(1000 * 10**exponent, currency)}"
+        )
+    minor = int(whole + fraction.ljust(exponent, "0"))
     if minor > AMOUNT_MAX:
-        raise ValueError(f"{text!r} is more than the largest amount, {format_amount(AMOUNT_MAX, currency)}")
+        raise ValueError(f"{quote(text)} is more than the largest amount, {format_amount(AMOUNT_MAX, currency)}")
     return minor
 
 
-def format_amount(minor: int, currency: str) -> str:
-    """Format minor units independently of the locale: ``-1234567`` of INR is ``-12,345.67``.
+def _decimal_to_text(amount: Decimal) -> str:
+    """Return plain digits without trailing zeros. Unlike arithmetic, this ignores the caller's precision."""
+    if not amount.is_finite() or amount.is_signed() or abs(amount.adjusted()) > _TEXT_MAX:
+        raise ValueError(f"{amount!r} is not an amount; it must be from 0 to the largest amount")
+    text = f"{amount:f}"
+    return text.rstrip("0").removesuffix(".") if "." in text else text
 
-    An unknown currency, which a tampered database may contain, gets no decimals.
+
+def _split_number(text: str, currency: str) -> tuple[str, str]:
+    """Return the digits before and after the decimal point."""
+    parts = _PARTS.fullmatch(text) if len(text) <= _TEXT_MAX else None
+    if parts is None:
+        raise _not_an_amount(text, text, currency)
+    number = parts["number"]
+    own_units = f"{currency} {_SYMBOLS.get(currency, '')} {_LOCAL_SYMBOLS.get(currency, '')}".lower().split()
+    for unit in filter(None, parts.group("before", "after")):
+        if unit.lower() not in own_units:
+            raise ValueError(
+                f"{quote(text)} is not an amount in {currency}: {unit!r} is not its code or symbol;"
+                f" write the amount in {currency}, in digits"
+            )
+    # Each mark has the other's meaning in half of the world, and three digits after it fit both meanings.
+    if (match := _ONE_SEPARATOR.fullmatch(number)) and (match[2] == ",") == (EXPONENTS[currency] >= 3):
+        small = _decimal_to_text(Decimal(f"{match[1]}.{match[3]}"))
+        fits = len(small.partition(".")[2]) <= EXPONENTS[currency]
+        advice = "one of these" if fits else f"the first, or at most {EXPONENTS[currency]} decimals"
+        raise ValueError(
+            f"{quote(text)} is an ambiguous amount: it can mean {match[1]}{match[3]} or {small} {currency};"
+            f" write {advice}"
+        )
+    if match := _NUMBER.fullmatch(number):
+        return match["whole"].replace(",", ""), match["fraction"] or ""
+    if match := _DECIMAL_COMMA.fullmatch(number):
+        whole = re.sub(r"\D", "", match[1])
+        raise ValueError(
+            f"{quote(text)} is not an amount: the decimal mark is the point, and commas separate thousands;"
+            f" write {whole}.{match[2]} or {int(whole + match[2])}, whichever you mean"
+        )
+    raise _not_an_amount(text, number, currency)
+
+
+def _not_an_amount(text: str, number: str, currency: str) -> ValueError:
+    stray = re.search(r"[^0-9.,]", number)
+    problem = f": it contains {describe_character(stray[0])}" if stray else ""
+    example = format_amount(1000 * 10 ** EXPONENTS[currency], currency)
+    return ValueError(f"{quote(text)} is not an amount{problem}; write it like 1000 or {example}")
+
+
+def format_amount(minor: int, currency: str) -> str:
+    """Format minor units with the currency's digit grouping: ``-12345678`` of INR is ``-1,23,456.78``.
+
+    The result does not depend on the locale, and without its sign `parse_amount` reads it back. An unknown
+    currency, which a tampered database may contain, gets no decimals.
     """
     exponent = EXPONENTS.get(currency, 0)
     whole, fraction = divmod(abs(minor), 10**exponent)
-    text = f"{whole:,}" + (f".{fraction:0{exponent}}" if exponent else "")
-    return f"-{text}" if minor < 0 else text
+    digits = _LAKH_COMMAS.sub(",", str(whole)) if currency in _LAKH_CURRENCIES else f"{whole:,}"
+    return ("-" if minor < 0 else "") + digits + (f".{fraction:0{exponent}}" if exponent else "")
+
+
+def format_money(minor: int, currency: str) -> str:
+    """Like `format_amount`, with the currency's symbol or code: ``₹1,00,000.00``, ``-CHF 100,000.00``."""
+    return (
+        ("-" if minor < 0 else "") + _SYMBOLS.get(currency, f"{currency} ") + format_amount(abs(minor), currency)
+    )

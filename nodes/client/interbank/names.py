@@ -4,6 +4,10 @@ Names end up in paths, logs and certificates, so they are checked against an all
 sanitized. An account is one user at one bank, written ``bob@HDFC``; a user has at most one
 account per bank, so the pair identifies the account.
 
+Names are case-insensitive. The canonical form of a user is lower case, and that of a bank upper
+case. The ``normalize_*`` functions return it for input; the ``is_*`` functions accept only it.
+Only ASCII is folded, so that the Kelvin sign or a dotless i cannot become somebody's name.
+
 A certificate carries exactly one URI, ``spiffe://<cluster>/<path>`` (SPIFFE X.509-SVID, section
 2); the path alone determines the kind of principal:
 
@@ -26,9 +30,13 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 
-_BANK_NAME = re.compile(r"[A-Z][A-Z0-9]{1,15}")
-_USER_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
-_ACCOUNT_MAX = 32 + 1 + 16
+from interbank.sanitize import describe_character, quote
+
+_RESERVED_BANK_NAMES = "ALL|AUDIT|CA|CLIENT|GATEWAY|OPERATOR|OUTBOX|PROXY|SHELL|SUPERVISOR|TRANSACTIONS"
+"""In lower case these name other files, certificates and targets of commands, and some disks ignore case."""
+_BANK_NAME = re.compile(rf"(?=.{{1,32}}$)(?!({_RESERVED_BANK_NAMES})$)[A-Z0-9]+(-[A-Z0-9]+)*")
+_USER_NAME = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9._-]{0,63}(?<!\.)")
+_ACCOUNT_MAX = 64 + 1 + 32
 _CLIENT_NAME = re.compile(r"[a-z][a-z0-9-]{0,31}")
 _CLUSTER_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
 _CLUSTER_NAME_MAX = 100
@@ -41,8 +49,8 @@ _PORT_MAX = 65535
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _NIL_UUID = "00000000-0000-0000-0000-000000000000"
 
-BANK_NAME_RULE = "2 to 16 characters from A-Z and 0-9, starting with a letter"
-USER_NAME_RULE = "1 to 32 characters from a-z, 0-9, _ and -, starting with a letter"
+BANK_NAME_RULE = "1 to 32 characters from A-Z and 0-9, with single hyphens between them"
+USER_NAME_RULE = "1 to 64 characters from a-z, 0-9, _, - and single inner dots, starting with a letter or digit"
 CLIENT_NAME_RULE = "1 to 32 characters from a-z, 0-9 and -, starting with a letter"
 CLUSTER_NAME_RULE = "a lower-case DNS name of at most 100 characters, such as payments.local"
 PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
@@ -73,8 +81,48 @@ def is_cluster_name(text: str) -> bool:
     return len(text) <= _CLUSTER_NAME_MAX and _CLUSTER_NAME.fullmatch(text) is not None
 
 
+def fold_user(text: str) -> str:
+    """Return ``text`` in the case of a user's name, without validating it."""
+    return text.lower() if text.isascii() else text
+
+
+def fold_bank(text: str) -> str:
+    """Return ``text`` in the case of a bank's name, without validating it."""
+    return text.upper() if text.isascii() else text
+
+
+def normalize_user(text: str) -> str:
+    """Return the canonical name of a user: ``Bob`` is ``bob``. Raises ValueError."""
+    if not is_user_name(user := fold_user(text)):
+        raise _invalid_name(text, "user", USER_NAME_RULE)
+    return user
+
+
+def normalize_bank(text: str) -> str:
+    """Return the canonical name of a bank: ``hdfc`` is ``HDFC``. Raises ValueError."""
+    if (bank := fold_bank(text)) in _RESERVED_BANK_NAMES.split("|"):
+        raise ValueError(f"{text!r} is reserved, and not a valid name for a bank: choose one such as {bank}-BANK")
+    if not is_bank_name(bank):
+        raise _invalid_name(text, "bank", BANK_NAME_RULE)
+    return bank
+
+
+def normalize_account(text: str) -> str:
+    """Return the canonical form of an account: ``Bob@hdfc`` is ``bob@HDFC``. Raises ValueError."""
+    if account := split_account(text):
+        return "@".join(account)
+    raise _invalid_name(text, "account", "write user@BANK, such as bob@HDFC")
+
+
+def _invalid_name(text: str, kind: str, rule: str) -> ValueError:
+    stray = re.search(r"[^A-Za-z0-9@._-]", text)
+    found = f" (it contains {describe_character(stray[0])})" if stray else ""
+    what = "an account" if kind == "account" else f"a valid name for a {kind}"
+    return ValueError(f"{quote(text)} is not {what}{found}: {rule}")
+
+
 def split_account(text: str) -> tuple[str, str] | None:
-    """Return (user, bank) of an account written ``user@BANK``, or None if it is not one."""
+    """Return the canonical (user, bank) of an account written ``user@BANK`` in any case, or else None."""
     # Accounts recur; a text too long to be one is not cached.
     return _split_account(text) if len(text) <= _ACCOUNT_MAX else None
 
@@ -82,6 +130,7 @@ def split_account(text: str) -> tuple[str, str] | None:
 @lru_cache(maxsize=65_536)
 def _split_account(text: str) -> tuple[str, str] | None:
     user, _, bank = text.partition("@")
+    user, bank = fold_user(user), fold_bank(bank)
     if is_user_name(user) and is_bank_name(bank):
         return user, bank
     return None

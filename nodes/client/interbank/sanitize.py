@@ -1,14 +1,66 @@
-"""Escaping of untrusted text, which could otherwise move a terminal's cursor, change colors or reverse text."""
+"""Text from outside: decoding files, validating memos, and showing untrusted text in a terminal.
 
-JOINERS = "\u200c\u200d"
-"""Zero-width characters that control how adjacent letters join. Marathi, Persian and emoji need them."""
+Characters are classified by fixed ranges, not by the Unicode database, whose version depends on Python's.
+"""
+
+import codecs
+import re
+import unicodedata
+
+MEMO_MAX = 140
+"""The maximum length of a memo, in code points."""
+
+# Control characters, line and paragraph separators, bidirectional overrides, surrogates, noncharacters.
+_FORBIDDEN = r"\x00-\x1f\x7f-\x9f\u2028\u2029\u202d\u202e\ud800-\udfff\ufdd0-\ufdef\ufffe\uffff"
+_FORBIDDEN_IN_MEMO = re.compile(f"[{_FORBIDDEN}]")
+# Also bidirectional embeddings and isolates, and annotations, which affect the text that follows them.
+_UNPRINTABLE = re.compile(rf"[{_FORBIDDEN}\u202a-\u202c\u2066-\u206f\ufff9-\ufffb]")
+_QUOTED_MAX = 80
+
+
+def validate_memo(memo: str) -> None:
+    """Raise ValueError unless ``memo`` is one line of text. The message continues "the memo ..."."""
+    if len(memo) > MEMO_MAX:
+        raise ValueError(f"must have at most {MEMO_MAX} characters, has {len(memo)}")
+    if match := _FORBIDDEN_IN_MEMO.search(memo):
+        raise ValueError(
+            "must be one line of text without control characters,"
+            f" but has {describe_character(match[0])} at position {match.end()}"
+        )
 
 
 def escape_unprintable(text: str) -> str:
-    """Return ``text`` with each unprintable character replaced by its Python escape sequence."""
-    if text.isprintable():
-        return text
-    return "".join(
-        letter if letter.isprintable() or letter in JOINERS else letter.encode("unicode_escape").decode()
-        for letter in text
+    """Replace each character that could move the cursor, change colors or reverse text by its escape sequence."""
+    return _UNPRINTABLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def describe_character(character: str) -> str:
+    """Return a character's code point and name: ``U+200F RIGHT-TO-LEFT MARK``."""
+    name = unicodedata.name(
+        character, {"\t": "TAB", "\n": "LINE FEED", "\r": "CARRIAGE RETURN"}.get(character, "")
     )
+    return f"U+{ord(character):04X} {name}".rstrip()
+
+
+def quote(text: str) -> str:
+    """Return rejected input for an error message: quoted, shortened, and with invisible characters escaped."""
+    return repr(text[:_QUOTED_MAX]) + ("..." if len(text) > _QUOTED_MAX else "")
+
+
+def detect_encoding(start: bytes) -> str:
+    """Return the codec for text that begins with ``start``. Windows PowerShell writes UTF-16 with a BOM."""
+    return "utf-16" if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+
+
+def decode_text(content: bytes) -> str:
+    """Return the text of a file in UTF-8 or UTF-16, without a byte order mark and with LF line endings.
+
+    Raises UnicodeError, a ValueError, for other encodings. The message continues "the file ...".
+    """
+    try:
+        text = content.decode(detect_encoding(content))
+    except UnicodeDecodeError as error:
+        raise UnicodeError(f"is not UTF-8 text at byte {error.start}; save it as UTF-8") from None
+    if "\0" in text:  # UTF-32, or UTF-16 without a byte order mark
+        raise UnicodeError("is not UTF-8 text: it contains NUL bytes; save it as UTF-8")
+    return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
-from interbank.names import is_user_name
+from interbank.names import fold_user, is_user_name
 from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.batch_queue import BatchQueue
@@ -183,7 +183,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     def _authorize_subject(self, requested: str) -> str:
         """Return the user whose data is requested: the caller, or the user that an auditor names."""
-        principal = current_principal()
+        principal, requested = current_principal(), fold_user(requested)
         if principal.role == access_pb2.ROLE_AUDITOR:
             if not is_user_name(requested):
                 raise invalid_fields(("user", "an auditor must name the user whose accounts to show"))

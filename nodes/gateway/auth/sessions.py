@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from interbank.names import USER_NAME_RULE, is_user_name
+from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.users import Users
 from nodes.rpc.context import Caller, Principal
@@ -127,6 +127,7 @@ class SessionManager:
         A ``new_password`` replaces the current one, and ends the user's other sessions. Raises `InvalidArgument`,
         `Unauthenticated`, or `ResourceExhausted` for the rate limit and for too many logins in flight.
         """
+        name = fold_user(name)
         if not is_user_name(name):
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
         if not is_password(password):

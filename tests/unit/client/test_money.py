@@ -1,8 +1,11 @@
+import re
+from decimal import Decimal, localcontext
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from interbank.money import AMOUNT_MAX, EXPONENTS, format_amount, parse_amount
+from interbank.money import AMOUNT_MAX, EXPONENTS, format_amount, format_money, normalize_currency, parse_amount
 
 
 @pytest.mark.parametrize(
@@ -19,6 +22,25 @@ from interbank.money import AMOUNT_MAX, EXPONENTS, format_amount, parse_amount
         ("7", "JPY", 7),
         ("1.234", "BHD", 1234),
         ("0", "INR", 0),
+        ("2,500", "INR", 250_000),
+        ("2,500", "JPY", 2500),
+        ("2.500", "TND", 2500),
+        ("2,500.000", "TND", 2_500_000),
+        ("1,000,000", "TND", 10**9),
+        ("1,00,000", "KWD", 10**8),
+        ("2.5", "CLF", 25_000),
+        ("3372.7", "czk", 337_270),
+        ("₹\u00a01.02", "INR", 102),
+        ("Rs.50", "INR", 5000),
+        ("inr 5", "INR", 500),
+        ("5\u202f€", "EUR", 500),
+        ("2452.00 Kč", "CZK", 245_200),
+        ("$5 CAD", "CAD", 500),
+        ("\u202d1,000\u202c", "INR", 100_000),
+        ("\u200f5.000\u00a0KWD\u200f", "KWD", 5000),
+        (Decimal("2.500"), "INR", 250),
+        (Decimal("1E+3"), "JPY", 1000),
+        (Decimal("100.00"), "JPY", 100),
     ],
 )
 def test_amounts_are_read_in_the_usual_notations(text, currency, minor):
@@ -56,14 +78,85 @@ def test_anything_but_a_plain_amount_is_rejected(text):
         parse_amount(text, "INR")
 
 
-def test_an_amount_with_the_symbol_of_another_currency_is_rejected():
-    with pytest.raises(ValueError, match="'₹1000' is not an amount"):
-        parse_amount("₹1000", "USD")
+@pytest.mark.parametrize(
+    ("amount", "currency", "message"),
+    [
+        *(("2,500", code, f"can mean 2500 or 2.5 {code}") for code in ("TND", "KWD", "BHD", "CLF")),
+        ("12,500 TND", "TND", "can mean 12500 or 12.5 TND"),
+        ("100,000", "TND", "can mean 100000 or 100 TND"),
+        *(("2.500", code, f"can mean 2500 or 2.5 {code}") for code in ("EUR", "JPY")),
+        ("0,500", "INR", "write 0.500 or 500"),
+        ("0,500", "TND", "write 0.500 or 500"),
+        ("2,50", "EUR", "write 2.50 or 250"),
+        ("1.000,50", "EUR", "write 1000.50 or"),
+        ("2\u00a0452,00", "CZK", "write 2452.00 or"),
+        ("1.5", "JPY", "more than the 0 decimals of JPY"),
+        ("$5", "INR", "'$' is not its code or symbol"),
+        ("5 USD", "INR", "'USD' is not its code or symbol"),
+        ("5k", "INR", "'k' is not its code or symbol"),
+        ("₹.50", "INR", "is not an amount"),
+        ("\u0661\u0660", "KWD", "U+0661 ARABIC-INDIC DIGIT ONE"),
+        ("\uff15", "JPY", "U+FF15 FULLWIDTH DIGIT FIVE"),
+        ("\u22125", "INR", "U+2212 MINUS SIGN"),
+        ("5-", "INR", "U+002D HYPHEN-MINUS"),
+        ("1_000", "INR", "U+005F LOW LINE"),
+        ("1\u200f0", "INR", "U+200F RIGHT-TO-LEFT MARK"),
+        ("\u202e10", "INR", "U+202E RIGHT-TO-LEFT OVERRIDE"),
+        (Decimal("1.005"), "INR", "more than the 2 decimals"),
+        *((Decimal(text), "INR", "is not an amount") for text in ("-1", "NaN", "sNaN", "Inf", "1e999999")),
+    ],
+)
+def test_a_rejection_shows_both_readings_or_names_what_is_wrong(amount, currency, message):
+    with pytest.raises(ValueError, match=re.escape(message)):
+        parse_amount(amount, currency)
+
+
+@pytest.mark.parametrize("amount", [10.5, 10, True, None])
+def test_a_float_or_a_bare_integer_is_rejected(amount):
+    with pytest.raises(TypeError, match="pass text"):
+        parse_amount(amount, "INR")
+
+
+def test_the_precision_of_the_callers_decimal_context_rounds_nothing():
+    with localcontext(prec=3):
+        assert parse_amount(Decimal("12345.67"), "INR") == 1_234_567
+
+
+@pytest.mark.parametrize(("code", "exponent"), [("XOF", 0), ("ugx", 0), ("Czk", 2), ("TND", 3), ("CLF", 4)])
+def test_a_currency_has_the_exponent_of_iso_4217(code, exponent):
+    assert EXPONENTS[normalize_currency(code)] == exponent
+
+
+@pytest.mark.parametrize(
+    ("code", "message"), [("xau", "has no minor unit"), ("DEM", "withdrawn"), ("\u0131nr", "not a current")]
+)
+def test_other_codes_are_rejected(code, message):
+    with pytest.raises(ValueError, match=message):
+        normalize_currency(code)
+
+
+@pytest.mark.parametrize(
+    ("minor", "currency", "text"),
+    [
+        (10_000_000, "INR", "₹1,00,000.00"),
+        (10**9, "NPR", "NPR 1,00,00,000.00"),
+        (99_900, "INR", "₹999.00"),
+        (-5, "INR", "-₹0.05"),
+        (10_000_000, "EUR", "€100,000.00"),
+        (100_000, "JPY", "¥100,000"),
+        (10_000_000, "CHF", "CHF 100,000.00"),
+        (1_234_567, "IQD", "IQD 1,234.567"),
+        (1234, "?", "? 1,234"),
+    ],
+)
+def test_an_amount_has_the_grouping_of_its_currency_and_the_exponent_of_iso_4217(minor, currency, text):
+    assert format_money(minor, currency) == text
 
 
 @given(minor=st.integers(0, AMOUNT_MAX), currency=st.sampled_from(sorted(EXPONENTS)))
 def test_every_formatted_amount_parses_back(minor, currency):
     assert parse_amount(format_amount(minor, currency), currency) == minor
+    assert parse_amount(format_money(minor, currency), currency) == minor
 
 
 def test_negative_amounts_have_a_sign():

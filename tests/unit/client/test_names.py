@@ -9,6 +9,9 @@ from interbank.names import (
     is_bank_name,
     is_cluster_name,
     is_user_name,
+    normalize_account,
+    normalize_bank,
+    normalize_user,
     parse_identity,
     split_account,
 )
@@ -55,22 +58,53 @@ def test_any_other_uri_is_not_an_identity(uri):
         parse_identity(uri)
 
 
-@pytest.mark.parametrize("text", ["../x", "a/b", ".", "", "A", "A" * 17, "hdfc", "HDFÇ", "1AB", "HD FC", "HDFC\n"])
-def test_invalid_bank_names_are_rejected(text):
-    assert not is_bank_name(text)
-    assert is_bank_name("HDFC")
+@pytest.mark.parametrize(
+    ("normalize", "text", "name"),
+    [
+        (normalize_user, "9000000001", "9000000001"),
+        (normalize_user, "Bob.Kumar", "bob.kumar"),
+        (normalize_user, "CZ6508000000192000145399", "cz6508000000192000145399"),
+        (normalize_bank, "kotak-811", "KOTAK-811"),
+        (normalize_bank, "811", "811"),
+        (normalize_bank, "No", "NO"),
+        (normalize_account, "Bob@hdfc", "bob@HDFC"),
+    ],
+)
+def test_case_is_folded(normalize, text, name):
+    assert normalize(text) == name
 
 
 @pytest.mark.parametrize(
-    "text", ["", "Alice", "a" * 33, "al ice", "álice", "alice\x00", "-a", "alice@HDFC", "'; --"]
+    "text", ["../x", "a.b", "", "A" * 33, "HDFÇ", "-A", "A-", "A->B", "HD FC", "HDFC\n", "sb\u0131", "\u017fbi"]
+)
+def test_invalid_bank_names_are_rejected(text):
+    with pytest.raises(ValueError, match="is not a valid name for a bank"):
+        normalize_bank(text)
+
+
+@pytest.mark.parametrize("text", ["gateway", "Shell", "CLIENT", "OUTBOX", "AUDIT", "SUPERVISOR"])
+def test_a_bank_cannot_have_the_name_of_another_file_in_any_case(text):
+    assert not is_bank_name(text.upper())
+    with pytest.raises(ValueError, match="is reserved"):
+        normalize_bank(text)
+
+
+@pytest.mark.parametrize(
+    "text", ["", "a" * 65, "al ice", "álice", "a\0", "a\n", "-a", ".a", "a.", "a..b", "a/b", "a@B", "\u212aim"]
 )
 def test_invalid_user_names_are_rejected(text):
-    assert not is_user_name(text)
-    assert is_user_name("alice")
+    with pytest.raises(ValueError, match="is not a valid name for a user"):
+        normalize_user(text)
+
+
+def test_only_the_canonical_form_is_a_name():
+    assert not is_user_name("Alice")
+    assert not is_bank_name("hdfc")
 
 
 @pytest.mark.parametrize(
-    "text", ["alice", "alice@", "@HDFC", "@paid-in/INR@HDFC", "alice@hdfc", "alice@HDFC@ICICI", "Alice@HDFC", ""]
+    "text",
+    ["alice", "alice@", "@HDFC", "@paid-in/INR@HDFC", "alice@sb\u0131", "alice@HDFC@ICICI", "\u212a@SBI", ""],
 )
 def test_an_account_is_a_user_at_a_bank(text):
     assert split_account(text) is None

@@ -2,7 +2,7 @@
 
 import pytest
 
-from interbank.sanitize import escape_unprintable
+from interbank.sanitize import decode_text, escape_unprintable, validate_memo
 from nodes.audit.reconcile import Finding
 
 
@@ -16,6 +16,7 @@ from nodes.audit.reconcile import Finding
         ("\x9b31m", "\\x9b31m"),
         ("\u202egnp.exe", "\\u202egnp.exe"),
         ("\u0930\u094d\u200d\u092f", "\u0930\u094d\u200d\u092f"),
+        ("a\u2067b\u202b", "a\\u2067b\\u202b"),
         ("\u2028", "\\u2028"),
         ("\ud800", "\\ud800"),
     ],
@@ -27,3 +28,38 @@ def test_unprintable_characters_are_escaped(text, shown):
 def test_audit_findings_contain_no_control_characters():
     found = Finding("double entry", "SBI", "account \x1b[2Jx has posted 5", (bytes(16), "\x1b[2J"))
     assert "\x1b" not in str(found)
+
+
+@pytest.mark.parametrize(
+    "memo",
+    [
+        "إيجار\u200f 5",
+        "ค่า\u200bเช่า",
+        "\u2764\ufe0f\u200d\U0001f525",
+        "\U0001f3f4\U000e0067\U000e0062\U000e007f",
+        "\U0001fae9 \U0003fff0",  # Unicode 16, and unassigned
+        "5\u00a0€\u00ad\uf8ff",
+    ],
+)
+def test_what_people_type_is_a_valid_memo_and_shown_as_it_is(memo):
+    validate_memo(memo)
+    assert escape_unprintable(memo) == memo
+
+
+@pytest.mark.parametrize(
+    ("character", "name"), [("\t", "0009 TAB"), ("\u202e", "202E RIGHT-TO-LEFT OVERRIDE"), ("\udc80", "DC80")]
+)
+def test_a_rejected_memo_names_the_character(character, name):
+    with pytest.raises(ValueError, match=rf"U\+{name} at position 2"):
+        validate_memo(f"a{character}")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_file_may_have_a_byte_order_mark_and_crlf(encoding):
+    assert decode_text("\ufeffKč\r\nb\r\n".encode(encoding)) == "Kč\nb\n"
+
+
+@pytest.mark.parametrize(("text", "encoding"), [("Kč", "cp1250"), ("ab", "utf-32"), ("ab", "utf-16-le")])
+def test_other_encodings_are_rejected(text, encoding):
+    with pytest.raises(UnicodeError, match="save it as UTF-8"):
+        decode_text(text.encode(encoding))

@@ -84,12 +84,18 @@ def test_a_memo_may_be_any_text(memo):
     assert parse_payment(**{**GOOD, "memo": memo}).memo == memo
 
 
-@pytest.mark.parametrize("currency", ["", "inr", "XXX", "₹"])
+@pytest.mark.parametrize("currency", ["", "\u0131nr", "XXX", "₹"])
 def test_a_currency_must_be_a_known_code(currency):
     assert violations(currency=currency) == ["currency"]
 
 
+def test_two_spellings_of_a_request_are_the_same_payment():
+    respelled = GOOD | {"accounts": ("ALICE@hdfc", "Bob@Icici"), "currency": "inr"}
+    assert parse_payment(**respelled) == parse_payment(**GOOD)
+
+
 def test_an_account_cannot_pay_itself():
+    assert violations(accounts=("alice@HDFC", "Alice@hdfc")) == ["payee_account"]
     assert violations(accounts=("alice@HDFC", "alice@HDFC")) == ["payee_account"]
     assert parse_payment(**{**GOOD, "accounts": ("alice@HDFC", "alice@ICICI")}).payee == "alice"
 
@@ -127,7 +133,7 @@ def test_valid_prepares_are_accepted(good):
         ({"payer": ""}, "payer"),
         ({"payer": "@paid-in/INR"}, "payer"),
         ({"payee": "Bob"}, "payee"),
-        ({"payee": "b" * 33}, "payee"),
+        ({"payee": "b" * 65}, "payee"),
         ({"epoch": 0}, "epoch"),
         ({"epoch": EPOCH_MAX + 1}, "epoch"),
         ({"payer_bank": "SBI"}, "payer_bank, payee_bank: neither is ICICI"),

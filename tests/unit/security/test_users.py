@@ -41,7 +41,20 @@ def test_the_supplied_file_has_five_users_with_demo_passwords():
 def test_without_a_currency_amounts_are_not_parsed():
     [user] = parse_users(to_json(ALICE | {"accounts": {"HDFC": "1.005"}}))
     assert (user.accounts, user.banks) == ({}, ("HDFC",))
-    assert "must be an amount in quotes" in errors(to_json(ALICE | {"accounts": {"HDFC": 5}}), None)[0]
+    assert "must be an amount" in errors(to_json(ALICE | {"accounts": {"HDFC": None}}), None)[0]
+
+
+@pytest.mark.parametrize(
+    ("number", "minor"),
+    [("5000", 500_000), ("3372.7", 337_270), ("0.29", 29), ("1e3", 100_000), ("9999999999999.99", 10**15 - 1)],
+)
+def test_a_balance_may_be_a_json_number_and_is_read_exactly(number, minor):
+    assert parse_users(to_json(ALICE).replace('"5,000.00"', number), "INR")[0].accounts == {"HDFC": minor}
+
+
+def test_names_are_folded():
+    [user] = parse_users(to_json(ALICE | {"name": "Bob.Kumar", "accounts": {"kotak-811": "1"}}), "INR")
+    assert (user.name, user.accounts, user.banks) == ("bob.kumar", {"KOTAK-811": 100}, ("KOTAK-811",))
 
 
 def test_a_user_can_be_disabled():
@@ -50,20 +63,22 @@ def test_a_user_can_be_disabled():
 
 
 def test_all_errors_are_reported_at_once():
-    assert errors(to_json(ALICE | {"role": "boss"}, BOB, {"name": "eve", "role": "auditor"}, BOB)) == [
+    assert errors(
+        to_json(ALICE | {"role": "boss"}, BOB, {"name": "eve", "role": "auditor"}, BOB | {"name": "BOB"})
+    ) == [
         "users[0].role: must be customer, operator or auditor",
         "users[2].password_hash: is missing",
-        'users[3].name: "bob" is already the name of users[1]',
+        'users[3].name: "bob" is already the name of users[1]; case is ignored',
     ]
 
 
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"name": "../x"}, "users[0].name: must be 1 to 32 characters"),
-        ({"name": ""}, "users[0].name: must be 1 to 32 characters"),
-        ({"name": "x" * 33}, "users[0].name: must be 1 to 32 characters"),
-        ({"name": "\u0430lice"}, "users[0].name: must be 1 to 32 characters"),
+        ({"name": "../x"}, "users[0].name: '../x' is not a valid name for a user"),
+        ({"name": ""}, "users[0].name: '' is not a valid name for a user"),
+        ({"name": "x" * 65}, "users[0].name: must be 1 to 64 characters"),
+        ({"name": "\u0430lice"}, "U+0430 CYRILLIC SMALL LETTER A"),
         ({"name": "\ud800"}, "users[0].name: "),
         ({"name": None}, "users[0].name: must be a string"),
         ({"role": "Customer"}, "users[0].role: must be customer, operator or auditor"),
@@ -77,10 +92,13 @@ def test_all_errors_are_reported_at_once():
         ({"\ud800": "x"}, "users[0]"),
         ({"accounts": []}, "users[0].accounts: must be an object like"),
         ({"accounts": None}, "users[0].accounts: must be an object like"),
-        ({"accounts": {"hdfc": "1"}}, "users[0].accounts.hdfc: is not the name of a bank, which must be 2 to 16"),
-        ({"accounts": {"HDFC": 5000}}, "users[0].accounts.HDFC: must be an amount in quotes"),
+        ({"accounts": {"H C": "1"}}, "users[0].accounts: 'H C' is not a valid name for a bank"),
+        ({"accounts": {"hdfc": "1", "HDFC": "2"}}, "users[0].accounts: hdfc and HDFC are the same bank"),
+        ({"accounts": {"HDFC": True}}, "users[0].accounts.HDFC: must be an amount"),
+        ({"accounts": {"HDFC": float("nan")}}, "users[0].accounts.HDFC: must be an amount"),
+        ({"accounts": {"HDFC": 0.1 + 0.2}}, "has more than the 2 decimals of INR"),
         ({"accounts": {"HDFC": "-1"}}, "users[0].accounts.HDFC: '-1' is not an amount"),
-        ({"accounts": {"HDFC": "1.005"}}, "users[0].accounts.HDFC: '1.005' has more than the 2 decimals of INR"),
+        ({"accounts": {"HDFC": "1.005"}}, "users[0].accounts.HDFC: '1.005' is an ambiguous amount"),
         ({"accounts": {"HDFC": "9" * 18}}, "is more than the largest amount"),
     ],
 )

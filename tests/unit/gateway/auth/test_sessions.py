@@ -183,7 +183,7 @@ async def test_nobody_can_log_in_if_there_are_no_users(gateway: Gateway) -> None
 
 
 @pytest.mark.parametrize(
-    "user", ["", "Alice", "alice ", "alice@HDFC", "a\0", "' OR 1=1 --", "x" * 33, "x" * 2**20, "аlice"]
+    "user", ["", "\u212aim", "alice ", "alice@HDFC", "a\0", "' OR 1=1 --", "x" * 65, "x" * 2**20, "аlice"]
 )
 async def test_an_invalid_user_name_is_rejected_and_the_field_named(sessions: SessionManager, user: str) -> None:
     error = await login_error(sessions, user, "alice123")

@@ -59,7 +59,7 @@ def test_an_account_at_an_unknown_bank_is_rejected_and_nothing_is_written(folder
 
 def test_every_error_is_named_with_its_path(folder):
     with pytest.raises(ConfigError) as caught:
-        ensure(folder, ("Alice", {"HDFC": "1"}), ("bob", {"HDFC": 1}))
+        ensure(folder, ("al ice", {"HDFC": "1"}), ("bob", {"HDFC": None}))
     assert [line.split(": ")[1] for line in str(caught.value).splitlines()] == [
         "users[0].name",
         "users[1].accounts.HDFC",
@@ -68,7 +68,7 @@ def test_every_error_is_named_with_its_path(folder):
 
 def test_of_thousands_of_errors_a_hundred_are_listed_and_the_rest_counted(folder):
     with pytest.raises(ConfigError, match=r" \(and 1,900 more\)$") as caught:
-        ensure(folder, *((f"user-{number}", {"HDFC": 1}) for number in range(2_000)))
+        ensure(folder, *((f"user-{number}", {"HDFC": None}) for number in range(2_000)))
     assert len(str(caught.value).splitlines()) == 100
 
 

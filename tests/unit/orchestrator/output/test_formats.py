@@ -1,27 +1,6 @@
 import pytest
 
-from interbank.money import parse_amount
-from orchestrator.output.formats import format_money, parse_duration, pluralize, summarize_names
-
-
-@pytest.mark.parametrize(
-    ("minor", "currency", "text"),
-    [
-        (10_000_000, "INR", "₹1,00,000.00"),
-        (-5, "INR", "-₹0.05"),
-        (10_000_000, "EUR", "€100,000.00"),
-        (100_000, "JPY", "¥100,000"),
-        (10_000_000, "CHF", "CHF 100,000.00"),
-        (1_234_567, "IQD", "IQD 1,234.567"),  # babel would show no decimals
-        (1234, "?", "? 1,234"),
-    ],
-)
-def test_an_amount_has_the_grouping_of_its_currency_and_the_exponent_of_iso_4217(minor, currency, text):
-    assert format_money(minor, currency) == text
-
-
-def test_a_displayed_amount_can_be_typed_back():
-    assert parse_amount(format_money(10**15 - 1, "INR"), "INR") == 10**15 - 1
+from orchestrator.output.formats import parse_duration, pluralize, summarize_names
 
 
 def test_a_count_agrees_with_its_noun():

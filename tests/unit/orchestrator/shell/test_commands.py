@@ -13,7 +13,7 @@ from prompt_toolkit.output import DummyOutput
 from prompt_toolkit.utils import get_cwidth
 
 from interbank import Outbox, OutboxError, OutcomeUnknown, PaymentRequest, new_payment_id
-from nodes.core.validation import MEMO_MAX
+from interbank.sanitize import MEMO_MAX
 from orchestrator.cli.shell import _prompt_password, _read_stdin
 from orchestrator.shell import commands, session
 from orchestrator.shell.commands import Interpreter

@@ -90,7 +90,7 @@ def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, us
         ("pay", "pay bob@HDFC 1000 from ICICI"),
         ("pay bob 1000 from ICICI", "'bob' is not an account"),
         ("pay bob@HDFC 1000 to ICICI", "pay bob@HDFC 1000 from ICICI"),
-        ("pay bob@HDFC 1000 from 7", "'7' is not a bank"),
+        ("pay bob@HDFC 1000 from 7!", "'7!' is not a bank"),
         ('pay bob@HDFC 1000 from ICICI memo "rent', "a closing quote is missing"),
         ("history -n 0", "history -n 50"),
         ("history -n ²", "history -n 50"),
@@ -132,7 +132,7 @@ def test_a_password_typed_after_a_command_is_not_repeated(line):
 
 def test_payment_errors_use_the_words_that_the_user_typed():
     with pytest.raises(ValidationError) as error:
-        parse_payment("x", ("alice", "bob"), 0, "inr", "\n")
+        parse_payment("x", ("alice", "bob"), 0, "rupees", "\n")
     message = relabel_fields(str(error.value))
     assert [part.partition(":")[0] for part in message.split("; ")] == [
         "ID", "payer", "payee", "amount", "currency", "memo",
