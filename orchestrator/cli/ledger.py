@@ -4,6 +4,7 @@ import json
 import sys
 import time
 from collections.abc import Iterable
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
@@ -24,6 +25,8 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, OK, CommandError
+from orchestrator.output.local_time import to_local
+from orchestrator.output.pipes import exit_with_reader
 
 if TYPE_CHECKING:
     from interbank.v1.operator_pb2 import PaymentTrace
@@ -75,26 +78,29 @@ def audit(
     if bank_files and not files:
         raise click.UsageError("--bank needs --files: without it, the running banks are queried")
     outbox = outbox or folder.outbox
-    while True:
-        try:
-            config = load_config(folder.config)
-            report = audit_stopped(config, dict(bank_files), outbox) if files else audit_running(config, outbox)
-        except ClientError as error:
-            if not watch:
-                raise
-            lines = [str(error), *getattr(error, "__notes__", ())]
-            _echo((f"{_time_of_day()}  cannot audit: {line}" for line in lines), err=True)
-            if output == "json":
-                click.echo(json.dumps({"error": "\n".join(lines), "exit_code": FAILED}))
-        else:
-            if output == "json":
-                click.echo(json.dumps(report_to_json(report)))
+    with exit_with_reader() if watch else nullcontext():
+        while True:
+            try:
+                config = load_config(folder.config)
+                report = (
+                    audit_stopped(config, dict(bank_files), outbox) if files else audit_running(config, outbox)
+                )
+            except ClientError as error:
+                if not watch:
+                    raise
+                lines = [str(error), *getattr(error, "__notes__", ())]
+                _echo((f"{_time_of_day()}  cannot audit: {line}" for line in lines), err=True)
+                if output == "json":
+                    click.echo(json.dumps({"error": "\n".join(lines), "exit_code": FAILED}))
             else:
-                *details, summary = describe_report(report)
-                _echo([*details, f"{_time_of_day()}  {summary}" if watch else summary])
-            if not watch:
-                sys.exit(AUDIT_FAILED if report.findings else OK)
-        time.sleep(_WATCH_INTERVAL_S)
+                if output == "json":
+                    click.echo(json.dumps(report_to_json(report)))
+                else:
+                    *details, summary = describe_report(report)
+                    _echo([*details, f"{_time_of_day()}  {summary}" if watch else summary])
+                if not watch:
+                    sys.exit(AUDIT_FAILED if report.findings else OK)
+            time.sleep(_WATCH_INTERVAL_S)
 
 
 @click.command()
@@ -166,7 +172,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
         return
     rows = [
         (
-            f"{datetime.fromisoformat(each['decided_at']).astimezone():%Y-%m-%d %H:%M:%S}",
+            f"{to_local(datetime.fromisoformat(each['decided_at'])):%Y-%m-%d %H:%M:%S}",
             each["payment_id"],
             each["payer"],
             each["payee"],
@@ -364,7 +370,7 @@ def _echo(lines: Iterable[str], *, err: bool = False) -> None:
 
 
 def _time_of_day() -> str:
-    return f"{datetime.now().astimezone():%H:%M:%S}"
+    return f"{to_local(datetime.now(UTC)):%H:%M:%S}"
 
 
 def _timestamp(at_us: int) -> str:

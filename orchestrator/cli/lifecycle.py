@@ -17,6 +17,7 @@ from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, init_folder
 from orchestrator.output.console import Progress, print_result
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
+from orchestrator.output.local_time import load_zone
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Nodes,
@@ -94,6 +95,8 @@ def up(
     if dry_run:
         _show_plan(config, output)
     elif foreground:
+        if output != "json":
+            load_zone()  # now, and not at the first event
         run_in_foreground(config, wait_s, event_printer(output), lifeline_fd)
     else:
         nodes, is_new = bring_up(config, wait_s, lifeline_fd)

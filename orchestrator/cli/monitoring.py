@@ -6,8 +6,8 @@ import shlex
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import suppress
-from datetime import datetime
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any, NoReturn
 
@@ -25,6 +25,8 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.logs import LogFilter, LogFollower, event_printer, parse_since, print_log_line, read_last
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.output.local_time import to_local
+from orchestrator.output.pipes import exit_with_reader
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     SupervisorNotRunning,
@@ -68,13 +70,14 @@ def status(*, watch: bool, output: str, folder: ClusterFolder) -> None:
 
     if watch and output != "json" and sys.stdout.isatty():
         _watch_on_terminal(folder, is_wide=output == "wide")
-    while True:
-        nodes = describe_nodes(folder)
-        print_status(nodes, output, code := exit_code(nodes))
-        if not watch:
-            break
-        click.echo()
-        time.sleep(_WATCH_INTERVAL_S)
+    with exit_with_reader() if watch else nullcontext():
+        while True:
+            nodes = describe_nodes(folder)
+            print_status(nodes, output, code := exit_code(nodes))
+            if not watch:
+                break
+            click.echo()
+            time.sleep(_WATCH_INTERVAL_S)
     if has_program_changed(folder.control_socket):
         click.secho(PROGRAM_CHANGED, fg="yellow", err=True)
     sys.exit(code)
@@ -141,7 +144,7 @@ def _describe_processes(root_pid: int, names: dict[int, str]) -> Iterator[dict[s
                 "name": names.get(process.pid) or module.rpartition(".")[2],
                 "pid": process.pid,
                 "state": process.status(),
-                "started_at": datetime.fromtimestamp(process.create_time()).astimezone().isoformat(),
+                "started_at": to_local(datetime.fromtimestamp(process.create_time(), UTC)).isoformat(),
                 "threads": process.num_threads(),
                 "files": process.num_fds(),
                 "cpu_s": round(times.user + times.system, 2),
@@ -166,6 +169,7 @@ def _parse_pattern(text: str) -> re.Pattern[str]:
 @click.option("--payment", "payment_id", type=PAYMENT_ID, metavar="ID", help="Only lines about this payment.")
 @output_option
 @long_folder_option
+@exit_with_reader()
 def logs(
     *,
     nodes: tuple[str, ...],
@@ -216,6 +220,7 @@ def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str
 )
 @output_option
 @long_folder_option
+@exit_with_reader()
 def events(*, follow: bool, count: int, output: str, folder: ClusterFolder) -> None:
     """Show what happened to the nodes: starts, exits and their reasons, restarts, hangs and injected faults.
 

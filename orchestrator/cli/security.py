@@ -11,6 +11,7 @@ from orchestrator.cli.options import DURATION, Group, complete_node, folder_opti
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import CommandError
+from orchestrator.output.local_time import load_zone
 
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
@@ -129,6 +130,8 @@ def rotate(
         raise click.UsageError("--ca, --tokens and certificates (NODE, --revoke) cannot be combined")
     if overlap_s is not None and not is_token_key:
         raise click.UsageError("--overlap needs --tokens")
+    if is_token_key:
+        load_zone()  # the result has a local time
     config = load_config(folder.config)
     with cluster_lock(folder.state):
         rollout = _rollout(config, wait_s, is_resumable=is_authority)

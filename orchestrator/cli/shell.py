@@ -12,6 +12,7 @@ import click
 from orchestrator.cli.options import DURATION, folder_option, output_option, password_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import OK
+from orchestrator.output.local_time import load_zone
 
 if TYPE_CHECKING:
     from orchestrator.shell.session import Passwords
@@ -68,6 +69,8 @@ def shell(
     from orchestrator.shell.commands import Interpreter
     from orchestrator.shell.session import ShellSession, connect
 
+    if output != "json":
+        load_zone()  # now, and not between two payments
     config = load_config(folder.config)
     enable_storage_failpoints(folder.failpoint_file("shell") if config.is_test else None)
     set_failpoint_hook(failpoint if config.is_test else None)

@@ -22,6 +22,7 @@ from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import pluralize
+from orchestrator.output.local_time import to_local
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import cluster_read_lock
 
@@ -145,7 +146,7 @@ def describe_report(report: AuditReport) -> list[str]:
     """Return a line for each finding, warning and operator action, and a summary as the last line."""
     lines = list(map(str, report.findings_and_warnings))
     for recovery in report.recoveries:
-        at = datetime.fromtimestamp(recovery.at_us / 1_000_000).astimezone()
+        at = to_local(datetime.fromtimestamp(recovery.at_us / 1_000_000, UTC))
         lines.append(f"{recovery.summary} by {recovery.actor}, {at:%Y-%m-%d %H:%M}: {recovery.reason}")
     lines += (
         f"resolved by {each.actor} as {'committed' if each.commit else 'aborted'}: payment"

@@ -20,6 +20,7 @@ import click
 
 from interbank.sanitize import escape_unprintable
 from orchestrator.output.formats import format_time
+from orchestrator.output.local_time import from_local, to_local
 
 _TIMESTAMP = re.compile(r'(?:"ts"|"time"|^{"at"): ?"([0-9T:.Z-]+)"')
 _ROTATED_MAX = 9
@@ -78,7 +79,8 @@ def parse_since(text: str, now: datetime | None = None) -> str:
         age_s = int(match[1]) * _UNIT_SECONDS[match[2]]
         return format_time(max(0.0, (now or datetime.now(UTC)).timestamp() - age_s))
     try:
-        return format_time(datetime.fromisoformat(text).astimezone(UTC).timestamp())
+        at = datetime.fromisoformat(text)
+        return format_time((at if at.tzinfo else from_local(at)).timestamp())
     except (ValueError, OverflowError):
         raise ValueError(f"{text!r} is not a time; write 90s, 5m, 2h, 1d or 2026-01-31T10:00:00Z") from None
 
@@ -206,7 +208,7 @@ def event_printer(output: str) -> Callable[[Mapping[str, Any]], None]:
 
 def _prefix(time: str, node: str) -> str:
     try:
-        local_time = datetime.fromisoformat(time).astimezone().replace(tzinfo=None).isoformat(" ", "milliseconds")
+        local_time = to_local(datetime.fromisoformat(time)).replace(tzinfo=None).isoformat(" ", "milliseconds")
     except ValueError:
         local_time = "---------- --:--:--.---"
     return f"{local_time} {click.style(node.ljust(10), fg=_NODE_COLORS[sum(node.encode()) % len(_NODE_COLORS)])}"

@@ -1,1 +1,1 @@
-"""What all commands share: errors and exit codes (`errors`), values as text (`formats`), tables (`console`)."""
+"""What all commands share: errors and exit codes, values as text, local time, tables, and pipes."""

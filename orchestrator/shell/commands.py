@@ -2,18 +2,17 @@
 
 import json
 import math
-import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import click
 
 from interbank import CannotCancel, ClientError, OutboxError, OutboxItem, OutboxState
 from orchestrator.output.console import fit_terminal
 from orchestrator.output.errors import DECLINED, FAILED, OK, QUEUED, USAGE, CommandError
+from orchestrator.output.pipes import discard_stdout, exit_with_reader
 from orchestrator.shell import parser, rendering
 from orchestrator.shell.parser import Command, ParseError, Simple
 from orchestrator.shell.rendering import Output, describe_item, relabel_fields
@@ -136,6 +135,7 @@ class Interpreter:
                 return self._print(execute(self._session, command))
         return OK
 
+    @exit_with_reader()
     def _watch(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
         try:
@@ -263,7 +263,7 @@ class Interpreter:
             if not output.payments:
                 raise
             # An error would make the user pay again.
-            _discard_stdout()
+            discard_stdout()
             click.echo(f"This could not be printed ({error.strerror}): " + "\n".join(output.lines), err=True)
         return self._record_exit_codes(output.payments)
 
@@ -279,9 +279,3 @@ class Interpreter:
         codes = {item.request.payment_id: _EXIT_CODES[item.state] for item in items}
         self._exit_codes.update(codes.items())
         return next(filter(None, codes.values()), OK)
-
-
-def _discard_stdout() -> None:
-    """Redirect stdout to /dev/null, so that Python does not fail again when it flushes at exit."""
-    with suppress(OSError, ValueError):  # stdout may not be a file
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,13 +1,17 @@
-"""The shell's command language. A line is a command, or a `ParseError` that shows the correct form."""
+"""The shell's command language. A line is a command, or a `ParseError` that shows the correct form.
+
+Words are separated by any kind of space. A quote at the start of a word makes one word of everything up to the
+closing quote. No other character is special, so backslashes, apostrophes and # are kept as typed.
+"""
 
 import re
-import shlex
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 
 from interbank.names import is_bank_name, is_user_name, split_account
+from orchestrator.output.local_time import from_local, to_local
 from orchestrator.shell.statement import Period
 
 HELP = """\
@@ -35,6 +39,21 @@ MENU = """\
 
 _HISTORY_MAX = 500
 _PERIOD = re.compile(r"([0-9]{4})-([0-9]{2})(?:-([0-9]{2}))?")
+_YEARS = range(1970, 9999)
+_APOSTROPHES = "'\u2019"
+_QUOTES = {
+    '"': '"',
+    "'": "'",
+    **dict.fromkeys("“”„", '“”"'),
+    **dict.fromkeys("\u2018\u2019\u201a", "\u2018\u2019'"),
+    **dict.fromkeys("«»", "«»"),
+    **dict.fromkeys("\u2039\u203a", "\u2039\u203a"),
+    "「": "」",
+    "『": "』",
+    "\uff02": "\uff02",
+}
+"""Maps each opening quote to those that close it. Languages pair the typographic ones in different ways."""
+_WORD = re.compile(r"\S+")
 
 
 class ParseError(Exception):
@@ -141,15 +160,14 @@ Command = (
 
 def parse(line: str) -> Command | None:
     """Return the command in a line, or None for an empty line or a comment. Raises `ParseError`."""
+    line = line.lstrip("\ufeff")  # the byte order mark of a file, or of each of several that were concatenated
     if line.lstrip().startswith("#"):
         return None  # elsewhere # is an ordinary character, as in the memo invoice#42
     try:
         line.encode()
-        words = shlex.split(line)
     except UnicodeEncodeError as error:
         raise ParseError("this line is not valid UTF-8") from error
-    except ValueError as error:
-        raise ParseError('a closing quote is missing; write: memo "bob\'s rent"') from error
+    words = _split_words(line)
     if not words:
         return None
     name, arguments = words[0].lower(), words[1:]
@@ -164,6 +182,33 @@ def parse(line: str) -> Command | None:
     if name not in _PARSERS:
         raise ParseError(f"there is no command {words[0][:40]!r}; `help` lists all")
     return _PARSERS[name](arguments)
+
+
+def _split_words(line: str) -> list[str]:
+    words, position = [], 0
+    while match := _WORD.search(line, position):
+        word, position = match[0], match.end()
+        if word[0] in _QUOTES:
+            end = _find_closing_quote(line, match.start())
+            word, position = line[match.start() + 1 : end], end + 1
+        words.append(word)
+    return words
+
+
+def _find_closing_quote(line: str, start: int) -> int:
+    """Return the index of the quote that closes the one at ``start``. Errors omit the text: it may be secret."""
+    for index in range(start + 1, len(line)):
+        if line[index] in _QUOTES[line[start]]:
+            if not line[index + 1 : index + 2].strip():
+                return index
+            if line[index] not in _APOSTROPHES:
+                raise ParseError(
+                    f"the quote {line[index]} in column {index + 1} closes a text, but no space follows it; a"
+                    """ backslash escapes nothing, so write quotes inside others: memo 'the "May" rent'"""
+                )
+    raise ParseError(
+        f'a closing quote is missing for the {line[start]} in column {start + 1}; write: memo "bob\'s rent"'
+    )
 
 
 def parse_account(text: str) -> str:
@@ -252,16 +297,22 @@ def _parse_payment(words: list[str]) -> Command:
 def _parse_statement(words: list[str]) -> Command:
     words, user = _split_user(words)
     usage = "write: statement 2026-12, or statement 2026-12-31"
-    match = _PERIOD.fullmatch(" ".join(words) or f"{datetime.now().astimezone():%Y-%m}")
+    text = " ".join(words) or f"{to_local(datetime.now(UTC)):%Y-%m}"
+    match = _PERIOD.fullmatch(text)
     if match is None:
-        raise ParseError(usage)
-    year, month, day = int(match[1]), int(match[2]), int(match[3] or 0)
+        raise ParseError(f"{text[:40]!r} is not a month or a day; {usage}")
+    year, month = int(match[1]), int(match[2])
+    if year not in _YEARS:
+        raise ParseError(f"{text} is not in the years {_YEARS[0]} to {_YEARS[-1]}; {usage}")
     try:
-        start = datetime(year, month, day or 1)
-        end = start + timedelta(days=1) if day else start.replace(year + month // 12, month % 12 + 1)
-        return ShowStatement(Period(start.astimezone(), end.astimezone()), user)
-    except (ValueError, OverflowError) as error:
-        raise ParseError(usage) from error
+        start = datetime(year, month, int(match[3] or 1))
+    except ValueError as error:
+        raise ParseError(f"the calendar has no {text}; {usage}") from error
+    end = start + timedelta(days=1) if match[3] else datetime(year + month // 12, month % 12 + 1, 1)
+    period = Period(from_local(start), from_local(end))
+    if period.start == period.end:
+        raise ParseError(f"this time zone skipped {text}; write the day before or after it")
+    return ShowStatement(period, user)
 
 
 def _parse_outbox(words: list[str]) -> Command:

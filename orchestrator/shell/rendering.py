@@ -13,6 +13,7 @@ from interbank import ActiveSession, Balances, OutboxItem, OutboxState, PaymentR
 from interbank.errors import GATEWAY
 from interbank.money import format_money
 from orchestrator.output.console import render_table
+from orchestrator.output.local_time import to_local
 from orchestrator.shell.statement import Period, Statement
 
 _STATES = {
@@ -57,7 +58,7 @@ def render_login(user: str, info: SessionInfo | None, pending: Sequence[OutboxIt
             f"Payments of {user} are saved here, and sent when it is back.",
         ]
         return Output(lines, {"user": user, "gateway": "unavailable"})
-    greeting = f"Logged in as {info.user} ({info.role}) until {info.expires_at.astimezone():%H:%M}."
+    greeting = f"Logged in as {info.user} ({info.role}) until {to_local(info.expires_at):%H:%M}."
     fields = {**_json_fields(info), "waiting": [*map(_item_fields, pending)]}
     return Output([greeting, *describe_pending(pending, "will be sent")], fields)
 
@@ -240,7 +241,7 @@ def _statement_fields(statement: Statement, period: Period) -> dict[str, Any]:
 
 
 def _local(at: datetime) -> str:
-    return at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
+    return to_local(at).strftime("%Y-%m-%d %H:%M:%S")
 
 
 def _utc(at: datetime) -> str:

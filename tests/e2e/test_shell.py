@@ -105,6 +105,20 @@ def test_the_metrics_count_every_payment(cluster):
         assert serving.stderr.read() == ""
 
 
+@pytest.mark.parametrize(
+    "words", ["logs -f HDFC -n 1", "events -f -n 1", "status -w", "audit -w", "shell -u bob -e watch"]
+)
+def test_a_command_that_follows_something_ends_silently_with_its_reader(cluster, words):
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with cluster.begin(*words.split(), password="bob123", **pipes) as follower:
+        try:
+            assert follower.stdout.readline()
+            follower.stdout.close()
+            assert (follower.wait(DEADLINE_S), follower.stderr.read()) == (0, "")
+        finally:
+            follower.kill()
+
+
 @contextmanager
 def shell_with_unanswered_payment(cluster, user, line):
     """Pause the gateway, and yield a shell that has sent ``line`` to it, with its outbox. Kill it at the end."""

@@ -83,7 +83,7 @@ def test_a_payment_whose_outcome_cannot_be_printed_has_not_failed(open_shell, mo
         echo(text, err=True)
 
     monkeypatch.setattr(click, "echo", write_no_answer)
-    monkeypatch.setattr(commands, "_discard_stdout", lambda: None)
+    monkeypatch.setattr(commands, "discard_stdout", lambda: None)
     assert shell.run(PAY) == 0
     printed = capsys.readouterr().err
     assert error.strerror in printed

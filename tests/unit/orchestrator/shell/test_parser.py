@@ -32,6 +32,9 @@ ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
         ('pay bob@HDFC 1000 from ICICI memo "the rent"', parser.Pay("bob@HDFC", "1000", "ICICI", "the rent")),
         ("pay bob@HDFC 1 from ICICI memo invoice#42", parser.Pay("bob@HDFC", "1", "ICICI", "invoice#42")),
         ("pay bob@HDFC 1 from ICICI memo #42", parser.Pay("bob@HDFC", "1", "ICICI", "#42")),
+        ("\ufeffpay\u00a0bob@HDFC\t1\u202ffrom ICICI\r", parser.Pay("bob@HDFC", "1", "ICICI", "")),
+        ('pay bob@HDFC "₹\u00a01.02" from ICICI', parser.Pay("bob@HDFC", "₹\u00a01.02", "ICICI", "")),
+        ("\ufeff# a comment\r", None),
         ("history", parser.ShowHistory(20)),
         ("history -n 500", parser.ShowHistory(500)),
         (f"payment {ID.upper()}", parser.ShowPayment(ID)),
@@ -55,6 +58,28 @@ ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
 )
 def test_each_form_is_parsed_as_its_command(line, command):
     assert parse(line) == command
+
+
+@pytest.mark.parametrize(
+    ("typed", "memo"),
+    [
+        (r"INV\2026\14", r"INV\2026\14"),
+        (r'"INV\2026\\14\"', "INV\\2026\\\\14\\"),
+        ("O'Brien", "O'Brien"),
+        ("O\u2019Brien", "O\u2019Brien"),
+        ("'bob's rent'", "bob's rent"),
+        ("\u2018bob\u2019s rent\u2019", "bob\u2019s rent"),
+        ('27"', '27"'),
+        ("""'the "May" rent'""", 'the "May" rent'),
+        ('"the “May” rent"', "the “May” rent"),
+        ('" flat #4,\u00a0 $HOME "', " flat #4,\u00a0 $HOME "),
+        ('"May rent"\r', "May rent"),
+        ('""', ""),
+        *((f"{left}May rent{right}", "May rent") for left, right in ("“”", "„“", "””", '“"', "«»", "»«", "「」")),
+    ],
+)
+def test_a_memo_is_kept_as_typed(typed, memo):
+    assert parse(f"pay bob@HDFC 1 from ICICI memo {typed}").memo == memo
 
 
 def test_a_statement_without_a_period_covers_this_month():
@@ -92,6 +117,11 @@ def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, us
         ("pay bob@HDFC 1000 to ICICI", "pay bob@HDFC 1000 from ICICI"),
         ("pay bob@HDFC 1000 from 7!", "'7!' is not a bank"),
         ('pay bob@HDFC 1000 from ICICI memo "rent', "a closing quote is missing"),
+        ("pay bob@HDFC 1 from ICICI memo “rent", "a closing quote is missing for the “ in column 32"),
+        (r'pay bob@HDFC 1 from ICICI memo "a \"b\" c"', "a backslash escapes nothing"),
+        ("statement 2026-12-00", "the calendar has no 2026-12-00"),
+        ("statement 2027-02-29", "the calendar has no 2027-02-29"),
+        ("statement 0000-01", "not in the years 1970 to 9998"),
         ("history -n 0", "history -n 50"),
         ("history -n ²", "history -n 50"),
         ("history -n " + "9" * 5000, "history -n 50"),
