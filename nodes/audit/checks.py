@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from typing import NamedTuple
 
+from interbank.money import format_money
 from nodes.audit.matching import DecisionColumns, JournalColumns, Matcher, duplicate_decisions
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
@@ -170,7 +171,8 @@ class _JournalChecker:
         yield from map(self._finding, check_accounts(bank.accounts, bank.holds, self._balances))
         for account in bank.accounts:
             if account.is_customer and account.available < 0:
-                yield self._finding(f"account {account.name} is overdrawn: {account.available}")
+                available = format_money(account.available, account.currency)
+                yield self._finding(f"account {account.name} is overdrawn: {available}")
 
     def _finding(self, message: str) -> Finding:
         return Finding("double entry", self._bank.name, message)
@@ -199,6 +201,7 @@ def _check_money(money: Mapping[str, MoneyTotals]) -> Iterator[Finding]:
             yield Finding(
                 "money",
                 currency,
-                f"customers own {customers}, {in_transit} is in transit, and {paid_in} was paid in:"
-                f" {abs(surplus)} {'too much' if surplus > 0 else 'is missing'}",
+                f"customers own {format_money(customers, currency)}, {format_money(in_transit, currency)} is in"
+                f" transit, and {format_money(paid_in, currency)} was paid in:"
+                f" {format_money(abs(surplus), currency)} {'too much' if surplus > 0 else 'is missing'}",
             )

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import NamedTuple
 
+from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from nodes.audit.matching import DecisionColumns, JournalColumns
 from nodes.core.ledger import Entry, Hold, clearing_account
@@ -53,7 +54,9 @@ class _Posting(NamedTuple):
     currency: str
 
     def __str__(self) -> str:
-        return f"{self.amount_minor} {self.currency} from {self.debit_account} to {self.credit_account}"
+        return (
+            f"{format_money(self.amount_minor, self.currency)} from {self.debit_account} to {self.credit_account}"
+        )
 
 
 class Reconciliation:

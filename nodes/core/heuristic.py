@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import NamedTuple
 
+from interbank.sanitize import escape_unprintable
 from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
     LOST_MEMO,
@@ -77,7 +78,7 @@ class InDoubtStatus(NamedTuple):
 
 def is_valid_justification(reason: str) -> bool:
     """Return whether ``reason`` is one printable line of 1 to `JUSTIFICATION_MAX` characters."""
-    return 0 < len(reason) <= JUSTIFICATION_MAX and reason.isprintable()
+    return 0 < len(reason) <= JUSTIFICATION_MAX and escape_unprintable(reason) == reason
 
 
 def in_doubt_status(

@@ -25,6 +25,7 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import NamedTuple
 
+from interbank.money import format_amount
 from nodes.core.models import Outcome, PaymentKey, Reason
 
 BALANCE_MAX = 2**63 - 1
@@ -220,15 +221,15 @@ def check_accounts(
         balance = account.posted if journal_balances is None else journal_balances.get(name, 0)
         expected = balance, *reserved.get(name, (0, 0))
         if actual != expected:
-            yield (
-                f"account {name} has posted, held, incoming {actual[0]}, {actual[1]}, {actual[2]};"
-                f" journal and holds give {expected[0]}, {expected[1]}, {expected[2]}"
+            found, due = (
+                " / ".join(format_amount(n, account.currency) for n in each) for each in (actual, expected)
             )
+            yield f"account {name} has posted, held, incoming {found}; journal and holds give {due}"
     for name in sorted(missing):
         yield f"account {name} is missing, but the journal or a hold names it"
     for currency, posted in totals.items():
         if posted:
-            yield f"the accounts in {currency} sum to {posted}, not to 0"
+            yield f"the accounts in {currency} sum to {format_amount(posted, currency)}, not to 0"
 
 
 def _sum_holds(holds: Iterable[Hold]) -> dict[str, tuple[int, int]]:

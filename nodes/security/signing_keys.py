@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_public_key,
 )
 
+from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 
 _HOW_TO_REPLACE = "delete it and let `cluster up` create another (all users must log in again)"
@@ -63,7 +64,7 @@ def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
     if mode & 0o077:
         raise ConfigError(f"the token key {path} can be read by others: chmod 600 it, or {_HOW_TO_REPLACE}")
     try:
-        key = load_pem_private_key(pem, password=None)
+        key = load_pem_private_key(decode_text(pem).encode(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ConfigError(f"{path} is not an unencrypted PEM private key: {_HOW_TO_REPLACE}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from interbank.names import fold_node
 from orchestrator.cli.options import (
     bank_files_option,
     by_option,
@@ -106,7 +107,7 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
 
 
 @click.command()
-@click.argument("node", shell_complete=complete_node)
+@click.argument("node", type=fold_node, shell_complete=complete_node)
 @click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")
 @by_option
 @click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from interbank.names import fold_user
 from orchestrator.cli.options import (
     FILE,
     Duration,
@@ -51,7 +52,7 @@ _UP_TIMEOUT_S = 30.0
     help="Number of earlier payments in history; may be repeated.",
 )
 @click.option("--here", is_flag=True, help="Load the running cluster instead, between the accounts of one user.")
-@click.option("-u", "--user", default="alice", help="With --here: the user who pays.")
+@click.option("-u", "--user", type=fold_user, default="alice", help="With --here: the user who pays.")
 @scratch_option
 @report_option
 @output_option

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from interbank.names import fold_node, fold_user, match_name
 from orchestrator.cli.options import (
     DURATION,
     FILE,
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from orchestrator.chaos.run import RunResult
 
 _HEARTBEAT_TIMEOUT_S = 5.0
-_node_argument = click.argument("node", shell_complete=complete_node)
+_node_argument = click.argument("node", type=fold_node, shell_complete=complete_node)
 
 
 @click.group(cls=Group)
@@ -143,7 +144,7 @@ def _parse_direction(_: click.Context, __: click.Parameter, value: str) -> tuple
     if not (source and arrow and target):
         # Without quotes, the user's shell takes the > as a redirection.
         raise click.BadParameter(f"{value!r} is not A->B: quote it, as in 'HDFC->gateway', or write HDFC:gateway")
-    return source, target
+    return fold_node(source), fold_node(target)
 
 
 def _add_link_command(kind: FaultKind, summary: str, example: str, *options: click.Option) -> None:
@@ -333,7 +334,9 @@ def crash(
     from orchestrator.chaos.failpoints import Crash, get_failpoint, inject_crash, validate_crash
     from orchestrator.chaos.harness.cluster import ClusterHandle
 
-    cluster, requested = ClusterHandle(folder), Crash(node, get_failpoint(name), action, hit, sleep_s)
+    cluster, point = ClusterHandle(folder), get_failpoint(name)
+    node = match_name(node, point.processes(cluster.config))
+    requested = Crash(node, point, action, hit, sleep_s)
     validate_crash(cluster.config, requested)
     click.echo(
         f"{node} will crash when it reaches {name}, which happens when {requested.point.scenario}", err=True
@@ -412,7 +415,9 @@ def matrix(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: st
 @click.option("--only", "kinds", multiple=True, metavar="KIND", help="Only this kind of fault; may be repeated.")
 @report_option
 @click.option("--here", is_flag=True, help="Use the running test cluster instead, while one user pays.")
-@click.option("-u", "--user", default="alice", show_default=True, help="With --here: the user who pays.")
+@click.option(
+    "-u", "--user", type=fold_user, default="alice", show_default=True, help="With --here: the user who pays."
+)
 @scratch_option
 @output_option
 @click.option("-f", "--file", **{**FILE, "help": "With --here: the running cluster's configuration."})

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from interbank.money import format_money
+from interbank.names import fold_node, fold_user
 from orchestrator.cli.options import (
     PAYMENT_ID,
     Group,
@@ -149,7 +150,9 @@ def payment() -> None:
 
 @payment.command("ls")
 @click.option("-n", "count", default=20, show_default=True, type=click.IntRange(1), help="How many to show.")
-@click.option("--of", "user", default="", metavar="USER", help="Only payments from or to this user.")
+@click.option(
+    "--of", "user", type=fold_user, default="", metavar="USER", help="Only payments from or to this user."
+)
 @output_option
 @folder_option
 def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
@@ -304,7 +307,7 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
 
 
 @indoubt.command("retry")
-@click.argument("banks", shell_complete=complete_node, nargs=-1, metavar="[BANK...]")
+@click.argument("banks", type=fold_node, shell_complete=complete_node, nargs=-1, metavar="[BANK...]")
 @output_option
 @folder_option
 def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder) -> None:
@@ -329,7 +332,7 @@ def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder)
 
 
 @indoubt.command("resolve")
-@click.argument("bank", shell_complete=complete_node)
+@click.argument("bank", type=fold_node, shell_complete=complete_node)
 @click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
 @click.option("--commit/--abort", default=None, help="The outcome; one of the two is required.")
 @click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from interbank.names import fold_node
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import enable_failpoints, failpoint
 from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option, require_here
@@ -238,7 +239,7 @@ def _stop_with_progress(folder: ClusterFolder) -> bool:
 
 
 @click.command()
-@click.argument("node", shell_complete=complete_node, required=False)
+@click.argument("node", type=fold_node, shell_complete=complete_node, required=False)
 @click.option("--rolling", is_flag=True, help="Restart all nodes, each once the previous one is ready.")
 @click.option(
     "--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for each node."
@@ -263,7 +264,7 @@ def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, fold
 
 
 @click.command()
-@click.argument("bank", shell_complete=complete_node)
+@click.argument("bank", type=fold_node, shell_complete=complete_node)
 @click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path, file_okay=False))
 @output_option
 @folder_option

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 import click
 
-from interbank.names import is_address, is_bank_name
+from interbank.names import is_address, is_bank_name, match_name
 from orchestrator.cli.options import (
     PAYMENT_ID,
     complete_node,
@@ -207,8 +207,10 @@ def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str
     known = tuple(name for name in stems if name == "gateway" or is_bank_name(name))
     if not (requested or known):
         raise CommandError(f"there are no logs in {folder.logs} yet: `cluster up` starts the cluster")
+    logged = {*stems, *(path.stem for path in folder.logs.glob("*.stderr"))}
+    requested = tuple(match_name(node, logged) for node in requested)
     for node in requested:
-        if node not in stems and not (folder.logs / f"{node}.stderr").exists():
+        if node not in logged:
             raise CommandError(f"{node!r} has no log in {folder.logs}; there are: {', '.join(stems) or 'none'}")
     return requested or known
 

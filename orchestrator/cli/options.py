@@ -9,6 +9,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from interbank.names import fold_bank, fold_user
+from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.core.validation import ValidationError, parse_payment_id
 from orchestrator.config.paths import ClusterFolder, find_config, has_content
@@ -72,7 +74,7 @@ def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> li
         names = load_config(folder.config).addresses if folder is not None else ()
     except ConfigError:
         return []
-    return [name for name in names if name.startswith(incomplete)]
+    return [name for name in names if name.lower().startswith(incomplete.lower())]
 
 
 def require_folder(file: Path) -> ClusterFolder:
@@ -134,10 +136,15 @@ def require_password(user: str) -> str:
 def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> str | None:
     if file is None:
         return None
+    return decode_password(file.read_bytes(), str(file))
+
+
+def decode_password(content: bytes, source: str) -> str:
+    """Return the first line of a password file or pipe. Raises `CommandError`, which names the ``source``."""
     try:
-        return file.read_text(encoding="utf-8").partition("\n")[0]
-    except UnicodeDecodeError as error:
-        raise CommandError(f"{file} is not UTF-8 text: is it the right password file?") from error
+        return decode_text(content).partition("\n")[0]
+    except UnicodeError as error:
+        raise CommandError(f"{source} {error}") from error
 
 
 def _create_folder(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
@@ -175,7 +182,7 @@ bank_files_option = click.option(
     "bank_files",
     nargs=2,
     multiple=True,
-    type=(str, click.Path(path_type=Path, exists=True, dir_okay=False)),
+    type=(fold_bank, click.Path(path_type=Path, exists=True, dir_okay=False)),
     metavar="NAME FILE",
     help="The database of a remote bank, copied from its host.",
 )
@@ -211,6 +218,7 @@ scratch_option = click.option(
 by_option = click.option(
     "--by",
     "actor",
+    type=fold_user,
     default=_os_user_name,
     show_default="your user name",
     help="Who decided this; recorded with the reason.",

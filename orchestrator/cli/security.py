@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from orchestrator.cli.options import DURATION, Group, complete_node, folder_option, output_option, password_option
+from orchestrator.cli.options import (
+    DURATION,
+    Group,
+    complete_node,
+    decode_password,
+    folder_option,
+    output_option,
+    password_option,
+)
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import CommandError
@@ -268,6 +276,6 @@ def hash_password(*, password: str | None, output: str) -> None:
 
 def _read_password() -> str:
     if not sys.stdin.isatty():
-        return sys.stdin.readline().rstrip("\r\n")
+        return decode_password(sys.stdin.buffer.read(), "the piped password")
     password: str = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     return password

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from interbank.names import fold_user
+from interbank.sanitize import detect_encoding
 from orchestrator.cli.options import DURATION, folder_option, output_option, password_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import OK
+from orchestrator.output.errors import OK, CommandError
 from orchestrator.output.local_time import load_zone
 
 if TYPE_CHECKING:
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 
 @click.command()
 @folder_option
-@click.option("-u", "--user", default="", help="Log in as this user first.")
+@click.option("-u", "--user", type=fold_user, default="", help="Log in as this user first.")
 @click.option("-e", "--execute", "lines", multiple=True, help="Run this line; may be repeated.")
 @click.option("--keep-going", is_flag=True, help="Continue after a line that failed.")
 @click.option(
@@ -110,9 +112,13 @@ def shell(
 def _read_stdin() -> Iterator[str]:
     """Yield the lines of stdin. Invalid UTF-8 is kept, so that the parser rejects only its line."""
     if isinstance(sys.stdin, io.TextIOWrapper):
-        sys.stdin.reconfigure(errors="surrogateescape")
-    for line in sys.stdin:
-        yield line.rstrip("\n")
+        start = sys.stdin.buffer.peek(2) if isinstance(sys.stdin.buffer, io.BufferedReader) else b""
+        sys.stdin.reconfigure(encoding=detect_encoding(start), errors="surrogateescape")
+    try:
+        for line in sys.stdin:
+            yield line.rstrip("\r\n")
+    except UnicodeError:
+        raise CommandError("the script is not valid text; save it as UTF-8") from None
 
 
 def _password_sources(user: str, given: str | None, *, is_interactive: bool) -> "Passwords":

@@ -8,16 +8,17 @@ from typing import Annotated, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, PrivateAttr, ValidationError
 
-from interbank.money import EXPONENTS
+from interbank.money import normalize_currency
 from interbank.names import (
-    BANK_NAME_RULE,
     CLIENT_NAME_RULE,
     CLUSTER_NAME_RULE,
+    fold_user,
     is_address,
-    is_bank_name,
     is_client_name,
     is_cluster_name,
+    normalize_bank,
 )
+from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.strict_yaml import YamlDocument
@@ -73,11 +74,12 @@ def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
 
 Seconds = Annotated[float, BeforeValidator(_parse_duration)]
 Address = Annotated[str, _require(is_address, "is not host:port with a port from 1 to 65535")]
-Currency = Annotated[str, _require(EXPONENTS.__contains__, "is not a known ISO 4217 code, such as INR")]
+Currency = Annotated[str, AfterValidator(normalize_currency)]
 ClusterName = Annotated[str, _require(is_cluster_name, f"is not a valid name for a cluster: {CLUSTER_NAME_RULE}")]
-BankName = Annotated[str, _require(is_bank_name, f"is not a valid name for a bank: {BANK_NAME_RULE}")]
+BankName = Annotated[str, AfterValidator(normalize_bank)]
 ClientName = Annotated[
     str,
+    AfterValidator(fold_user),
     _require(lambda name: name not in _RESERVED_NAMES, "is the name of another certificate"),
     _require(is_client_name, f"is not a valid name for a client: {CLIENT_NAME_RULE}"),
 ]
@@ -198,12 +200,13 @@ def load_config(path: Path) -> ClusterConfig:
     """Read cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
     path = path.absolute()
     try:
-        document = YamlDocument(path.read_text(encoding="utf-8"))
+        document = YamlDocument(decode_text(path.read_bytes()))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: is not UTF-8 text") from error
+    except UnicodeError as error:
+        raise ConfigError(f"{path}: {error}") from error
     if document.content is not None:
+        _check_names(document)
         _check_addresses(document)
         _check_durations(document)
         try:
@@ -258,6 +261,17 @@ def _valid_section(document: YamlDocument, model: type[SectionT], *key: str) -> 
         return model.model_validate(document.section(*key))
     except ValidationError:
         return None
+
+
+def _check_names(document: YamlDocument) -> None:
+    """Report banks and clients whose names differ at most in case, which commands could not tell apart."""
+    names = {("banks", name): name for name in document.section("banks")}
+    if isinstance(clients := document.section().get("clients"), list):
+        names |= {("clients", str(index)): str(name) for index, name in enumerate(clients)}
+    owners: dict[str, tuple[str, str]] = {}
+    for key, name in names.items():
+        if (owner := owners.setdefault(fold_user(name), key)) != key:
+            document.report(key, f"{name!r} is also the name of {'.'.join(owner)}; case is ignored, so rename one")
 
 
 def _check_addresses(document: YamlDocument) -> None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import click
 
 from interbank.money import format_amount
+from interbank.sanitize import decode_text
 from nodes.core.settlement import Clearing, Positions, check_positions, subtract
 from nodes.wire.codec import clearing_from_proto
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -93,11 +94,13 @@ def settlement_between(earlier_file: Path, later_file: Path) -> Settlement:
 def _load(path: Path) -> Settlement:
     positions: dict[str, dict[str, Clearing]] = {}
     try:
-        rows = json.loads(path.read_text())
+        rows = json.loads(decode_text(path.read_bytes()))
         for row in rows:
             due_to = {other: -owed_minor for other, owed_minor in row["owed_by_minor"].items()}
             positions.setdefault(row["bank"], {})[row["currency"]] = Clearing(0, due_to)
         [(at, decisions, since)] = {(row["at"], row["decisions"], row["since"]) for row in rows}
+    except UnicodeError as error:
+        raise click.UsageError(f"{path} {error}") from error
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise click.UsageError(f"{path} was not written by `cluster settlement -o json`") from error
     if since:

@@ -6,7 +6,7 @@ An entry is never removed. To readmit a bank or client, ``cluster certs rotate N
 import json
 import time
 
-from interbank.names import Identity, PeerKind, parse_identity
+from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -17,6 +17,8 @@ from orchestrator.pki.x509 import load_certificates, valid_from
 
 def resolve_identity(config: ClusterConfig, name: str) -> Identity:
     """Return the bank or client that ``HDFC``, ``shell`` or ``client/till`` refers to; raises `CommandError`."""
+    clients = ("shell", *config.clients)
+    name = match_name(name, ["gateway", "operator", *config.banks, *clients])
     if name in ("gateway", "operator"):
         raise CommandError(
             f"the cluster cannot work without a certificate of the {name}: "
@@ -29,7 +31,6 @@ def resolve_identity(config: ClusterConfig, name: str) -> Identity:
         raise CommandError(
             f"{name[:40]!r} is not the name of a bank or client, such as HDFC, shell or client/till"
         ) from error
-    clients = ("shell", *config.clients)
     if identity.kind is PeerKind.CLIENT and "/" not in name and name not in clients:
         known = ", ".join([*config.banks, *clients])
         raise CommandError(

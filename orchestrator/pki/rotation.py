@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
-from interbank.names import Identity, PeerKind
+from interbank.names import Identity, PeerKind, match_name
 from nodes.security.signing_keys import (
     RetiredKey,
     encode_retired_keys,
@@ -164,6 +164,7 @@ def select_leaves(config: ClusterConfig, names: Collection[str]) -> list[LeafSpe
     Without names, return all but the revoked ones, which are readmitted only explicitly.
     """
     leaves = {leaf.name: leaf for leaf in list_leaves(config)}
+    names = [match_name(name, leaves) for name in names]
     for name in names:
         if name not in leaves:
             raise CommandError(f"there is no certificate {name[:40]!r}; known certificates: {', '.join(leaves)}")

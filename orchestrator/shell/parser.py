@@ -10,7 +10,15 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 
-from interbank.names import is_bank_name, is_user_name, split_account
+from interbank.names import (
+    fold_bank,
+    fold_user,
+    is_bank_name,
+    is_user_name,
+    normalize_account,
+    normalize_bank,
+    normalize_user,
+)
 from orchestrator.output.local_time import from_local, to_local
 from orchestrator.shell.statement import Period
 
@@ -212,26 +220,25 @@ def _find_closing_quote(line: str, start: int) -> int:
 
 
 def parse_account(text: str) -> str:
-    """Return an account with its bank in upper case. Raises `ParseError`."""
-    user, _, bank = text.strip().partition("@")
-    account = f"{user}@{bank.upper()}"
-    if split_account(account) is None:
-        raise ParseError(f"{text[:40]!r} is not an account like bob@HDFC")
-    return account
+    """Return the canonical form of an account. Raises `ParseError`."""
+    return _parse_name(normalize_account, text)
 
 
 def parse_bank(text: str) -> str:
-    """Return the name of a bank in upper case. Raises `ParseError`."""
-    if not is_bank_name(bank := text.strip().upper()):
-        raise ParseError(f"{text[:40]!r} is not a bank like ICICI")
-    return bank
+    """Return the canonical name of a bank. Raises `ParseError`."""
+    return _parse_name(normalize_bank, text)
 
 
 def parse_user(text: str) -> str:
-    """Return the name of a user. Raises `ParseError`."""
-    if not is_user_name(user := text.strip()):
-        raise ParseError(f"{text[:40]!r} is not a user like alice")
-    return user
+    """Return the canonical name of a user. Raises `ParseError`."""
+    return _parse_name(normalize_user, text)
+
+
+def _parse_name(normalize: Callable[[str], str], text: str) -> str:
+    try:
+        return normalize(text.strip())
+    except ValueError as error:
+        raise ParseError(str(error)) from error
 
 
 def _parse_number(text: str) -> int:
@@ -247,9 +254,9 @@ def _split_user(words: list[str]) -> tuple[list[str], str]:
 
 
 def _parse_login(words: list[str]) -> Command:
-    if len(words) > 1 or (words and not is_user_name(words[0])):
+    if len(words) > 1 or (words and not is_user_name(fold_user(words[0]))):
         raise ParseError("write: login alice")
-    return LogIn(*words)
+    return LogIn(*map(fold_user, words))
 
 
 def _parse_logout(words: list[str]) -> Command:
@@ -260,7 +267,7 @@ def _parse_logout(words: list[str]) -> Command:
 
 def _parse_balance(words: list[str]) -> Command:
     words, user = _split_user(words)
-    bank = words[0].upper() if words else ""
+    bank = fold_bank(words[0]) if words else ""
     if len(words) > 1 or (bank and not is_bank_name(bank)):
         raise ParseError("write: balance, or balance HDFC")
     return ShowBalance(bank, user)

@@ -26,13 +26,14 @@ that listens at another bank's address fails the handshake.
 """
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 
 from interbank.sanitize import describe_character, quote
 
-_RESERVED_BANK_NAMES = "ALL|AUDIT|CA|CLIENT|GATEWAY|OPERATOR|OUTBOX|PROXY|SHELL|SUPERVISOR|TRANSACTIONS"
+_RESERVED_BANK_NAMES = "AUDIT|CLIENT|GATEWAY|HEALTH-CHECKER|OPERATOR|OUTBOX|PROXY|SHELL|SUPERVISOR"
 """In lower case these name other files, certificates and targets of commands, and some disks ignore case."""
 _BANK_NAME = re.compile(rf"(?=.{{1,32}}$)(?!({_RESERVED_BANK_NAMES})$)[A-Z0-9]+(-[A-Z0-9]+)*")
 _USER_NAME = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9._-]{0,63}(?<!\.)")
@@ -89,6 +90,17 @@ def fold_user(text: str) -> str:
 def fold_bank(text: str) -> str:
     """Return ``text`` in the case of a bank's name, without validating it."""
     return text.upper() if text.isascii() else text
+
+
+def fold_node(text: str) -> str:
+    """Return ``text`` in the case of a bank's name, or of another part of a cluster, such as ``gateway``."""
+    return text.lower() if fold_bank(text) in _RESERVED_BANK_NAMES.split("|") else fold_bank(text)
+
+
+def match_name(text: str, known: Iterable[str]) -> str:
+    """Return the name in ``known`` that differs from ``text`` at most in case, or else ``text``."""
+    matches = [name for name in known if fold_user(name) == fold_user(text)]
+    return matches[0] if len(matches) == 1 else text
 
 
 def normalize_user(text: str) -> str:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
-from interbank.names import fold_user, is_user_name
+from interbank.names import fold_bank, fold_user, is_user_name
 from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.batch_queue import BatchQueue
@@ -139,10 +139,10 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """
         user = self._authorize_subject(request.user)
         payment_id = payment_id_from_request(request.payment_id)
-        record = self._lookup_payment(payment_id, user, request.payer)
+        record = self._lookup_payment(payment_id, user, fold_user(request.payer))
         if record is None:
             await self._engine.catch_up()
-            record = self._lookup_payment(payment_id, user, request.payer)
+            record = self._lookup_payment(payment_id, user, fold_user(request.payer))
         if record is not None:
             return pb.GetPaymentResponse(payment=payment_to_proto(record, user))
         if bank := self._engine.coordinator.contradicted.get((payment_id, user)):
@@ -167,7 +167,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
         """Return the user's balance at one bank, or at all banks."""
-        user, bank = self._authorize_subject(request.user), request.bank
+        user, bank = self._authorize_subject(request.user), fold_bank(request.bank)
         connections = [each for each in self._engine.sorted_connections() if bank in ("", each.name)]
         unregistered = [name for name in self._engine.unregistered_banks() if bank in ("", name)]
         if bank and not connections and not unregistered:

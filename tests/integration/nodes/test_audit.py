@@ -87,7 +87,7 @@ def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_pay
     *postings, chain = sorted(map(str, report.findings))
     assert chain == "chain: gateway: records 1 to 10000 were altered (chain entry 1)"
     assert len(postings) == 2
-    assert all("posted as 1 INR" in finding and "the decision was 7 INR" in finding for finding in postings)
+    assert all("posted as ₹0.01" in finding and "the decision was ₹0.07" in finding for finding in postings)
     assert report.money["INR"].is_conserved
     assert report.money["INR"].paid_in == 9 * OPENING_MINOR
     assert report.decisions > PRELOADED + 100

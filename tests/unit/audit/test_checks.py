@@ -69,15 +69,15 @@ def test_a_payment_that_timed_out_at_an_unavailable_bank_is_no_finding(cluster):
 
 ID = "{}"
 TAMPERINGS = [
-    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted, held, incoming 1105, 0, 0; journal and holds give 1100, 0, 0"),
-    ("money created", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "money: INR: customers own 6005, 0 is in transit, and 6000 was paid in: 5 too much"),
-    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted, held, incoming 995"),
+    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted, held, incoming 11.05 / 0.00 / 0.00; journal and holds give 11.00 / 0.00 / 0.00"),
+    ("money created", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "money: INR: customers own ₹60.05, ₹0.00 is in transit, and ₹60.00 was paid in: ₹0.05 too much"),
+    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted, held, incoming 9.95"),
     ("account deleted", "SBI", "DELETE FROM account WHERE name = 'bob'", "double entry: SBI: account bob is missing"),
     ("entry deleted", "HDFC", "DELETE FROM journal WHERE sequence = 3", "chain: HDFC: records 3 to 3: 0 found, 1 expected (chain entry 2)"),
     ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
-    ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as 900 INR from @ICICI/INR to bob; the decision was 100 INR from @ICICI/INR to bob"),
-    ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as 100 USD from @ICICI/INR to bob; the decision was 100 INR from @ICICI/INR to bob"),
-    ("payee altered", "HDFC", "UPDATE journal SET credit_account = 'alice' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as 100 INR from @ICICI/INR to alice"),
+    ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹9.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
+    ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as $1.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
+    ("payee altered", "HDFC", "UPDATE journal SET credit_account = 'alice' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to alice"),
     ("outcome altered", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
     ("epoch altered", "HDFC", "UPDATE journal SET epoch = 2 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted here for epoch 2; the gateway's decision is: committed in epoch 1"),
     ("posted twice", "HDFC", "INSERT INTO journal SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
@@ -89,12 +89,12 @@ TAMPERINGS = [
     ("opened once more", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
     ("unchained entry", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
     ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
-    ("hold inserted", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 1000, 0, 0; journal and holds give 1000, 5, 0"),
+    ("hold inserted", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 10.00 / 0.00 / 0.00; journal and holds give 10.00 / 0.05 / 0.00"),
     ("hold of a future epoch", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
     ("hold of a posted payment", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
     ("hold of another attempt in place of an entry", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
-    ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -5"),
-    ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -1"),
+    ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -₹0.05"),
+    ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -₹0.01"),
     ("chain entry deleted", "HDFC", "DELETE FROM chain_entry WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
     ("checkpoint inserted", "HDFC", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "chain: HDFC: peer checkpoints after chain entry 2 are not covered by the hash chain"),
     ("checkpoint altered", "HDFC", "UPDATE peer_checkpoint SET hash = zeroblob(32)", "chain: HDFC: records 3 to 3 were altered (chain entry 2)"),
@@ -159,7 +159,7 @@ def test_a_hold_that_would_credit_another_account_than_decided_is_found(cluster)
     payment_id = cluster.pay(missed_by="HDFC")
     cluster.stop()
     alter(cluster.paths["HDFC"], "UPDATE hold SET credit_account = 'alice'")
-    message = "held as 100 INR from @ICICI/INR to alice; the decision was 100 INR from @ICICI/INR to bob"
+    message = "held as ₹1.00 from @ICICI/INR to alice; the decision was ₹1.00 from @ICICI/INR to bob"
     assert f"holds: HDFC: payment {payment_id} of alice: {message}" in findings(cluster)
 
 

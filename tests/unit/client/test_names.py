@@ -5,6 +5,7 @@ import pytest
 from interbank.names import (
     Identity,
     PeerKind,
+    fold_node,
     is_address,
     is_bank_name,
     is_cluster_name,
@@ -67,6 +68,8 @@ def test_any_other_uri_is_not_an_identity(uri):
         (normalize_bank, "kotak-811", "KOTAK-811"),
         (normalize_bank, "811", "811"),
         (normalize_bank, "No", "NO"),
+        (fold_node, "hdfc", "HDFC"),
+        (fold_node, "Gateway", "gateway"),
         (normalize_account, "Bob@hdfc", "bob@HDFC"),
     ],
 )

@@ -474,7 +474,7 @@ def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
 @pytest.mark.parametrize(
     ("statements", "message"),
     [
-        (["UPDATE journal SET amount_minor = 5 WHERE amount_minor = 600"], "posted as 5 INR from alice"),
+        (["UPDATE journal SET amount_minor = 5 WHERE amount_minor = 600"], "posted as ₹0.05 from alice"),
         (
             [
                 "INSERT INTO journal VALUES (NULL, zeroblob(16), 'bob', 1, 2, 0, 'bob', '@SBI/INR', 7, 'INR', 9)",

@@ -143,7 +143,7 @@ def test_a_hold_without_its_account_is_found(store):
 
 NOT_AT_START = ""
 ALTERATIONS = [
-    ("a balance", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "account bob has posted", "accounts in INR sum to 5"),
+    ("a balance", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "account bob has posted", "accounts in INR sum to 0.05"),
     ("balances that still sum to zero", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "account alice has", NOT_AT_START),
     ("the currency", "UPDATE account SET currency = 'USD'", "account @HDFC/INR is in USD", "account @ICICI/INR is in USD"),
     ("a hold is inserted", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 3, 'bob', '@ICICI/INR', 5, 'INR', 7)", "account @ICICI/INR has", "account @ICICI/INR has"),

@@ -31,7 +31,7 @@ def test_a_world_writable_file_is_rejected(write):
 
 def test_an_invalid_file_is_reported_in_one_line_and_retried_only_at_startup(write):
     path = write(ALICE | {"role": "boss", "name": "?"})
-    with pytest.raises(TransientError, match=rf"^{path}: users\[0\].name: must be .* \(and 1 more\)$"):
+    with pytest.raises(TransientError, match=rf"^{path}: users\[0\].name: '\?' is not .* \(and 1 more\)$"):
         load_users(path)
     with pytest.raises(ConfigError) as caught:
         list(load_users_incrementally(path))

@@ -9,7 +9,7 @@ def test_logs_about_a_payment_are_found_by_its_id_in_any_case_and_never_by_a_par
     payment_id = "01890a5d-ac96-774b-bcce-b302099a8057"
     line = {"ts": "2026-12-01T00:00:00.000000Z", "node": "gateway", "event": "paid", "payment_id": payment_id}
     (tmp_path / "logs" / "gateway.log").write_text(json.dumps(line) + "\n")
-    assert payment_id in run("logs", "--payment", payment_id.upper(), "-o", "json").stdout
+    assert payment_id in run("logs", "GATEWAY", "--payment", payment_id.upper(), "-o", "json").stdout
     rejected = run("logs", "--payment", payment_id[:8])
     assert (rejected.code, "is not a payment id" in rejected.stderr) == (2, True)
 
@@ -25,7 +25,7 @@ def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):
             line |= {"outcome": "declined", "reason": "insufficient_funds"}
             file.write(json.dumps(line) + "\n")
         file.write('{"payment_id": "id-4", "payer": "alice@HD')
-    _, *rows = run("payment", "ls", "--of", "alice", "-n", "2").stdout.splitlines()
+    _, *rows = run("payment", "ls", "--of", "Alice", "-n", "2").stdout.splitlines()
     assert [row.split()[2] for row in rows] == ["id-3", "id-2"]
     assert rows[0].endswith("₹1.00  declined: insufficient funds")
     listed = json.loads(run("payment", "ls", "--of", "bob", "-o", "json").stdout)["payments"]

@@ -113,7 +113,7 @@ def test_a_bank_may_be_called_no(read):
         ),
         (MINIMAL + "banks: {}", "cluster.yaml:3: banks: is a duplicate of line 1"),
         (MINIMAL + "name: Payments", "cluster.yaml:3: name: 'Payments' is not a valid name for a cluster"),
-        (MINIMAL + "currency: EURO", "cluster.yaml:3: currency: 'EURO' is not a known ISO 4217 code"),
+        (MINIMAL + "currency: EURO", "cluster.yaml:3: currency: 'EURO' is not a current ISO 4217 code"),
         (MINIMAL + "gateway: 5", "cluster.yaml:3: gateway: must be a block of keys, not '5'"),
         (MINIMAL + "gateway: {address: localhost}", "gateway.address: 'localhost' is not host:port"),
         (MINIMAL + "gateway: {address: localhost:0}", "gateway.address: 'localhost:0' is not host:port"),
@@ -151,13 +151,16 @@ def test_a_bank_may_be_called_no(read):
             MINIMAL + "  SBI: {address: localhost:2, runs: elsewhere}\nprofile: test",
             "cluster.yaml:3: banks.SBI.runs: in a test cluster, every bank runs here: remove this",
         ),
-        ("banks: {hdfc: {address: localhost:1}}", "banks.hdfc: 'hdfc' is not a valid name for a bank"),
+        ("banks: {Gateway: {address: localhost:1}}", "banks.Gateway: 'Gateway' is reserved"),
+        (MINIMAL + "  hdfc: {address: localhost:2}", "3: banks.hdfc: 'hdfc' is also the name of banks.HDFC"),
+        (MINIMAL + "clients: [hdfc]", "clients.0: 'hdfc' is also the name of banks.HDFC"),
+        (MINIMAL + "currency: XAU", "currency: XAU has no minor unit"),
         ("banks: {../X: {address: localhost:1}}", "'../X' is not a valid name for a bank"),
         ("banks: [HDFC]", "banks: must be a block of keys"),
         (MINIMAL + "clients: till", "cluster.yaml:3: clients: must be a list, such as [till], not 'till'"),
         (
-            MINIMAL + "clients: [till, Shop]",
-            "clients.1: 'Shop' is not a valid name for a client: 1 to 32 characters from a-z",
+            MINIMAL + "clients: [till, my_shop]",
+            "clients.1: 'my_shop' is not a valid name for a client: 1 to 32 characters from a-z",
         ),
         (MINIMAL + "clients: [operator]", "clients.0: 'operator' is the name of another certificate"),
     ],
@@ -174,9 +177,24 @@ def test_duplicate_keys_and_port_clashes_are_reported_with_all_other_errors(read
 
 
 def test_all_errors_are_reported_at_once_in_line_order(read):
-    text = "name: X\nbanks:\n  hdfc: {address: localhost:1}\n  SBI: {adress: localhost:2}\ncurrency: X\n"
+    text = "name: X\nbanks:\n  H_C: {address: localhost:1}\n  SBI: {adress: localhost:2}\ncurrency: X\n"
     keys = [line.split(": ")[1] for line in errors(read, text)]
-    assert keys == ["name", "banks.hdfc", "banks.SBI.address", "banks.SBI.adress", "currency"]
+    assert keys == ["name", "banks.H_C", "banks.SBI.address", "banks.SBI.adress", "currency"]
+
+
+def test_names_are_folded_and_never_read_as_numbers_or_booleans(read):
+    banks = "".join(
+        f"  {name}: {{address: localhost:{port}}}\n" for port, name in enumerate(["no", "0811", "1e3"], 1)
+    )
+    config = read(f"currency: czk\nclients: [Till]\nbanks:\n{banks}")
+    assert (list(config.banks), config.currency, config.clients) == (["NO", "0811", "1E3"], "CZK", ("till",))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_file_may_come_from_windows(read, tmp_path, encoding):
+    expected = read(MINIMAL)
+    (tmp_path / "cluster.yaml").write_text(MINIMAL, encoding, newline="\r\n")
+    assert load_config(tmp_path / "cluster.yaml") == expected
 
 
 def test_a_missing_file_is_named(tmp_path):

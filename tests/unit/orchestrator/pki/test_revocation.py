@@ -110,7 +110,7 @@ def test_a_certificate_issued_by_hand_can_be_revoked(folder):
 def test_a_configured_client_is_revoked_by_its_name_alone(folder):
     folder.config.write_text(f"{folder.config.read_text()}clients: [till]\n")
     ensure(folder)
-    revoke_all(folder, resolve_identity(load_config(folder.config), "till"))
+    revoke_all(folder, resolve_identity(load_config(folder.config), "TILL"))
     assert ensure(folder) == ["client/till.crt: was revoked; stays revoked until `cluster certs rotate till`"]
 
 
@@ -118,8 +118,8 @@ def test_a_configured_client_is_revoked_by_its_name_alone(folder):
     ("name", "expected"),
     [
         ("gateway", "without a certificate of the gateway: use `cluster certs rotate gateway --revoke`"),
-        ("operator", "`cluster certs rotate operator --revoke`"),
-        ("hdfc", r"no certificate 'hdfc' here \(HDFC, SBI, shell\)"),
+        ("Operator", "`cluster certs rotate operator --revoke`"),
+        ("axis", r"no certificate 'axis' here \(HDFC, SBI, shell\)"),
         ("../x", "is not the name of a bank or client"),
         ("bank/..%2f", "is not the name of a bank or client"),
         ("", "is not the name of a bank or client"),

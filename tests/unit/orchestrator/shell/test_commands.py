@@ -289,7 +289,11 @@ def test_the_menu_asks_again_after_an_invalid_answer(open_shell, capsys):
     shell = open_shell(is_interactive=True, answers=answers)
     assert shell.run("1", "2") == 0
     errors = capsys.readouterr().err
-    for printed in ("'Alice!' is not a user", "'bob' is not an account", "'' is not a bank"):
+    for printed in (
+        "'Alice!' is not a valid name for a user",
+        "'bob' is not an account",
+        "'' is not a valid name for a bank",
+    ):
         assert printed in errors
     assert len(shell.gateway.views) == 1
 
@@ -298,6 +302,13 @@ def test_in_a_script_an_invalid_menu_answer_ends_the_command(open_shell):
     shell = open_shell(answers=["alice", "bob", "bob@HDFC"])
     assert shell.run("1", "2") == 2
     assert shell.gateway.sent == []
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_script_may_come_from_windows(monkeypatch, encoding):
+    script = io.BufferedReader(io.BytesIO("login alice\r\n# ₹\r\n".encode(encoding)))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(script, encoding="utf-8", newline="\n"))
+    assert list(_read_stdin()) == ["login alice", "# ₹"]
 
 
 def test_a_piped_line_that_is_not_text_is_a_parse_error(shell, monkeypatch):
