@@ -12,7 +12,7 @@ from typing import IO, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from interbank.errors import InternalError, NotFound, SnapshotExpired
+from interbank.errors import Internal, NotFound, SnapshotExpired
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
@@ -51,7 +51,7 @@ def read_snapshot(
     """Take a snapshot and yield the records of all nodes as of it. They are readable until the block ends.
 
     Raises `interbank.ClientError`: `NotFound` if the gateway has a bank that is not in ``banks``, and
-    `InternalError` if a bank sends unreadable records.
+    `Internal` if a bank sends unreadable records.
     """
     for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
         snapshot = gateway.take_snapshot(retain_state=True)
@@ -178,7 +178,7 @@ class _RemoteReader:
             try:
                 sequences, payment_ids, *others = columns_from_proto(page.entries)
             except ValueError as error:
-                raise InternalError(f"{self._name} sent unreadable records: {error}") from error
+                raise Internal(f"{self._name} sent unreadable records: {error}") from error
             # An opening balance has no payment id; the hash covers it as NULL.
             if sequences:
                 yield sequences, [payment_id or None for payment_id in payment_ids], *others

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from interbank.sanitize import decode_text
+from interbank.tls import check_key_permissions
 from nodes.common.errors import ConfigError
 
 _HOW_TO_REPLACE = "delete it and let `cluster up` create another (all users must log in again)"
@@ -58,11 +59,11 @@ def load_token_keys(path: Path) -> TokenKeys:
 def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Read the signing key (PEM, P-256); raises `ConfigError`, also if other users can read it."""
     try:
-        pem, mode = path.read_bytes(), path.stat().st_mode
+        pem, status = path.read_bytes(), path.stat()
     except OSError as error:
         raise ConfigError(f"cannot read the token key {path}: {error.strerror}; run `cluster up`") from error
-    if mode & 0o077:
-        raise ConfigError(f"the token key {path} can be read by others: chmod 600 it, or {_HOW_TO_REPLACE}")
+    if problem := check_key_permissions(path, status):
+        raise ConfigError(f"the token key {problem}, or {_HOW_TO_REPLACE}")
     try:
         key = load_pem_private_key(decode_text(pem).encode(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:

@@ -92,11 +92,11 @@ class Demo:
         """Try the demo password, then the one of the cluster handle."""
         payer = self._accounts.payer
         try:
-            client.log_in(payer, f"{payer}123")
+            client.login(payer, f"{payer}123")
         except Unauthenticated as error:
             if not self._cluster.password:
                 raise CommandError(f"{error} (if the password was changed, set CLUSTER_PASSWORD)") from error
-            client.log_in(payer, self._cluster.password)
+            client.login(payer, self._cluster.password)
 
     def _pay_through_crash(self, client: Client) -> str:
         payer, payer_bank, payee, payee_bank = self._accounts
@@ -112,7 +112,7 @@ class Demo:
         ):
             next(paused, None)
             self._step(f"{payee_bank} is paused: its vote has to wait")
-            response = pool.submit(client.pay, request)
+            response = pool.submit(client.send, request)
             self._step(f"{payer} pays {payee_account} {self._format(_AMOUNT_MINOR)} from {payer_bank}: {key}")
             with connect_bank(self._cluster.config, payer_bank) as bank:
                 self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")

@@ -290,7 +290,7 @@ def _count_starts(cluster: ClusterHandle, process: str) -> int:
 def _check_shell(context: ScenarioContext, point: Failpoint) -> list[str]:
     items = [item for item in context.outbox.all_items() if item.request.memo == context.memo]
     with context.cluster.connect(SHELL_USER) as client:
-        recorded = [view for view in client.payments(500).payments if view.memo == context.memo]
+        recorded = [view for view in client.history_page(500).payments if view.memo == context.memo]
     was_saved = point.name.startswith("client.") and not point.name.endswith(".before-save")
     findings = checker.check_outbox(items, recorded, was_saved=was_saved)
     return [*findings, "a shell printed a traceback"] if "Traceback" in context.shell_output else findings

@@ -155,7 +155,7 @@ def _pay_on_stream(context: ScenarioContext) -> None:
 
 def _log_in_and_out(context: ScenarioContext) -> None:
     with context.cluster.connect(SHELL_USER) as client:
-        client.log_out()
+        client.logout()
 
 
 def _ask_about_future_epoch(context: ScenarioContext) -> None:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from interbank import ClientError, OutcomeUnknown, Unavailable
 from interbank.connection import Connection
-from interbank.errors import InternalError
+from interbank.errors import Internal
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
@@ -133,7 +133,7 @@ class AdminClient(Connection):
         try:
             yield
         except ProtocolError as error:
-            raise InternalError(f"{self._peer_name} sent an invalid response: {error}") from error
+            raise Internal(f"{self._peer_name} sent an invalid response: {error}") from error
 
 
 def connect_gateway(config: ClusterConfig) -> AdminClient:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from interbank.tls import CertificateError
+from interbank.tls import CertificateError, check_key_permissions
 from nodes.common.errors import ConfigError
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
@@ -106,7 +106,7 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
         else:
             yield CheckResult("certificates", "ok", detail)
     for key in sorted(config.folder.certs.rglob("*.key")):
-        if key.stat().st_mode & 0o077:
+        if check_key_permissions(key, key.stat()):
             advice = "`cluster down`, then `cluster up` corrects that"
             yield CheckResult("keys", "fail", f"{key} can be read by other users", advice)
 

@@ -103,7 +103,7 @@ class PendingPayments:
     def load_current(self) -> OutboxItem | None:
         """Return the current payment, or None if it was not saved. A final one is no longer tracked."""
         with self._lock:
-            item = self._outbox.find(self._user, self._current_id)
+            item = self._outbox.find(self._user, self._current_id) if self._current_id else None
             if item is not None and not item.state.is_final:
                 self._items[self._current_id] = item
             else:
@@ -237,7 +237,7 @@ class OutboxWorker:
 
     def _ping(self) -> None:
         with suppress(PermissionDenied):  # the session is valid, though its role may not list payments
-            self._client.payments(1)
+            self._client.history_page(1)
 
     def _on_report(self, item: OutboxItem, reason: str) -> None:
         if not item.state.is_final:

@@ -19,10 +19,10 @@ from interbank import (
     OutboxError,
     OutboxItem,
     OutboxState,
-    Overloaded,
     Page,
     PaymentRequest,
     PaymentView,
+    ResourceExhausted,
     SessionInfo,
     Unauthenticated,
     new_payment_id,
@@ -60,7 +60,12 @@ def connect(config: ClusterConfig) -> Client:
     log = open_event_log(folder.logs / "shell.log", "shell")
     tls = load_tls(files, kind=PeerKind.CLIENT, name="shell")
     gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
-    return Client(config.address_for(CLIENT, GATEWAY), tls, [ClientLoggingInterceptor(log, gateway)])
+    return Client(
+        config.address_for(CLIENT, GATEWAY),
+        tls,
+        retry=False,
+        interceptors=[ClientLoggingInterceptor(log, gateway)],
+    )
 
 
 @dataclass
@@ -162,11 +167,11 @@ class ShellSession:
                 "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"
             )
         try:
-            info = self._client.log_in(user, password)
+            info = self._client.login(user, password, renew=False)
         except Unauthenticated:
             self._passwords.invalidate()
             raise
-        except Overloaded:
+        except ResourceExhausted:
             raise
         except UNREACHABLE:
             self._untried_password = password
@@ -188,10 +193,10 @@ class ShellSession:
         with self._login_lock:  # a session that the worker is renewing must end as well
             try:
                 if everywhere:
-                    self._client.log_out(everywhere=True)
+                    self._client.logout(everywhere=True)
                 elif self.is_logged_in:
                     with suppress(Unauthenticated, *UNREACHABLE):  # the token is discarded and expires
-                        self._client.log_out()
+                        self._client.logout()
             finally:
                 self.user, self.is_logged_in, self._untried_password = "", False, None
                 self.pending.switch_user("")
@@ -245,7 +250,7 @@ class ShellSession:
             self.is_logged_in = False
             if password is not None:
                 try:
-                    self._client.log_in(user, password)
+                    self._client.login(user, password, renew=False)
                     self.is_logged_in = True
                     failpoint("client.session.renewed")
                 except Unauthenticated:
@@ -291,7 +296,7 @@ class ShellSession:
 
     def history(self, page_size: int, user: str = "", page_token: str = "") -> Page:
         """Return a page of payments, newest first."""
-        return self.query(lambda client: client.payments(page_size, page_token, user))
+        return self.query(lambda client: client.history_page(page_size, page_token, user))
 
     def watch(self) -> Iterator[tuple[PaymentView, ...]]:
         """Poll for new payments, and yield those of each poll, newest first."""

@@ -13,7 +13,9 @@ from pathlib import Path
 
 import click
 
-from interbank import Client, PeerKind, TlsFiles, load_tls
+from interbank import Client
+from interbank.names import PeerKind
+from interbank.tls import TlsFiles, load_tls
 from orchestrator.chaos.bench import BenchLoad, bench_cluster
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.cluster import ClusterHandle
@@ -33,7 +35,7 @@ _WARM_UP_S = 1.0
 def _connect_light(cluster: ClusterHandle) -> Client:
     folder = cluster.folder
     files = TlsFiles(folder.ca_certificate, folder.certificate(_LIGHT_CLIENT), folder.key(_LIGHT_CLIENT))
-    return Client(cluster.address, load_tls(files, kind=PeerKind.CLIENT))
+    return Client(cluster.address, load_tls(files, kind=PeerKind.CLIENT), retry=False)
 
 
 def measure(load: BenchLoad, rounds: int, slice_s: int, scratch: Path) -> dict[str, float]:
@@ -42,15 +44,15 @@ def measure(load: BenchLoad, rounds: int, slice_s: int, scratch: Path) -> dict[s
         bench_cluster(load, scratch, settings=f"clients: [{_LIGHT_CLIENT}]") as cluster,
         _connect_light(cluster) as light,
     ):
-        light.log_in(_LIGHT_USER, cluster.password)
+        light.login(_LIGHT_USER, cluster.password)
         accounts = [f"{_LIGHT_USER}@{bank}" for bank in cluster.config.banks]
         conditions: list[tuple[str, Callable[[], object]]] = [
             ("alone", lambda: None),
-            ("watcher", lambda: light.payments(_WATCH_PAGE_SIZE)),
-            ("payer", lambda: light.pay(new_request(accounts[0], accounts[1], 1))),
+            ("watcher", lambda: light.history_page(_WATCH_PAGE_SIZE)),
+            ("payer", lambda: light.send(new_request(accounts[0], accounts[1], 1))),
         ]
         for _ in range(_WATCH_PAGE_SIZE):  # so that the watcher reads a full page
-            light.pay(new_request(accounts[0], accounts[1], 1))
+            light.send(new_request(accounts[0], accounts[1], 1))
         spans = defaultdict(list)
         with LoadGenerator(replace(load.generator_config(cluster), payers=[_BUSY_USER])) as generator:
             generator.run_for(_WARM_UP_S)

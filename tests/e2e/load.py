@@ -60,6 +60,6 @@ class Customers:
 
     def _connect(self, user: str):
         client = connect(self._config)
-        client.log_in(user, f"{user}123")
-        client.pay = partial(client.pay, timeout_s=DEADLINE_S)  # other tests may need the machine as well
+        client.login(user, f"{user}123")
+        client.send = partial(client.send, timeout=DEADLINE_S)  # other tests may need the machine as well
         return client

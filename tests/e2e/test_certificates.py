@@ -61,14 +61,14 @@ def test_an_old_client_loads_its_new_certificate_after_an_authority_rotation(clu
     folder = ClusterFolder(cluster.folder)
     request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
     with connect(load_config(folder.config)) as client:
-        client.log_in("alice", "alice123")
+        client.login("alice", "alice123", renew=False)
         cluster.run("certs", "rotate", "--ca")
         assert client.balances("ICICI").balances
         cluster.run("restart", "gateway")
         with pytest.raises(Unauthenticated, match="issued to another certificate"):
-            client.pay(request)
-        client.log_in("alice", "alice123")
-        assert client.pay(request).outcome == "committed"
+            client.send(request)
+        client.login("alice", "alice123")
+        assert client.send(request).outcome == "committed"
 
 
 def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluster):
@@ -121,7 +121,7 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
 def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
     folder = ClusterFolder(cluster.folder)
     with connect(load_config(folder.config)) as client:
-        client.log_in("alice", "alice123")
+        client.login("alice", "alice123")
         for overlap, survives in (("1h", True), ("0s", False)):
             before = cluster.nodes()["gateway"]["certificate"]["token_key"]
             cluster.run("certs", "rotate", "--tokens", "--overlap", overlap)

@@ -46,10 +46,10 @@ def pay(cluster, payee):
 def test_missing_votes_decline_only_the_payments_of_that_bank(cluster):
     with connect(load_config(cluster.folder / "cluster.yaml")) as client:
         # Logged in before, since the gateway soon rejects payments with a bank that does not answer.
-        client.log_in("alice", "alice123")
+        client.login("alice", "alice123")
         request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 100, "INR")
         with LeasedFault(cluster, "cut", "HDFC->gateway") as lease:
-            assert client.pay(request).reason == "bank_unavailable"
+            assert client.send(request).reason == "bank_unavailable"
             assert_only_hdfc_is_cut_off(cluster, lease.fault)
     wait_until(lambda: not faults(cluster), "healed with its owner")
     wait_until(lambda: is_settled(cluster), "HDFC has the decision")

@@ -72,13 +72,13 @@ def test_an_unknown_payment_is_an_error(cluster):
 def time_out_a_payment(cluster):
     """Pay to a paused bank until its missing vote declines a payment, and return that payment's id."""
     with connect(load_config(cluster.folder / "cluster.yaml")) as client:
-        client.log_in("alice", "alice123")
+        client.login("alice", "alice123")
         for _ in range(10):
             request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 600, "INR")
             cluster.run("chaos", "pause", "HDFC", "--hold")
             try:
                 with suppress(Unavailable):  # The gateway noticed the paused bank before the payment started.
-                    assert client.pay(request).outcome == "declined"
+                    assert client.send(request).outcome == "declined"
                     return request.payment_id
             finally:
                 cluster.run("chaos", "resume", "HDFC")

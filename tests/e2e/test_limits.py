@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from interbank import AsyncClient, Overloaded, PaymentRequest, new_payment_id
+from interbank import AsyncClient, PaymentRequest, ResourceExhausted, new_payment_id
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from tests.support.running_cluster import RunningCluster
@@ -18,11 +18,11 @@ async def pay_until_rejected(cluster):
     certs = cluster.folder / "certs"
     files = TlsFiles(certs / "ca/ca.crt", certs / "client/shell.crt", certs / "client/shell.key")
     async with AsyncClient(f"localhost:{cluster.gateway_port}", load_tls(files, kind=PeerKind.CLIENT)) as client:
-        await client.log_in("alice", "alice123")
+        await client.login("alice", "alice123")
         payments = [PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR") for _ in range(200)]
-        results = await asyncio.gather(*map(client.pay, payments), return_exceptions=True)
-        await client.log_out()
-    return [result for result in results if isinstance(result, Overloaded)]
+        results = await asyncio.gather(*map(client.send, payments), return_exceptions=True)
+        await client.logout()
+    return [result for result in results if isinstance(result, ResourceExhausted)]
 
 
 def test_a_client_over_its_rate_limit_is_told_when_to_retry_and_the_operator_sees_it(tmp_path):

@@ -6,18 +6,28 @@ so batches grow with the load. Each caller gets its own result or error.
 If the stream breaks, the outcome of the payments in flight is unknown. Queued payments are sent on the next
 stream, and fail only if the gateway cannot be reached.
 """
+# ruff: noqa: ASYNC109 - unlike cancellation, a timeout reports whether money may have moved
 
 import asyncio
+import os
+import time
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable
-from copy import copy
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
+from decimal import Decimal
 from itertools import accumulate
+from traceback import clear_frames
 from typing import Any, Self
+from uuid import UUID
 
 import grpc
 from google.protobuf.message import Message
+from tenacity import AsyncRetrying
 
+from interbank.client import password_change
 from interbank.connection import (
+    ATTEMPT_TIMEOUT_S,
+    BATCH_MAX,
     CALL_TIMEOUT_S,
     PAY_TIMEOUT_S,
     REQUEST_BYTES_MAX,
@@ -27,29 +37,37 @@ from interbank.connection import (
     require_address,
 )
 from interbank.errors import (
+    STREAM_REJECTIONS,
+    Cancelled,
     ClientClosed,
     ClientError,
-    InvalidRequest,
+    DeadlineExceeded,
     NotStarted,
     OutcomeUnknown,
-    Overloaded,
+    ResourceExhausted,
     TlsError,
     Unauthenticated,
-    from_pay_error,
     from_rpc_error,
-    invalid_field,
 )
-from interbank.models import Balances, Page, PaymentRequest, PaymentResult, PaymentView, SessionInfo
-from interbank.names import PAYMENT_ID_RULE, Identity, PeerKind, is_payment_id
-from interbank.tls import Tls, dial, refresh_for_peer, reload_if_changed
+from interbank.models import (
+    HISTORY_PAGE_SIZE,
+    ActiveSession,
+    Balances,
+    Page,
+    PaymentRequest,
+    PaymentResult,
+    PaymentView,
+    SessionInfo,
+    answer_from_proto,
+    batched_size,
+    parse_key,
+)
+from interbank.names import Identity, PeerKind, fold_user
+from interbank.retry import Answer, Attempts, policy, split_batches
+from interbank.tls import PathLike, Pem, Tls, dial, load_client_tls, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 
-_BATCH_MAX = 1024
-_PAYMENT_BYTES_MAX = 2048
-"""Several times the size of a valid payment. A larger one could make its whole batch fail."""
-_FIELD_HEADER_BYTES = 3
-"""The tag and length that precede each payment in a batch."""
 _EXPIRY_INTERVAL_S = 0.1
 _IDLE_S = 0.2
 """An idle stream is closed after this time: the gateway allows few, and a shop has a client for each shopper."""
@@ -57,11 +75,6 @@ _CANCEL_GRACE_S = 0.01
 """gRPC delivers events of a cancelled call for a moment. If its loop has ended, the next prints a traceback."""
 _REVOCATION_GRACE_S = 0.7
 """How long a gateway whose certificate was revoked may still respond to the payments in flight."""
-_STREAM_REJECTIONS = (Unauthenticated, Overloaded)
-"""Errors with which the gateway ends a stream only if it has started none of the unanswered payments.
-
-`TlsError` is not among them: a revocation ends the stream regardless of what is in flight.
-"""
 
 _Stream = grpc.aio.StreamStreamCall[pb.PayManyRequest, pb.PayManyResponse]
 _Metadata = list[tuple[str, str]]
@@ -75,7 +88,7 @@ class _PendingCall:
     def __init__(self, request: PaymentRequest) -> None:
         self.request = request
         self.message = request.to_proto()
-        self.size = self.message.ByteSize() + _FIELD_HEADER_BYTES
+        self.size = batched_size(self.message)
         self.callers: list[asyncio.Future[PaymentResult]] = []
         self.deadline = 0.0
         self.is_sent = False
@@ -84,26 +97,39 @@ class _PendingCall:
         for caller in self.callers:
             if not caller.done():
                 if isinstance(result, ClientError):
-                    caller.set_exception(copy(result))  # raising an error extends its traceback
+                    caller.set_exception(result.for_payment(self.request.payment_id))
                 else:
                     caller.set_result(result)
         self.callers = []
 
 
 class AsyncClient:
-    """A client of the gateway for the concurrent tasks of one user. All methods raise `ClientError`.
+    """`Client` for asyncio, with the same arguments, methods and errors. It batches concurrent payments.
 
-    It keeps the password in memory to renew an expired session, and then resends the payments that were rejected
-    for that reason. It never retries a payment otherwise.
+    If a task is cancelled while it pays, the payment may have happened: repeat it with the same idempotency key.
 
     Use it on one event loop at a time. It can move to another once the first has ended, as after `asyncio.run`.
+    Once it has been used, no client works in a process forked from this one.
     """
 
-    def __init__(self, address: str, tls: Tls) -> None:
+    def __init__(  # noqa: PLR0913 - keyword arguments
+        self,
+        address: str,
+        certs: PathLike | Tls | None = None,
+        name: str | None = None,
+        *,
+        ca: Pem | None = None,
+        certificate: Pem | None = None,
+        key: Pem | None = None,
+        revoked: PathLike | None = None,
+        retry: bool = True,
+    ) -> None:
         require_address(address)
         self._address = address
-        self._tls = tls
-        self._gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
+        self._tls = load_client_tls(certs, name, (ca, certificate, key), revoked)
+        self._gateway = Identity(self._tls.identity.cluster, PeerKind.GATEWAY)
+        self._retry = retry
+        self._unknown: set[PaymentRequest] = set()
         self._credentials = ("", "")
         self._metadata: _Metadata = []
         self._is_closed = False
@@ -113,13 +139,13 @@ class AsyncClient:
         """Bind to the running event loop and return it. Calls on a previous loop ended with that loop."""
         if self._is_closed:
             raise ClientClosed("this client was closed: create a new one")
-        record_aio_use()
+        record_aio_use(os.getpid())
         loop = asyncio.get_running_loop()
         if self._loop is loop:
             return loop
         if self._loop is not None:
             if not self._loop.is_closed():
-                raise ClientClosed("this client is in use on another event loop: share a ThreadedClient instead")
+                raise ClientClosed("this client is in use on another event loop: threads can share a Client")
             # gRPC releases a closed loop only with the last channel, so these go before a new one is opened.
             del self._channel, self._stub, self._stream_task, self._stream
         self._loop = loop
@@ -152,41 +178,93 @@ class AsyncClient:
             await self._close_stream()
             await self._channel.close()
 
-    async def log_in(self, user: str, password: str) -> SessionInfo:
-        """Start a session, which is renewed automatically whenever it expires."""
+    async def login(self, user: str, password: str, *, renew: bool = True) -> SessionInfo:
+        """Start a session, like `Client.login`."""
         self._bind_loop()
         await self._close_stream()
         # Payments requested from now on must not use the previous session. They wait for this one.
-        self._credentials, self._metadata = (user, password), []
-        return await self._authenticate()
+        self._credentials, self._metadata = (fold_user(user), password if renew else ""), []
+        request = pb.LoginRequest(user=user, password=password)
+        return await self._retrying(ResourceExhausted)(self._authenticate, request, self._credentials)
 
-    async def log_out(self) -> None:
-        """End the session."""
+    async def logout(self, *, everywhere: bool = False) -> None:
+        """End this session or all of the user's, like `Client.logout`."""
         self._bind_loop()
+        if everywhere:
+            await self.sessions()  # renews an expired session, which could not end the others
         await self._close_stream()
         # Forget the password first, or a call rejected for the ended session would log in again.
-        metadata, self._credentials, self._metadata = self._metadata, ("", ""), []
-        await self._call(lambda: self._stub.Logout, pb.LogoutRequest(), metadata=metadata)
+        metadata, self._credentials = self._metadata, (self._credentials[0], "")
+        request = pb.LogoutRequest(everywhere=everywhere)
+        with suppress(*() if everywhere else (Unauthenticated,)):  # it has ended already
+            await self._retrying()(self._call, lambda: self._stub.Logout, request, metadata=metadata)
+        if self._metadata is metadata:
+            self._credentials, self._metadata = ("", ""), []
 
-    async def pay(
-        self, request: PaymentRequest, timeout_s: float = PAY_TIMEOUT_S, *, as_user: str = ""
+    async def change_password(self, password: str, new_password: str) -> SessionInfo:
+        """Change the password of the logged-in user, like `Client.change_password`."""
+        self._bind_loop()
+        request = password_change(self._credentials[0], password, new_password)
+        async with self._renewal_lock:  # a renewal would try the old password
+            return await self._authenticate(request, self._credentials)
+
+    async def sessions(self) -> tuple[ActiveSession, ...]:
+        """Return the user's active sessions, newest first."""
+        response = await self._query(lambda: self._stub.ListSessions, pb.ListSessionsRequest())
+        return tuple(map(ActiveSession.from_proto, response.sessions))
+
+    async def pay(  # noqa: PLR0913 - keyword arguments
+        self,
+        payer: str,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float = PAY_TIMEOUT_S,
     ) -> PaymentResult:
-        """Make a payment and wait for its outcome, like `Client.pay`.
+        """Make a payment and return its outcome, like `Client.pay`."""
+        request = PaymentRequest.create(
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
+        )
+        answer = await self._settle(request, timeout, self._credentials[0])
+        if isinstance(answer, ClientError):
+            raise answer
+        return answer
 
-        If the task is cancelled, the payment may have happened: retry it with the same id.
-        """
-        loop = self._bind_loop()
-        if as_user not in ("", self._credentials[0]):
-            raise Unauthenticated(f"{as_user} is not logged in on this client")
-        deadline = loop.time() + timeout_s  # may raise TypeError, so it precedes queuing
-        pending = self._pending.get(request.payment_id)
-        if pending is None:
-            pending = self._enqueue(request)
-        elif pending.request != request:
-            # `IdempotencyConflict` would be final, but the other payment may never start.
-            raise NotStarted(
-                "this payment id is in flight for another payment: use a new id, or wait until it ends"
-            )
+    async def pay_many(
+        self, requests: Iterable[PaymentRequest], *, timeout: float = PAY_TIMEOUT_S
+    ) -> list[PaymentResult | ClientError]:
+        """Make payments, and return the result or the error of each in order, like `Client.pay_many`."""
+        user = self._credentials[0]
+        answers: list[Answer] = []
+        for batch in split_batches(requests):
+            if isinstance(batch, ClientError):
+                answers.append(batch)
+            else:
+                answers += await asyncio.gather(*(self._settle(each, timeout, user) for each in batch))
+        return answers
+
+    async def send(
+        self, request: PaymentRequest, timeout: float = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
+    ) -> PaymentResult:
+        """Make one attempt at a payment, like `Client.send`."""
+        try:
+            loop = self._bind_loop()
+            if as_user not in ("", self._credentials[0]):
+                raise Unauthenticated(f"{as_user} is not logged in on this client")
+            deadline = loop.time() + timeout  # may raise TypeError, so it precedes queuing
+            pending = self._pending.get(request.payment_id)
+            if pending is None:
+                pending = self._enqueue(request)
+            elif pending.request != request:
+                # `IdempotencyConflict` would be final, but the other payment may never start.
+                raise NotStarted("this id is in flight for another payment: use a new id, or wait until it ends")
+        except ClientError as error:
+            error.payment_id = request.payment_id
+            raise
         caller: asyncio.Future[PaymentResult] = loop.create_future()
         pending.callers.append(caller)
         pending.deadline = max(pending.deadline, deadline)
@@ -201,13 +279,22 @@ class AsyncClient:
                     del self._pending[request.payment_id]
             raise
 
-    async def payment(self, payment_id: str, user: str = "", payer: str = "") -> PaymentView:
-        """Return one payment, like `Client.payment`."""
-        request = pb.GetPaymentRequest(payment_id=payment_id, user=user, payer=payer)
+    async def payment(self, key: UUID | str, user: str = "", payer: str = "") -> PaymentView:
+        """Return the payment with this idempotency key or id, like `Client.payment`."""
+        request = pb.GetPaymentRequest(payment_id=parse_key(key), user=user, payer=payer)
         return PaymentView.from_proto((await self._query(lambda: self._stub.GetPayment, request)).payment)
 
-    async def payments(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
-        """Return a page of payments, like `Client.payments`."""
+    async def history(self, user: str = "") -> AsyncIterator[PaymentView]:
+        """Iterate over all payments with ``async for``, like `Client.history`."""
+        token = None
+        while token != "":
+            page = await self.history_page(HISTORY_PAGE_SIZE, token or "", user)
+            for view in page.payments:
+                yield view
+            token = page.next_page_token
+
+    async def history_page(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
+        """Return one page of `history`, like `Client.history_page`."""
         request = pb.ListPaymentsRequest(page_size=page_size, page_token=page_token, user=user)
         return Page.from_proto(await self._query(lambda: self._stub.ListPayments, request))
 
@@ -216,14 +303,40 @@ class AsyncClient:
         request = pb.GetBalanceRequest(bank=bank, user=user)
         return Balances.from_proto(await self._query(lambda: self._stub.GetBalance, request))
 
+    # Retries
+
+    def _retrying(self, only: type[ClientError] = ClientError, timeout: float = CALL_TIMEOUT_S) -> AsyncRetrying:
+        return AsyncRetrying(**policy(timeout if self._retry else 0, only))
+
+    async def _settle(self, request: PaymentRequest, timeout: float, user: str) -> Answer:
+        """Send a payment until it has an outcome, an error that is not transient, or no time left."""
+        deadline = time.monotonic() + timeout
+        # The first attempt is made without tenacity, which costs more than a batched payment.
+        first = [await self._attempt(request, min(timeout, ATTEMPT_TIMEOUT_S), user)]
+        if isinstance(first[0], PaymentResult) and not self._unknown:
+            return first[0]
+        attempts = Attempts([request], deadline, self._unknown)
+        with suppress(ClientError):  # it is among the answers
+            async for attempt in self._retrying(timeout=deadline - time.monotonic()):
+                with attempt:
+                    attempts.record(
+                        [first.pop() if first else await self._attempt(request, attempts.timeout, user)]
+                    )
+        return attempts.answers[request.payment_id]
+
+    async def _attempt(self, request: PaymentRequest, timeout: float, user: str) -> Answer:
+        try:
+            return await self.send(request, timeout, as_user=user)
+        except ClientError as error:
+            return error
+        except asyncio.CancelledError:
+            self._unknown.add(request)
+            raise
+
     # Pending payments
 
     def _enqueue(self, request: PaymentRequest) -> _PendingCall:
         pending = _PendingCall(request)
-        if pending.size > _PAYMENT_BYTES_MAX:
-            raise InvalidRequest(f"the payment has more than {_PAYMENT_BYTES_MAX} bytes")
-        if not is_payment_id(request.payment_id):  # results are matched by id, and an invalid one is truncated
-            raise invalid_field("payment_id", PAYMENT_ID_RULE)
         self._pending[request.payment_id] = pending
         self._queue.append(pending)
         self._has_queued.set()
@@ -243,7 +356,7 @@ class AsyncClient:
         self._apply_revocation()
         now = loop.time()
         for pending in [pending for pending in self._pending.values() if pending.deadline <= now]:
-            pending.resolve(OutcomeUnknown("the gateway did not respond in time"))
+            pending.resolve(DeadlineExceeded(f"the gateway did not respond in time at {self._address}"))
             if not pending.is_sent:
                 del self._pending[pending.request.payment_id]
 
@@ -251,7 +364,7 @@ class AsyncClient:
         """Fail the payments that were sent on a stream that has ended, or all queued ones if none was sent."""
         was_used = self._has_in_flight()
         for payment_id, pending in list(self._pending.items()):
-            if pending.is_sent and not isinstance(error, _STREAM_REJECTIONS):
+            if pending.is_sent and not isinstance(error, STREAM_REJECTIONS):
                 self._resolve(payment_id, OutcomeUnknown(f"the stream broke before the result arrived: {error}"))
             elif pending.is_sent or not was_used:
                 self._resolve(payment_id, error)
@@ -278,7 +391,7 @@ class AsyncClient:
                     continue  # closed because it was idle
                 error: ClientError = OutcomeUnknown("the gateway ended the stream")
             except grpc.aio.AioRpcError as failure:
-                error = from_rpc_error(failure)
+                error = from_rpc_error(failure, address=self._address)
             except asyncio.CancelledError:
                 if _is_task_cancelled():
                     stream.cancel()
@@ -288,10 +401,10 @@ class AsyncClient:
             finally:
                 stream.cancel()
                 self._stream = None
-                await cancel_tasks(sender)
+                await _cancel_task(sender)
             if isinstance(error, TlsError) and self._reload_certificate(tls) and not self._has_in_flight():
                 continue
-            if isinstance(error, Unauthenticated) and self._credentials[0] and not self._is_session_untried:
+            if isinstance(error, Unauthenticated) and self._credentials[1] and not self._is_session_untried:
                 await self._renew_and_requeue(metadata)
             else:
                 self._is_session_untried = False
@@ -303,7 +416,7 @@ class AsyncClient:
         if not any(key == REQUEST_ID_KEY for key, _ in await stream.initial_metadata()):
             return
         while await self._wait_for_queue() and self._tls is tls:
-            sizes = list(accumulate(pending.size for pending in self._queue[:_BATCH_MAX]))
+            sizes = list(accumulate(pending.size for pending in self._queue[:BATCH_MAX]))
             count = bisect_right(sizes, REQUEST_BYTES_MAX)
             batch = [pending for pending in self._queue[:count] if pending.callers]
             del self._queue[:count]
@@ -330,41 +443,44 @@ class AsyncClient:
         while isinstance(response := await stream.read(), pb.PayManyResponse):
             self._is_session_untried = False
             for result in response.results:
-                error = from_pay_error(result.error) if result.HasField("error") else None
-                self._resolve(result.payment_id, error or PaymentResult.from_proto(result))
+                if (pending := self._pending.pop(result.payment_id, None)) is not None:
+                    pending.resolve(answer_from_proto(result, pending.request))
 
     async def _close_stream(self) -> None:
         # A stream that is opened during the wait would still use the old session, hence the loop.
         while self._stream_task is not None and not self._stream_task.done():
-            await cancel_tasks(self._stream_task)
+            await _cancel_task(self._stream_task)
         self._stream_task = None  # its error refers to this client, and the cycle would keep the channel open
         for payment_id in list(self._pending):
-            self._resolve(payment_id, OutcomeUnknown("the client was closed, or its session ended"))
+            self._resolve(payment_id, Cancelled("the client was closed, or its session ended"))
 
     # Sessions
 
-    async def _authenticate(self) -> SessionInfo:
-        credentials = user, password = self._credentials
+    async def _authenticate(self, request: pb.LoginRequest, credentials: tuple[str, str]) -> SessionInfo:
+        """Log in, and use the session unless the ``credentials`` were replaced by then."""
         tls = self._tls
         try:
-            response = await self._call(lambda: self._stub.Login, pb.LoginRequest(user=user, password=password))
+            response = await self._call(lambda: self._stub.Login, request)
         except TlsError:
             if self._reload_certificate(tls):
-                return await self._authenticate()
+                return await self._authenticate(request, credentials)
             raise
         except Unauthenticated:
-            if self._credentials == credentials:
+            if self._credentials == credentials and not request.new_password:
                 self._credentials = "", ""  # more attempts with this password would lock the user out
             raise
-        if self._credentials == credentials:  # otherwise the user has changed or logged out during the call
+        if self._credentials == credentials:
             self._metadata = [("authorization", f"Bearer {response.token}")]
+            if request.new_password and credentials[1]:
+                self._credentials = credentials[0], request.new_password
         return SessionInfo.from_proto(response)
 
     async def _renew_session(self, expired: _Metadata) -> None:
-        """Log in again, unless another task has replaced the ``expired`` session or nobody is logged in."""
+        """Log in again, unless another task has replaced the ``expired`` session or no password is kept."""
         async with self._renewal_lock:
-            if self._metadata is expired and self._credentials[0]:
-                await self._authenticate()
+            user, password = self._credentials
+            if self._metadata is expired and password:
+                await self._authenticate(pb.LoginRequest(user=user, password=password), self._credentials)
 
     async def _renew_and_requeue(self, expired: _Metadata) -> None:
         """Renew the session, and queue the payments that the gateway rejected because it had expired."""
@@ -403,9 +519,20 @@ class AsyncClient:
     async def _query(
         self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message
     ) -> Response:
+        try:
+            return await self._retrying()(self._authorized, get_method, request, self._credentials[0])
+        except asyncio.CancelledError as error:
+            clear_frames(error.__traceback__)  # tenacity's refer to the error: the cycle would keep the connection
+            raise
+
+    async def _authorized(
+        self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message, user: str
+    ) -> Response:
         """Make a read-only call. Retry it once after renewing the session or reloading the certificate."""
         self._bind_loop()
-        tls, metadata, user = self._tls, self._metadata, self._credentials[0]
+        if user not in ("", self._credentials[0]):
+            raise Unauthenticated(f"{user} is not logged in on this client")
+        tls, metadata = self._tls, self._metadata
         try:
             return await self._call(get_method, request, metadata=metadata)
         except (Unauthenticated, TlsError) as error:
@@ -424,23 +551,22 @@ class AsyncClient:
         try:
             return await get_method()(request, timeout=CALL_TIMEOUT_S, **options)
         except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error) from error
+            raise from_rpc_error(error, address=self._address) from error
         except grpc.aio.UsageError:
             self._bind_loop()  # raises `ClientClosed` if that is the cause
             raise
         except asyncio.CancelledError:
             if _is_task_cancelled():
                 raise
-            raise OutcomeUnknown("the client was closed") from None
+            raise Cancelled("the client was closed") from None
         finally:
             del channel
 
 
-async def cancel_tasks(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel the tasks and wait until they have ended."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+async def _cancel_task(task: asyncio.Task[None]) -> None:
+    """Cancel the task and wait until it has ended."""
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
 
 
 def _is_task_cancelled() -> bool:

@@ -1,95 +1,220 @@
-"""The blocking client: one call to the gateway for each method."""
+"""The blocking client."""
 
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
 from typing import Any, NamedTuple
+from uuid import UUID
 
-from interbank.connection import PAY_TIMEOUT_S, Connection, Response
-from interbank.errors import Unauthenticated, invalid_field
+import grpc
+from tenacity import Retrying
+
+from interbank.connection import (
+    ATTEMPT_TIMEOUT_S,
+    CALL_TIMEOUT_S,
+    PAY_TIMEOUT_S,
+    REQUEST_ID_KEY,
+    Connection,
+    Response,
+    require_address,
+)
+from interbank.errors import (
+    STREAM_REJECTIONS,
+    ClientError,
+    OutcomeUnknown,
+    ResourceExhausted,
+    Unauthenticated,
+    from_rpc_error,
+    invalid_field,
+)
 from interbank.failpoints import failpoint, has_failpoint_hook
-from interbank.models import ActiveSession, Balances, Page, PaymentRequest, PaymentResult, PaymentView, SessionInfo
-from interbank.tls import Tls
+from interbank.models import (
+    HISTORY_PAGE_SIZE,
+    ActiveSession,
+    Balances,
+    Page,
+    PaymentRequest,
+    PaymentResult,
+    PaymentView,
+    SessionInfo,
+    answer_from_proto,
+    parse_key,
+)
+from interbank.retry import Answer, Attempts, policy, split_batches
+from interbank.tls import PathLike, Pem, Tls, load_client_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 
-_TIMEOUT_MAX_S = 1e9
-"""gRPC treats an infinite deadline, or one in 300 years, as expired."""
+_Metadata = tuple[tuple[str, str], ...]
+_GetMethod = Callable[[], Callable[..., Response]]
 
 
-class _Credentials(NamedTuple):
-    """The logged-in user and the metadata with the session token. One object, so threads replace both at once."""
+class _Session(NamedTuple):
+    """The logged-in user, the token, and the password if it is kept. One object, so threads replace it whole."""
 
     user: str = ""
-    metadata: tuple[tuple[str, str], ...] = ()
+    metadata: _Metadata = ()
+    password: str = ""
 
 
 class Client(Connection):
-    """A client of the gateway for one user at a time. All methods raise `interbank.errors.ClientError`."""
+    """A client of the gateway at ``address`` (host:port), for one user at a time.
 
-    def __init__(self, address: str, tls: Tls, interceptors: Sequence[Any] = ()) -> None:
-        super().__init__(address, tls, interceptors)
-        self._credentials = _Credentials()
+    ``certs`` is a cluster's certs folder or a copy of it, and ``name`` is the program's name under ``clients`` in
+    cluster.yaml. Alternatively, give ``ca``, ``certificate`` and ``key`` as paths or as PEM bytes, and
+    ``revoked``, the path of revoked.json. Raises `CertificateError`. Replaced files are reloaded.
+
+    With ``retry=False``, every method makes one attempt. All methods raise `ClientError`.
+
+    Threads and greenlets may share a client. It connects on first use, and again in a forked process.
+    """
+
+    def __init__(  # noqa: PLR0913 - keyword arguments
+        self,
+        address: str,
+        certs: PathLike | Tls | None = None,
+        name: str | None = None,
+        *,
+        ca: Pem | None = None,
+        certificate: Pem | None = None,
+        key: Pem | None = None,
+        revoked: PathLike | None = None,
+        retry: bool = True,
+        interceptors: Sequence[Any] = (),
+    ) -> None:
+        require_address(address)
+        super().__init__(address, load_client_tls(certs, name, (ca, certificate, key), revoked), interceptors)
+        self._retry = retry
+        self._session = _Session()
+        self._unknown: set[PaymentRequest] = set()
 
     def _open(self) -> None:
         super()._open()
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
+        # On the wire, this is a stream of one request. The stub's method needs threads, which hang under gevent.
+        self._pay_many = self._channel.unary_stream(
+            "/interbank.v1.PaymentService/PayMany",
+            pb.PayManyRequest.SerializeToString,
+            pb.PayManyResponse.FromString,
+        )
 
-    def log_in(self, user: str, password: str) -> SessionInfo:
-        """Start a session. Its token never leaves this object.
+    # Sessions
 
-        Raises `Overloaded` after too many wrong passwords with this certificate, for any user.
+    def login(self, user: str, password: str, *, renew: bool = True) -> SessionInfo:
+        """Start a session. With ``renew``, the password stays in memory to start another whenever it ends.
+
+        Raises `Unauthenticated` for a wrong password, and `ResourceExhausted` after too many.
         """
-        self._credentials = _Credentials()  # the previous user is logged out even if this call fails
-        return self._log_in(pb.LoginRequest(user=user, password=password))
+        self._session = previous = _Session()  # the previous user is logged out even if this call fails
+        request = pb.LoginRequest(user=user, password=password)
+        return self._retrying(ResourceExhausted)(self._login, request, previous, renew=renew)
+
+    def logout(self, *, everywhere: bool = False) -> None:
+        """End this session, or with ``everywhere`` all sessions of the user. After an error, call it again."""
+        if everywhere:
+            self.sessions()  # renews an expired session, which could not end the others
+        self._session = session = self._session._replace(password="")
+        request = pb.LogoutRequest(everywhere=everywhere)
+        with suppress(*() if everywhere else (Unauthenticated,)):  # it has ended already
+            self._retrying()(self._call, lambda: self._stub.Logout, request, metadata=session.metadata)
+        if self._session is session:
+            self._session = _Session()
 
     def change_password(self, password: str, new_password: str) -> SessionInfo:
         """Change the password of the logged-in user, and end all of the user's other sessions.
 
-        After `OutcomeUnknown` or `Unavailable`, either password may be valid: try both.
+        It is never retried. After `OutcomeUnknown` or `Unavailable`, either password may be valid: try both.
         """
-        user = self._credentials.user
-        if not user:
-            raise Unauthenticated("nobody is logged in on this client")
-        if not new_password:  # the gateway would treat the request as an ordinary login
-            raise invalid_field("new_password", "must not be empty")
-        return self._log_in(pb.LoginRequest(user=user, password=password, new_password=new_password))
-
-    def log_out(self, *, everywhere: bool = False) -> None:
-        """End this session, or with ``everywhere`` all sessions of the user."""
-        metadata = self._credentials.metadata
-        self._credentials = _Credentials()  # before the call, during which another thread may log in
-        self._call(lambda: self._stub.Logout, pb.LogoutRequest(everywhere=everywhere), metadata=metadata)
+        session = self._session
+        return self._login(
+            password_change(session.user, password, new_password), session, renew=bool(session.password)
+        )
 
     def sessions(self) -> tuple[ActiveSession, ...]:
         """Return the user's active sessions, newest first."""
         response = self._query(lambda: self._stub.ListSessions, pb.ListSessionsRequest())
         return tuple(map(ActiveSession.from_proto, response.sessions))
 
-    def pay(
-        self, request: PaymentRequest, timeout_s: float = PAY_TIMEOUT_S, *, as_user: str = ""
+    # Payments
+
+    def pay(  # noqa: PLR0913 - keyword arguments
+        self,
+        payer: str,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float = PAY_TIMEOUT_S,
     ) -> PaymentResult:
-        """Make a payment and wait for its outcome.
+        """Make a payment, and return its outcome: committed, or declined with a reason.
 
-        After `OutcomeUnknown` or `Unavailable`, the payment may have happened: retry it with the same id. If
-        ``as_user`` is given and is not the logged-in user, nothing is sent and `Unauthenticated` is raised.
+        The arguments are those of `PaymentRequest.create`. An unknown outcome, an unavailable bank and a rate
+        limit are retried under the same id for ``timeout`` seconds. If the error then has ``may_have_moved``, call
+        again with the same ``idempotency_key``, or with the error's ``payment_id`` as the key.
         """
-        user, metadata = self._credentials
-        if as_user not in ("", user):
-            raise Unauthenticated(f"{as_user} is not logged in on this client")
-        message, timeout_s = request.to_proto(), min(timeout_s, _TIMEOUT_MAX_S)
-        response = self._call(self._pay_method, message, at_most_once=True, timeout=timeout_s, metadata=metadata)
-        return PaymentResult.from_proto(response)
+        request = PaymentRequest.create(
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
+        )
+        [answer] = self._settle([request], timeout, self._session.user)
+        if isinstance(answer, ClientError):
+            raise answer
+        return answer
 
-    def payment(self, payment_id: str, user: str = "", payer: str = "") -> PaymentView:
-        """Return one payment. An auditor names the ``user``.
+    def pay_many(
+        self, requests: Iterable[PaymentRequest], *, timeout: float = PAY_TIMEOUT_S
+    ) -> list[PaymentResult | ClientError]:
+        """Make payments in batches, and return the result or the error of each, in the order of ``requests``.
 
-        A payee names the ``payer``, because anyone can pay under the id of an order. It must also check that the
+        Each batch of up to 1,024 is retried as in `pay`, for ``timeout`` seconds. Its payments run concurrently,
+        so none may depend on money that another brings.
+        """
+        user = self._session.user
+        answers: list[Answer] = []
+        for batch in split_batches(requests):
+            answers += [batch] if isinstance(batch, ClientError) else self._settle(batch, timeout, user)
+        return answers
+
+    def send(
+        self, request: PaymentRequest, timeout: float = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
+    ) -> PaymentResult:
+        """Make one attempt at a payment, for callers that retry by themselves. An error is about this attempt.
+
+        If ``as_user`` is given and is not the logged-in user, nothing is sent and `Unauthenticated` is raised.
+        """
+        try:
+            response = self._authorized(
+                self._pay_method, request.to_proto(), as_user, at_most_once=True, timeout=timeout
+            )
+        except ClientError as error:
+            error.payment_id = request.payment_id
+            raise
+        return PaymentResult.from_proto(response, request)
+
+    # Queries
+
+    def payment(self, key: UUID | str, user: str = "", payer: str = "") -> PaymentView:
+        """Return the payment with this idempotency key or id. Raises `NotFound`. An auditor names the ``user``.
+
+        A payee names the ``payer``, because anyone can pay under the key of an order. It must also check that the
         payment `fulfills` the order: the payer may have paid only 0.01.
         """
-        request = pb.GetPaymentRequest(payment_id=payment_id, user=user, payer=payer)
+        request = pb.GetPaymentRequest(payment_id=parse_key(key), user=user, payer=payer)
         return PaymentView.from_proto(self._query(lambda: self._stub.GetPayment, request).payment)
 
-    def payments(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
-        """Return a page of payments, newest first. An auditor names the ``user``."""
+    def history(self, user: str = "") -> Iterator[PaymentView]:
+        """Iterate over all payments, newest first, fetching pages as needed. An auditor names the ``user``."""
+        page = self.history_page(HISTORY_PAGE_SIZE, "", user)
+        yield from page.payments
+        while page.next_page_token:
+            page = self.history_page(HISTORY_PAGE_SIZE, page.next_page_token, user)
+            yield from page.payments
+
+    def history_page(self, page_size: int = 20, page_token: str = "", user: str = "") -> Page:
+        """Return one page of `history`, of at most 500 payments, for a caller that shows pages."""
         request = pb.ListPaymentsRequest(page_size=page_size, page_token=page_token, user=user)
         return Page.from_proto(self._query(lambda: self._stub.ListPayments, request))
 
@@ -98,13 +223,81 @@ class Client(Connection):
         request = pb.GetBalanceRequest(bank=bank, user=user)
         return Balances.from_proto(self._query(lambda: self._stub.GetBalance, request))
 
-    def _log_in(self, request: pb.LoginRequest) -> SessionInfo:
+    def _retrying(self, only: type[ClientError] = ClientError, timeout: float = CALL_TIMEOUT_S) -> Retrying:
+        return Retrying(**policy(timeout if self._retry else 0, only))
+
+    def _query(self, get_method: _GetMethod[Response], request: Any) -> Response:
+        user = self._session.user
+        return self._retrying()(lambda: self._authorized(get_method, request, user))
+
+    def _authorized(self, get_method: _GetMethod[Response], request: Any, user: str, **options: Any) -> Response:
+        """Make a call in the session of ``user``. If that has ended, renew it and call again."""
+        session = self._session_of(user)
+        try:
+            return self._call(get_method, request, metadata=session.metadata, **options)
+        except Unauthenticated:
+            if not session.password:
+                raise
+        with self._exclusive("renewal"):
+            if self._session is session:
+                try:
+                    self._login(pb.LoginRequest(user=session.user, password=session.password), session, renew=True)
+                except Unauthenticated:
+                    if self._session is session:
+                        self._session = _Session()  # more attempts with this password would lock the user out
+                    raise
+        return self._call(get_method, request, metadata=self._session_of(session.user).metadata, **options)
+
+    def _session_of(self, user: str) -> _Session:
+        session = self._session
+        if user not in ("", session.user):
+            raise Unauthenticated(f"{user} is not logged in on this client")
+        return session
+
+    def _login(self, request: pb.LoginRequest, previous: _Session, *, renew: bool) -> SessionInfo:
         response = self._call(lambda: self._stub.Login, request, at_most_once=bool(request.new_password))
-        self._credentials = _Credentials(response.user, (("authorization", f"Bearer {response.token}"),))
+        # Otherwise another thread has logged in or out during the call. Of concurrent logins, any one will do.
+        if self._session is previous or (self._session == previous and not previous.user):
+            password = (request.new_password or request.password) if renew else ""
+            self._session = _Session(response.user, (("authorization", f"Bearer {response.token}"),), password)
         return SessionInfo.from_proto(response)
 
-    def _query(self, get_method: Callable[[], Callable[..., Response]], request: Any) -> Response:
-        return self._call(get_method, request, metadata=self._credentials.metadata)
+    def _settle(self, requests: list[PaymentRequest], timeout: float, user: str) -> list[Answer]:
+        """Send payments until each has an outcome, an error that is not transient, or no time left."""
+        attempts = Attempts(requests, time.monotonic() + timeout, self._unknown)
+        with suppress(ClientError):  # it is among the answers
+            self._retrying(timeout=timeout)(
+                lambda: attempts.record(self._send_all(attempts.remaining, attempts.timeout, user))
+            )
+        return [attempts.answers[request.payment_id] for request in requests]
+
+    def _send_all(self, requests: Sequence[PaymentRequest], timeout: float, user: str) -> list[Answer]:
+        results: dict[str, pb.PayResult] = {}
+
+        def read_results(message: pb.PayManyRequest, **options: Any) -> None:
+            call = self._pay_many(message, **options)
+            try:
+                for response in call:
+                    results.update((result.payment_id, result) for result in response.results)
+            except grpc.RpcError as error:
+                is_accepted = any(key == REQUEST_ID_KEY for key, _ in call.initial_metadata() or ())
+                cause = from_rpc_error(error, address=self._address)
+                if is_accepted and not cause.may_have_moved and not isinstance(cause, STREAM_REJECTIONS):
+                    raise OutcomeUnknown(f"the stream broke before the result arrived: {cause}") from error
+                raise
+
+        failure: ClientError = OutcomeUnknown("the gateway ended the stream")
+        try:
+            if len(requests) == 1:
+                return [self.send(requests[0], timeout, as_user=user)]
+            message = pb.PayManyRequest(payments=[request.to_proto() for request in requests])
+            self._authorized(lambda: read_results, message, user, at_most_once=True, timeout=timeout)
+        except ClientError as error:
+            failure = error
+        return [
+            answer_from_proto(results[each.payment_id], each) if each.payment_id in results else failure
+            for each in requests
+        ]
 
     def _pay_method(self) -> Callable[..., pb.PayResponse]:
         # Futures are for crash tests only: they need a thread, and after Ctrl-C in one, later calls may hang.
@@ -114,3 +307,12 @@ class Client(Connection):
         call = self._stub.Pay.future(request, **options)
         failpoint("client.pay.after-send")
         return call.result()
+
+
+def password_change(user: str, password: str, new_password: str) -> pb.LoginRequest:
+    """Return the request that changes the password of the logged-in ``user``."""
+    if not user:
+        raise Unauthenticated("nobody is logged in on this client")
+    if not new_password:  # the gateway would treat the request as an ordinary login
+        raise invalid_field("new_password", "must not be empty")
+    return pb.LoginRequest(user=user, password=password, new_password=new_password)

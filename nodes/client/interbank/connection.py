@@ -1,9 +1,14 @@
 """The blocking connection to a node, which follows certificate changes, and the fork guard of all clients."""
 
 import os
+import sys
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any, Self, TypeVar
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from importlib import import_module
+from typing import Any, Self, TypeVar, cast
 
 import grpc
 
@@ -12,34 +17,64 @@ from interbank.names import Identity, PeerKind, is_address
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
 CALL_TIMEOUT_S = 5.0
-PAY_TIMEOUT_S = 10.0
+ATTEMPT_TIMEOUT_S = 10.0
+PAY_TIMEOUT_S = 30.0
+BATCH_MAX = 1024
 REQUEST_BYTES_MAX = 128 * 1024
 """The largest message that the gateway accepts: 1,024 payments of 128 bytes each."""
 REQUEST_ID_KEY = "x-request-id"
 """The metadata key of a call's request id. The gateway sends it when it accepts a stream."""
 
 _CERTIFICATE_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
+_TIMEOUT_MAX_S = 1e9
+"""gRPC treats an infinite deadline, or one in 300 years, as expired."""
+_GEVENT_THREADS_MAX = 64
+_LOCK_POLL_S = 0.005
 
 Response = TypeVar("Response")
 
-_aio_pids: set[int] = set()
-"""The processes that have used gRPC with asyncio: this one, or those it was forked from."""
+_active_pids: list[int] = []
+"""A process id for each call in progress, and for good once asyncio was used. A fork copies the parent's."""
 
 
-def record_aio_use() -> None:
+@cache
+def record_aio_use(pid: int) -> None:
     """Record that this process uses gRPC with asyncio. Raises `ClientClosed` as `require_unforked` does."""
-    if (pid := os.getpid()) not in _aio_pids:
-        require_unforked()
-        _aio_pids.add(pid)
+    require_unforked()
+    _active_pids.append(pid)
 
 
 def require_unforked() -> None:
-    """Raise `ClientClosed` in a process forked after gRPC was used with asyncio: any call would crash or hang."""
-    if _aio_pids and os.getpid() not in _aio_pids:
+    """Raise `ClientClosed` in a process that was forked while gRPC was active: any call would crash or hang."""
+    if _active_pids[:1] not in ([], [os.getpid()]):
         raise ClientClosed(
-            "gRPC does not work in a process that was forked after an AsyncClient or a ThreadedClient was used: "
-            'start it with "spawn" instead of "fork", or before they are used'
+            "gRPC does not work in a process that was forked during a call, or after an AsyncClient was used:"
+            ' log in after the fork, in each worker, or start processes with "spawn"'
         )
+
+
+def _run_blocking(call: Callable[[], Response]) -> Response:
+    """Run a call that blocks in C. Under gevent it runs on a native thread, so that other greenlets continue."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_module_patched("socket"):
+        return call()
+
+    def capture() -> tuple[Any, Exception | None]:
+        try:
+            return call(), None
+        except Exception as error:
+            return None, error
+
+    response, error = _gevent_pool(sys.modules["gevent"].get_hub(), os.getpid()).spawn(capture).get()
+    if error is not None:
+        raise error
+    return cast("Response", response)
+
+
+@cache
+def _gevent_pool(hub: object, _pid: int) -> Any:
+    # Not the hub's own pool: slow payments would fill its ten threads, which also resolve host names.
+    return import_module("gevent.threadpool").ThreadPool(_GEVENT_THREADS_MAX, hub)
 
 
 def require_address(address: str) -> None:
@@ -58,6 +93,8 @@ class Connection:
     """
 
     _is_closed = False
+    _pid = 0
+    """The process that opened the channel, if any has."""
 
     def __init__(
         self, address: str, tls: Tls, interceptors: Sequence[Any] = (), *, peer: Identity | None = None
@@ -68,8 +105,7 @@ class Connection:
         self._interceptors = interceptors
         self._peer = peer or Identity(tls.identity.cluster, PeerKind.GATEWAY)
         self._peer_name = self._peer.name or GATEWAY
-        self._reopen_lock = threading.Lock()
-        self._open()
+        self._locks: dict[tuple[str, int], threading.Lock] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -80,7 +116,20 @@ class Connection:
     def close(self) -> None:
         """Close the channel."""
         self._is_closed = True
-        self._channel.close()
+        if self._pid == os.getpid():
+            _run_blocking(self._channel.close)
+
+    @contextmanager
+    def _exclusive(self, purpose: str) -> Iterator[None]:
+        """Exclude other threads and greenlets. Each process has its own lock: one copied by a fork may be held."""
+        lock = self._locks.setdefault((purpose, os.getpid()), threading.Lock())
+        # A lock from before gevent's monkey-patching would block the greenlet that holds it, too.
+        while not lock.acquire(blocking=False):
+            time.sleep(_LOCK_POLL_S)
+        try:
+            yield
+        finally:
+            lock.release()
 
     def _open(self) -> None:
         # A previous channel is not closed: other threads may have calls in flight. It ends with the last of them.
@@ -99,12 +148,12 @@ class Connection:
         With ``at_most_once``, a call that may have been accepted is not retried: if the retry were rejected, the
         caller would conclude that nothing happened.
         """
-        self._apply_revocation()
+        self._connect()
         tls = self._tls
         try:
             return self._call_once(get_method, request, **options)
         except grpc.RpcError as error:
-            failure = from_rpc_error(error, self._peer_name)
+            failure = from_rpc_error(error, self._peer_name, self._address)
             is_reloaded = error.code() in _CERTIFICATE_FAILURES and self._reload_certificate(tls)
             may_have_started = isinstance(failure, Unavailable) and not isinstance(failure, NotStarted)
             if not is_reloaded or (at_most_once and may_have_started):
@@ -112,7 +161,7 @@ class Connection:
         try:
             return self._call_once(get_method, request, **options)
         except grpc.RpcError as error:
-            raise from_rpc_error(error, self._peer_name) from error
+            raise from_rpc_error(error, self._peer_name, self._address) from error
 
     def _call_once(
         self,
@@ -121,28 +170,33 @@ class Connection:
         timeout: float = CALL_TIMEOUT_S,
         **options: Any,
     ) -> Response:
-        require_unforked()
+        _active_pids.append(pid := os.getpid())
         try:
             if not self._is_closed:
-                return get_method()(request, timeout=timeout, **options)
+                timeout = min(timeout, _TIMEOUT_MAX_S)
+                return _run_blocking(partial(get_method(), request, timeout=timeout, **options))
         except ValueError:  # raised by gRPC, before it sends, if another thread has closed the channel
             if not self._is_closed:
                 raise
+        finally:
+            _active_pids.remove(pid)
         raise ClientClosed("this client was closed: create a new one")
 
-    def _apply_revocation(self) -> None:
-        """If the peer's certificate was revoked, switch to a channel that does not accept it."""
-        if refresh_for_peer(self._tls, self._peer) is self._tls:
-            return  # without the lock, which another thread may hold when this process forks
-        with self._reopen_lock:
+    def _connect(self) -> None:
+        """Open a channel if this process has none, or if the peer's certificate was revoked since."""
+        require_unforked()
+        if self._is_closed or (self._pid == os.getpid() and refresh_for_peer(self._tls, self._peer) is self._tls):
+            return
+        with self._exclusive("channel"):
             tls = refresh_for_peer(self._tls, self._peer)
-            if tls is not self._tls:
+            if tls is not self._tls or self._pid != os.getpid():
                 self._tls = tls
                 self._open()
+                self._pid = os.getpid()
 
     def _reload_certificate(self, failed: Tls) -> bool:
         """Switch to the certificate on disk; return whether it differs from the one that failed."""
-        with self._reopen_lock:
+        with self._exclusive("channel"):
             if self._tls is failed:
                 tls = reload_if_changed(failed)
                 if tls is None:

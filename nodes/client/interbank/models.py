@@ -1,17 +1,29 @@
 """Payments, balances and sessions as callers see them, with their protobuf conversions."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
-from typing import Literal, Self
+from decimal import Decimal
+from numbers import Integral
+from typing import Any, Literal, Self, TypeVar
+from uuid import UUID
 
 import uuid_utils
 
-from interbank.errors import InvalidRequest, invalid_field
+from interbank.errors import ClientError, InvalidArgument, from_pay_error, invalid_field
+from interbank.money import EXPONENTS, normalize_currency, parse_amount
+from interbank.names import normalize_account, payment_id_from_key
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 
 OutcomeName = Literal["pending", "committed", "declined"]
+_Value = TypeVar("_Value")
 
+HISTORY_PAGE_SIZE = 200
+_PAYMENT_BYTES_MAX = 2048
+"""Several times the size of a valid payment. A larger one could make its whole batch fail."""
+_FIELD_HEADER_BYTES = 3
+"""The tag and length that precede each payment in a batch."""
 _OUTCOMES: dict[int, OutcomeName] = {
     pb.OUTCOME_PENDING: "pending",
     pb.OUTCOME_COMMITTED: "committed",
@@ -28,12 +40,25 @@ def new_payment_id() -> str:
     return str(uuid_utils.uuid7())
 
 
-@dataclass(frozen=True, slots=True)
-class PaymentRequest:
-    """A payment to make. Generate ``payment_id`` once, with `new_payment_id`, and reuse it for every retry.
+def parse_key(key: UUID | str) -> str:
+    """Return the payment id for an idempotency key. Raises `InvalidArgument`."""
+    return _parse("idempotency_key", payment_id_from_key, key)
 
-    Accounts are written ``user@BANK``. ``amount_minor`` is in minor units: 100_000 in INR is ₹1,000.00.
-    """
+
+class _Amount:
+    __slots__ = ()
+    amount_minor: int
+    currency: str
+
+    @property
+    def amount(self) -> Decimal:
+        """The amount in major units, such as ``Decimal("1000.00")``."""
+        return _to_decimal(self.amount_minor, self.currency)
+
+
+@dataclass(frozen=True, slots=True)
+class PaymentRequest(_Amount):
+    """A payment to make, for `Client.pay_many` and `Outbox`. Make one with `create`."""
 
     payment_id: str
     payer_account: str
@@ -42,11 +67,42 @@ class PaymentRequest:
     currency: str
     memo: str = ""
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "payment_id", parse_key(self.payment_id))
+
+    @classmethod
+    def create(  # noqa: PLR0913 - keyword arguments
+        cls,
+        payer: str,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+    ) -> Self:
+        """Describe a payment between two accounts, written ``user@BANK``. Raises `InvalidArgument`.
+
+        Give either ``amount`` as a Decimal or text ("1000.00"), or ``amount_minor`` in minor units (100_000).
+        ``currency`` is an ISO 4217 code. ``idempotency_key`` is a UUID or any text, such as "order-1042": the user
+        pays once for each key, however often it is sent. Without one, every request is a new payment.
+        """
+        payment_id = new_payment_id() if idempotency_key is None else parse_key(idempotency_key)
+        try:
+            currency = _parse("currency", normalize_currency, currency)
+            accounts = (
+                _parse("payer_account", normalize_account, payer),
+                _parse("payee_account", normalize_account, payee),
+            )
+            return cls(payment_id, *accounts, _to_minor(amount, amount_minor, currency), currency, memo)
+        except InvalidArgument as error:
+            raise error.for_payment(payment_id) from None
+
     def to_proto(self) -> pb.PayRequest:
-        """Build the message. Raises `InvalidRequest` if a field has the wrong type or is out of range."""
-        if not isinstance(self.payment_id, str):
-            # protobuf accepts bytes and None for a string. The response would then not match the request's id.
-            raise invalid_field("payment_id", "must be text")
+        """Build the message. Raises `InvalidArgument` if a field has the wrong type or is out of range."""
+        if type(self.amount_minor) is not int:
+            _to_minor(None, self.amount_minor, self.currency)
         try:
             return pb.PayRequest(
                 payment_id=self.payment_id,
@@ -57,11 +113,11 @@ class PaymentRequest:
                 memo=self.memo,
             )
         except (TypeError, ValueError) as error:
-            raise InvalidRequest(f"the payment cannot be encoded: {error}") from error
+            raise InvalidArgument(f"the payment cannot be encoded: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)
-class PaymentResult:
+class PaymentResult(_Amount):
     """The outcome of a payment: ``committed``, or ``declined`` with a reason such as ``insufficient_funds``.
 
     ``replayed`` is true if this is the recorded outcome of an earlier request with the same idempotency key.
@@ -71,15 +127,31 @@ class PaymentResult:
     outcome: OutcomeName
     reason: str
     replayed: bool
+    amount_minor: int = 0
+    currency: str = ""
 
     @classmethod
-    def from_proto(cls, result: pb.PayResponse | pb.PayResult) -> Self:
+    def from_proto(cls, result: pb.PayResponse | pb.PayResult, request: PaymentRequest) -> Self:
         """Convert the response to `Pay`, or one result of `PayMany`."""
-        return cls(result.payment_id, _OUTCOMES[result.outcome], _reason_name(result.reason), result.replayed)
+        outcome, reason = _OUTCOMES[result.outcome], _reason_name(result.reason)
+        return cls(result.payment_id, outcome, reason, result.replayed, request.amount_minor, request.currency)
+
+
+def answer_from_proto(result: pb.PayResult, request: PaymentRequest) -> PaymentResult | ClientError:
+    """Convert one result of `PayMany`, which may be an error."""
+    return from_pay_error(result.error) if result.HasField("error") else PaymentResult.from_proto(result, request)
+
+
+def batched_size(message: pb.PayRequest) -> int:
+    """Return the bytes that a payment takes in a batch. Raises `InvalidArgument` if no valid one is that large."""
+    size = message.ByteSize() + _FIELD_HEADER_BYTES
+    if size > _PAYMENT_BYTES_MAX:
+        raise InvalidArgument(f"the payment has more than {_PAYMENT_BYTES_MAX} bytes: shorten its memo")
+    return size
 
 
 @dataclass(frozen=True, slots=True)
-class PaymentView:
+class PaymentView(_Amount):
     """A payment as one user sees it. ``direction`` is outgoing, incoming or between_own_accounts."""
 
     payment_id: str
@@ -143,6 +215,16 @@ class Balance:
     available_minor: int
     currency: str
 
+    @property
+    def posted(self) -> Decimal:
+        """The posted balance in major units."""
+        return _to_decimal(self.posted_minor, self.currency)
+
+    @property
+    def available(self) -> Decimal:
+        """The available balance in major units."""
+        return _to_decimal(self.available_minor, self.currency)
+
 
 @dataclass(frozen=True, slots=True)
 class Balances:
@@ -191,6 +273,31 @@ class ActiveSession:
         """Convert a session of `ListSessions`."""
         created_at, expires_at = session.created_at.ToDatetime(UTC), session.expires_at.ToDatetime(UTC)
         return cls(created_at, expires_at, session.certificate, session.is_current)
+
+
+def _to_decimal(minor: int, currency: str) -> Decimal:
+    return Decimal(f"{minor}e-{EXPONENTS.get(currency, 0)}")  # exact, whatever the precision of the context
+
+
+def _to_minor(amount: object, amount_minor: object, currency: str) -> int:
+    if (amount is None) == (amount_minor is None):
+        raise invalid_field("amount", "give either amount, such as '10.50', or amount_minor, such as 1050")
+    if amount is None:
+        if not isinstance(amount_minor, Integral) or isinstance(amount_minor, bool):
+            raise invalid_field("amount_minor", f"{amount_minor!r} is not an integer; write 1050 for 10.50")
+        return int(amount_minor)
+    if type(amount) is int:
+        problem = f"{amount} could be major or minor units; write '{amount}', or amount_minor={amount}"
+        raise invalid_field("amount", problem)
+    return _parse("amount", parse_amount, amount, currency)
+
+
+def _parse(field: str, parse: Callable[..., _Value], value: Any, *arguments: Any) -> _Value:
+    try:
+        return parse(value, *arguments)
+    except (ValueError, TypeError, AttributeError) as error:
+        is_explained = isinstance(error, ValueError) or field == "amount"
+        raise invalid_field(field, str(error) if is_explained else f"{value!r} is not text") from None
 
 
 def _reason_name(reason: int) -> str:

@@ -30,6 +30,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
+from uuid import UUID, uuid5
 
 from interbank.sanitize import describe_character, quote
 
@@ -49,6 +50,7 @@ _ADDRESS = re.compile(
 _PORT_MAX = 65535
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _NIL_UUID = "00000000-0000-0000-0000-000000000000"
+_KEY_NAMESPACE = UUID("6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90")
 
 BANK_NAME_RULE = "1 to 32 characters from A-Z and 0-9, with single hyphens between them"
 USER_NAME_RULE = "1 to 64 characters from a-z, 0-9, _, - and single inner dots, starting with a letter or digit"
@@ -60,6 +62,20 @@ PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
 def is_payment_id(text: str) -> bool:
     """Return whether ``text`` may be a payment's id, its idempotency key (`PAYMENT_ID_RULE`)."""
     return _UUID.fullmatch(text) is not None and text != _NIL_UUID
+
+
+def payment_id_from_key(key: UUID | str) -> str:
+    """Return the id of the payment with this idempotency key, by the rule in payment.proto.
+
+    A UUID, or its text with hyphens in any case, is the id itself. Any other text becomes the UUIDv5 of its
+    exact UTF-8 bytes. Raises ValueError for empty text, the nil UUID and other types.
+    """
+    text = str(key) if isinstance(key, UUID) else key
+    if not isinstance(text, str):
+        raise ValueError(f"{key!r} is not an idempotency key: write a UUID, or text like 'order-1042'")
+    if not text.strip() or text == _NIL_UUID:
+        raise ValueError(f"{text!r} is an empty idempotency key: write one such as 'order-1042'")
+    return lower if _UUID.fullmatch(lower := text.lower()) else str(uuid5(_KEY_NAMESPACE, text))
 
 
 def is_bank_name(text: str) -> bool:

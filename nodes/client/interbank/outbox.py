@@ -19,12 +19,13 @@ from dataclasses import astuple, dataclass, fields, replace
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import apsw
 
 from interbank.errors import IdempotencyConflict
 from interbank.failpoints import failpoint
-from interbank.models import PaymentRequest
+from interbank.models import PaymentRequest, parse_key
 
 EXPIRES_AFTER_S = 24 * 3600
 IN_FLIGHT_MAX_S = 300.0
@@ -108,16 +109,19 @@ class Outbox:
     """
 
     def __init__(
-        self, path: Path, clock: Callable[[], float] = time.time, uptime: Callable[[], float] = time.monotonic
+        self,
+        path: str | os.PathLike[str],
+        clock: Callable[[], float] = time.time,
+        uptime: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.path = path
+        self.path = Path(path)
         self._clock = clock
         self._uptime = uptime
 
     def save(self, user: str, request: PaymentRequest) -> OutboxItem:
         """Save a payment before its first attempt. Saving it again returns the existing item.
 
-        Raises `IdempotencyConflict` if the user has saved a different payment with this id, and `InvalidRequest`
+        Raises `IdempotencyConflict` if the user has saved a different payment with this id, and `InvalidArgument`
         if the payment cannot be encoded.
         """
         message = request.to_proto()  # also normalizes, for example a memo of None
@@ -164,8 +168,9 @@ class Outbox:
         """Record a final state, unless the item has one; return the prior state, or None if the item is gone."""
         return self._set(item, state, reason, None)
 
-    def cancel(self, user: str, payment_id: str) -> OutboxItem:
-        """Cancel an item that was never sent. Raises `CannotCancel` for any other."""
+    def cancel(self, user: str, key: UUID | str) -> OutboxItem:
+        """Cancel an item that was never sent, by its key or id. Raises `CannotCancel` for any other."""
+        payment_id = parse_key(key)
         with self._open() as connection:
             connection.execute(
                 "UPDATE item SET state = ?, reason = 'cancelled by the user'"
@@ -182,9 +187,9 @@ class Outbox:
             raise CannotCancel(f"payment {payment_id} cannot be cancelled: it {why}")
         return item
 
-    def find(self, user: str, payment_id: str) -> OutboxItem | None:
-        """Return one item of a user, or None."""
-        return next(iter(self._select(_ONE, (user, payment_id))), None)
+    def find(self, user: str, key: UUID | str) -> OutboxItem | None:
+        """Return the user's item with this idempotency key or id, or None."""
+        return next(iter(self._select(_ONE, (user, parse_key(key)))), None)
 
     def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
         """Return a user's newest ``limit`` items and all older ones that are not final, oldest first."""

@@ -1,7 +1,7 @@
 """Delivery of the payments in an outbox: in order, one at a time, each until its outcome is known.
 
 Every attempt uses the same idempotency key, so a payment happens once, however often it is sent. Attempts are
-separated by capped exponential back-off with full jitter. `classify` decides what a response means for an item.
+separated by capped exponential back-off with full jitter, and by at least the delay that the gateway asks for.
 """
 
 import fcntl
@@ -29,7 +29,7 @@ from interbank.errors import (
     ClientClosed,
     ClientError,
     DataLoss,
-    InternalError,
+    Internal,
     NotFound,
     NotStarted,
     OutcomeUnknown,
@@ -42,7 +42,7 @@ from interbank.errors import (
 from interbank.failpoints import failpoint
 from interbank.models import PaymentResult
 from interbank.outbox import Outbox, OutboxError, OutboxItem, OutboxState, PriorState
-from interbank.threaded_client import ThreadedClient
+from interbank.retry import wait_for_retry_info
 
 BACKOFF = wait_random_exponential(multiplier=0.2, max=5.0)
 
@@ -66,6 +66,9 @@ class DeliveryError(Exception):
 class _Retry(Exception):
     """The attempt has not settled the item."""
 
+    def __init__(self, answer: PaymentResult | ClientError) -> None:
+        self.retry_after_s = answer.retry_after_s if isinstance(answer, ClientError) else None
+
 
 def classify(answer: PaymentResult | ClientError) -> Disposition:
     """Decide what the result of an attempt means for its item. Raises `DeliveryError`.
@@ -78,11 +81,16 @@ def classify(answer: PaymentResult | ClientError) -> Disposition:
         case PaymentResult(outcome="declined", reason=reason):
             return Disposition(OutboxState.DECLINED, reason)
         case Rejected():
-            return Disposition(OutboxState.REJECTED, str(answer))
-        case PaymentResult() | Unavailable() | OutcomeUnknown() | InternalError():
-            return Disposition(None, str(answer))
+            return Disposition(OutboxState.REJECTED, _describe(answer))
+        case PaymentResult() | Unavailable() | OutcomeUnknown() | Internal():
+            return Disposition(None, _describe(answer))
         case _:
-            raise DeliveryError(str(answer)) from answer
+            raise DeliveryError(_describe(answer)) from answer
+
+
+def _describe(answer: PaymentResult | ClientError) -> str:
+    # Without the error's advice, which is about one attempt: the item's state covers all of them.
+    return answer.message if isinstance(answer, ClientError) else f"the payment is {answer.outcome}"
 
 
 def lock_path(outbox: Outbox, user: str) -> Path:
@@ -104,7 +112,7 @@ class OutboxSender:
     def __init__(
         self,
         outbox: Outbox,
-        client: Client | ThreadedClient,
+        client: Client,
         user: str,
         report: Callable[[OutboxItem, str], None] = lambda *_: None,
     ) -> None:
@@ -113,13 +121,14 @@ class OutboxSender:
         self._user = user
         self._report = report
 
-    def deliver_all(self, *, until: Event, patience_s: float = math.inf) -> list[OutboxItem]:
+    def deliver_all(self, *, until: Event | None = None, patience_s: float = math.inf) -> list[OutboxItem]:
         """Send the waiting items in order, and return them with their new states.
 
         Returns early, leaving the rest in the outbox, when ``until`` is set or when one item has been retried for
         ``patience_s``. An attempt in flight is not interrupted. Raises `DeliveryError` and `OutboxError`.
         """
         ended: list[OutboxItem] = []
+        until = until or Event()
         with self._sender_lock(until, patience_s) as is_locked:
             for item in self._outbox.waiting(self._user) if is_locked else ():
                 settled = self._deliver(item, until, patience_s)
@@ -137,7 +146,7 @@ class OutboxSender:
         if self._outbox.is_overdue(item):
             failpoint("client.sender.overdue")
         retrying = Retrying(
-            wait=BACKOFF,
+            wait=lambda state: max(BACKOFF(state), wait_for_retry_info(state)),
             retry=retry_if_exception_type(_Retry),
             stop=stop_when_event_set(until) | stop_after_delay(patience_s),
             sleep=sleep_using_event(until),
@@ -158,7 +167,7 @@ class OutboxSender:
         failpoint("client.sender.after-mark-sent")
         answer: PaymentResult | ClientError
         try:
-            answer = self._client.pay(item.request, as_user=item.user)
+            answer = self._client.send(item.request, as_user=item.user)
         except ClientError as error:
             answer = error
         failpoint("client.sender.before-record-outcome")
@@ -177,7 +186,7 @@ class OutboxSender:
         if isinstance(answer, DataLoss):
             return item
         self._report(item, reason)
-        raise _Retry(reason)
+        raise _Retry(answer)
 
     def _check_prior_attempt(self, item: OutboxItem, earlier: PriorState, reason: str) -> Disposition:
         """Look up a rejected item whose earlier attempt may have been accepted, or may still arrive."""

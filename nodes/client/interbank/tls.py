@@ -19,6 +19,7 @@ gRPC is imported on first use, so that commands that only handle certificates st
 """
 
 import json
+import os
 import re
 from base64 import urlsafe_b64encode
 from collections.abc import Mapping, Sequence
@@ -77,6 +78,10 @@ RevocationList = Mapping[Identity, int]
 """For each identity, the Unix time before which a certificate's validity must not start."""
 NO_REVOCATIONS: RevocationList = MappingProxyType({})
 
+PathLike = str | os.PathLike[str]
+Pem = PathLike | bytes
+"""The path of a PEM file, or its content."""
+
 _LOAD_ATTEMPTS = 5
 _UNIX_TIME_MAX = 2**40
 _RESTORE_REVOCATIONS = (
@@ -127,6 +132,8 @@ class Tls:
     certificate_pem: bytes
     key_pem: bytes = field(repr=False)
     revoked: RevocationList
+    contents: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
+    """What was given as bytes, by the placeholder that stands for it in ``files``."""
 
     @property
     def is_revoked(self) -> bool:
@@ -154,7 +161,9 @@ def dial_blocking(address: str, tls: Tls, peer: Identity, *, interceptors: Seque
     """Like `dial`, for callers without an event loop."""
     import grpc
 
-    channel = grpc.secure_channel(_target(address), tls.channel_credentials(), options=_options(peer, tls))
+    # The caller's thread reads a stream of responses. By default another thread does, which hangs under gevent.
+    options = [*_options(peer, tls), ("SingleThreadedUnaryStream", 1)]
+    channel = grpc.secure_channel(_target(address), tls.channel_credentials(), options=options)
     return grpc.intercept_channel(channel, *interceptors) if interceptors else channel
 
 
@@ -170,7 +179,38 @@ def _options(peer: Identity, tls: Tls) -> list[tuple[str, Any]]:
 # Certificates
 
 
-def load_tls(files: TlsFiles, *, kind: PeerKind, name: str | None = None) -> Tls:
+def load_client_tls(
+    certs: PathLike | Tls | None, name: str | None, pems: Sequence[Pem | None], revoked: PathLike | None
+) -> Tls:
+    """Load a client's certificate from the arguments of `Client`. ``pems`` override the files in ``certs``."""
+    if certs is not None and not isinstance(certs, str | os.PathLike):
+        return certs
+    if certs is not None and name:
+        folder = Path(certs)
+        defaults = folder / "ca/ca.crt", folder / f"client/{name}.crt", folder / f"client/{name}.key"
+        pems = [default if pem is None else pem for pem, default in zip(pems, defaults, strict=True)]
+        revoked = revoked or folder / "ca/revoked.json"
+    paths, contents = [], {}
+    for role, pem in zip(TlsFiles._fields, pems, strict=False):
+        if pem is None:
+            raise CertificateError('give certs="certs" and name="shell", or all of ca=, certificate= and key=')
+        # Text from an environment variable is content too. As a path, a key would appear in the error.
+        if isinstance(pem, bytes) or (isinstance(pem, str) and "-----BEGIN" in pem):
+            paths.append(Path(f"the given {role}"))
+            contents[paths[-1]] = pem if isinstance(pem, bytes) else pem.encode()
+        else:
+            paths.append(_absolute(pem))
+    files = TlsFiles(paths[0], paths[1], paths[2], _absolute(revoked) if revoked else None)
+    return load_tls(files, kind=PeerKind.CLIENT, name=name, contents=contents)
+
+
+def _absolute(path: PathLike) -> Path:
+    return Path(path).expanduser().absolute()  # a server may change its directory before the files are reloaded
+
+
+def load_tls(
+    files: TlsFiles, *, kind: PeerKind, name: str | None = None, contents: Mapping[Path, bytes] | None = None
+) -> Tls:
     """Load a certificate, and check everything that could fail a handshake.
 
     Raises `CertificateError` unless it is valid now and its identity has this ``kind`` (and ``name``, if given).
@@ -178,17 +218,17 @@ def load_tls(files: TlsFiles, *, kind: PeerKind, name: str | None = None) -> Tls
     for _ in range(_LOAD_ATTEMPTS - 1):
         versions = [*map(_file_version, files.paths)]
         try:
-            return _load_tls(files, kind, name)
+            return _load_tls(files, kind, name, contents or {})
         except CertificateError:
             # Try again only if a rotation replaced the files while they were read.
             if versions == [*map(_file_version, files.paths)]:
                 raise
-    return _load_tls(files, kind, name)
+    return _load_tls(files, kind, name, contents or {})
 
 
 def reload_tls(tls: Tls) -> Tls:
     """Load the files of ``tls`` again; raises `CertificateError`."""
-    return load_tls(tls.files, kind=tls.identity.kind, name=tls.identity.name or None)
+    return load_tls(tls.files, kind=tls.identity.kind, name=tls.identity.name or None, contents=tls.contents)
 
 
 def reload_if_changed(tls: Tls) -> Tls | None:
@@ -224,12 +264,20 @@ def certificate_identity(certificate: x509.Certificate) -> Identity | None:
         return None
 
 
-def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None) -> Tls:
+def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mapping[Path, bytes]) -> Tls:
     owner = f"{kind.name.lower()} {name}" if name else kind.name.lower()
-    authorities = _valid_authorities(files.ca, _read(files.ca, f"the {owner} needs its authority"))
-    pem = _read(files.certificate, f"the {owner} needs its own certificate")
+
+    def read(path: Path, what: str, source: str) -> bytes:
+        purpose = f"the {owner} needs {what}"
+        if kind is PeerKind.CLIENT:
+            purpose += f"; copy certs/{source} from the cluster's folder, where `cluster up` creates it"
+            purpose += "" if path is files.ca else " for each name under `clients` in cluster.yaml"
+        return contents[path] if path in contents else _read(path, purpose, is_secret=path is files.key)
+
+    authorities = _valid_authorities(files.ca, read(files.ca, "its authority", "ca/ca.crt"))
+    pem = read(files.certificate, "its own certificate", f"client/{name or 'NAME'}.crt")
     leaf = _parse_certificates(files.certificate, pem)[0]
-    key_pem = _matching_key(files, _read(files.key, f"the {owner} needs its own key", is_secret=True), leaf)
+    key_pem = _matching_key(files, read(files.key, "its own key", f"client/{name or 'NAME'}.key"), leaf)
     if not any(is_issued_by(leaf, authority) for authority in authorities):
         raise CertificateError(f"{files.certificate} is not signed by {files.ca}: replace it")
     _require_valid_now(files.certificate, leaf)
@@ -252,19 +300,32 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None) -> Tls:
         certificate_pem=pem,
         key_pem=key_pem,
         revoked=load_revocations(files.revoked) if files.revoked else NO_REVOCATIONS,
+        contents=contents,
     )
 
 
 def _read(path: Path, purpose: str, *, is_secret: bool = False) -> bytes:
     try:
-        content, mode = path.read_bytes(), path.stat().st_mode
+        content, status = path.read_bytes(), path.stat()
     except FileNotFoundError as error:
         raise CertificateError(f"there is no file {path}: {purpose}") from error
     except OSError as error:
         raise CertificateError(f"cannot read {path} ({error.strerror}): {purpose}") from error
-    if is_secret and mode & 0o077:
-        raise CertificateError(f"{path} can be read by others: chmod 600 {path}")
+    if is_secret and (problem := check_key_permissions(path, status)):
+        raise CertificateError(problem)
     return content
+
+
+def check_key_permissions(path: Path, status: os.stat_result) -> str | None:
+    """Return the problem and its remedy if others can access a key. As in PostgreSQL, root's group may read."""
+    if not status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
+        return None
+    if status.st_uid == os.geteuid():
+        return f"{path} can be read by others: chmod 600 {path}"
+    return (
+        f"{path} can be read by others: have it owned by root with mode 0640 or 0440 and a group of this user"
+        " (in Kubernetes, defaultMode and fsGroup), or use a copy with mode 0600"
+    )
 
 
 def _file_version(path: Path) -> tuple[int, int, int] | None:

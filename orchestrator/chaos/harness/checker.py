@@ -274,7 +274,7 @@ def check_replay(attempt: Attempt, worker: Worker) -> list[str]:
     """Check that an acknowledged outcome still holds, when the payment is looked up and when it is retried."""
     try:
         recorded = worker.call(lambda client: client.payment(attempt.request.payment_id))
-        retried = worker.call(lambda client: client.pay(attempt.request))
+        retried = worker.call(lambda client: client.send(attempt.request))
     except ClientError as error:
         return [f"{_describe(attempt)}, but now: {error}"]
     findings = []

@@ -183,11 +183,11 @@ class ClusterHandle:
         return load_tls(self.tls_files, kind=PeerKind.CLIENT, name="shell")
 
     def connect(self, user: str | None = None) -> Client:
-        """Return a client, logged in as ``user`` if one is given. Raises `interbank.ClientError`."""
+        """Return a client that never retries, logged in as ``user`` if one is given. Raises `ClientError`."""
         with ExitStack() as on_error:
-            client = on_error.enter_context(Client(self.address, self.load_tls()))
+            client = on_error.enter_context(Client(self.address, self.load_tls(), retry=False))
             if user is not None:
-                client.log_in(user, self.password)
+                client.login(user, self.password, renew=False)
             on_error.pop_all()
         return client
 

@@ -227,7 +227,7 @@ class _Callers:
         config, pairs = self._config, self._config.account_pairs(payer)
         if config.style is CallStyle.CLIENT:
             client = await stack.enter_async_context(AsyncClient(config.address, self._tls))
-            await client.log_in(payer, config.password)
+            await client.login(payer, config.password)
             requests = (PaymentRequest(str(uuid7()), *pair, 1, config.currency) for pair in pairs)
             return lambda: self._pay_singly(partial(self._pay_by_client, client), requests)
         session = await self._stub.Login(
@@ -264,7 +264,7 @@ class _Callers:
 
     async def _pay_by_client(self, client: AsyncClient, request: PaymentRequest) -> str:
         try:
-            result = await client.pay(request)
+            result = await client.send(request)
         except ClientError as error:
             return f"{_FAILED}{type(error).__name__}"
         return COMMITTED if result.outcome == COMMITTED else f"declined: {result.reason}"

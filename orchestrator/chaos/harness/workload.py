@@ -170,7 +170,7 @@ class Worker:
         """Send a payment once, record the response, and return its outcome."""
         sent_s = self.history.now_s()
         try:
-            result = self.call(lambda client: client.pay(request))
+            result = self.call(lambda client: client.send(request))
             response = result.outcome if result.outcome in OUTCOMES else UNKNOWN, result.reason, result.replayed
         except Rejected as error:
             response = REJECTED, str(error), False

@@ -5,7 +5,6 @@ import gc
 import signal
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import psutil
@@ -16,15 +15,13 @@ from interbank import (
     AsyncClient,
     Client,
     ClientError,
-    InvalidRequest,
     NotFound,
     Outbox,
     OutboxSender,
     OutboxState,
     OutcomeUnknown,
-    Overloaded,
     PaymentRequest,
-    ThreadedClient,
+    ResourceExhausted,
     new_payment_id,
 )
 from interbank.connection import REQUEST_ID_KEY
@@ -59,19 +56,19 @@ REJECTED = [
 
 async def test_each_payment_on_a_stream_gets_the_same_result_as_a_unary_call(nodes):
     with connect(nodes, Client) as alone:
-        alone.log_in("alice", "alice123")
-        alone.pay(USED)
+        alone.login("alice", "alice123")
+        alone.send(USED)
         expected = [try_pay(alone, payment) for payment in REJECTED]
     async with connect(nodes) as client:
-        await client.log_in("alice", "alice123")
-        answers = await asyncio.gather(*map(client.pay, [*REJECTED, request()]), return_exceptions=True)
+        await client.login("alice", "alice123")
+        answers = await asyncio.gather(*map(client.send, [*REJECTED, request()]), return_exceptions=True)
     assert [describe(answer) for answer in answers[:-1]] == expected
     assert answers[-1].outcome == "committed"
 
 
 def try_pay(client, payment):
     try:
-        return describe(client.pay(payment))
+        return describe(client.send(payment))
     except ClientError as error:
         return describe(error)
 
@@ -88,8 +85,8 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
     async with connect(nodes) as client:
         renew, expiries = client._authenticate, []
 
-        async def renew_for_a_moment():
-            session = await renew()
+        async def renew_for_a_moment(*arguments):
+            session = await renew(*arguments)
             header, claims = read_token(client._metadata[0][1].removeprefix("Bearer "))
             ends_at = int(time.time()) + 2
             expiries.append(ends_at)
@@ -98,18 +95,18 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
             return session
 
         client._authenticate = renew_for_a_moment
-        await client.log_in("bob", "bob123")
+        await client.login("bob", "bob123")
         before = await client.balances("ICICI")
         ends = time.monotonic() + 3
 
         async def pay(payment):
             try:
-                return await client.pay(payment, timeout_s=30)
+                return await client.send(payment, timeout=30)
             except OutcomeUnknown as error:
                 # On rare occasions a write crosses the end of the stream, and gRPC hides why that ended.
                 if "Internal error from Core" not in str(error):
                     raise
-                return await client.pay(payment, timeout_s=30)
+                return await client.send(payment, timeout=30)
 
         async def pay_on():
             return [
@@ -127,8 +124,8 @@ async def test_sessions_that_keep_expiring_under_load_lose_no_payment_and_repeat
 
 async def test_a_batch_with_long_memos_is_split_into_messages_that_the_gateway_accepts(nodes):
     async with connect(nodes) as client:
-        await client.log_in("alice", "alice123")
-        results = await asyncio.gather(*(client.pay(request(memo="\u20b9" * 140)) for _ in range(600)))
+        await client.login("alice", "alice123")
+        results = await asyncio.gather(*(client.send(request(memo="\u20b9" * 140)) for _ in range(600)))
     assert {result.outcome for result in results} == {"committed"}
 
 
@@ -139,17 +136,17 @@ async def test_a_client_over_the_concurrency_limit_knows_that_nothing_was_starte
     nodes.wait_ready("gateway")
     async with connect(nodes) as client, connect(nodes) as late:
         for each in (client, late):
-            await each.log_in("alice", "alice123")
+            await each.login("alice", "alice123")
         streams = [client._stub.PayMany(metadata=client._metadata) for _ in range(4)]
         await asyncio.gather(*(stream.initial_metadata() for stream in streams))
         rejected = late._stub.PayMany(metadata=late._metadata)
         assert REQUEST_ID_KEY not in dict(await rejected.initial_metadata())
-        with pytest.raises(Overloaded):
-            await late.pay(request())
+        with pytest.raises(ResourceExhausted):
+            await late.send(request())
         other = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "other"))
         async with AsyncClient(nodes.addresses["gateway"], load_tls(other, kind=PeerKind.CLIENT)) as beside:
-            await beside.log_in("alice", "alice123")
-            assert (await beside.pay(request())).outcome == "committed", "the limit is per certificate"
+            await beside.login("alice", "alice123")
+            assert (await beside.send(request())).outcome == "committed", "the limit is per certificate"
         for stream in streams:
             stream.cancel()
 
@@ -160,12 +157,12 @@ async def test_a_gateway_that_stops_under_load_leaves_no_payment_unknown_or_in_d
     async def shop():
         while True:
             try:
-                paid.append(await client.pay(request()))
+                paid.append(await client.send(request()))
             except ClientError as error:
                 return error
 
     async with connect(nodes) as client:
-        await client.log_in("alice", "alice123")
+        await client.login("alice", "alice123")
         shoppers = [asyncio.create_task(shop()) for _ in range(20)]
         await until(lambda: len(paid) > len(shoppers))
         nodes.kill("gateway", signal.SIGTERM)
@@ -185,26 +182,24 @@ async def test_an_idle_client_soon_closes_its_stream_and_pays_on_another(nodes):
         return sum(line["event"] == "stream_closed" and line["code"] == "OK" for line in lines)
 
     async with connect(nodes) as client:
-        await client.log_in("alice", "alice123")
+        await client.login("alice", "alice123")
         for _ in range(3):
             ended = count_ended()
-            assert (await client.pay(request())).outcome == "committed"
+            assert (await client.send(request())).outcome == "committed"
             await asyncio.to_thread(wait_until, lambda before=ended: count_ended() > before, "the stream's end")
 
 
 async def test_all_kinds_of_client_return_the_same_results(nodes):
     def look(client):
-        return client.payment(paid.payment_id), client.payments(1), client.balances("ICICI")
+        return client.payment(paid.payment_id), client.history_page(1), client.balances("ICICI")
 
     paid = request()
-    with connect(nodes, Client) as alone, connect(nodes, ThreadedClient) as shared:
-        for client in (alone, shared):
-            client.log_in("alice", "alice123")
-        alone.pay(paid)
+    with connect(nodes, Client) as alone:
+        alone.login("alice", "alice123")
+        alone.send(paid)
         shown = look(alone)
-        assert look(shared) == shown
     async with connect(nodes) as client:
-        await client.log_in("alice", "alice123")
+        await client.login("alice", "alice123")
         assert tuple(await asyncio.gather(*look(client))) == shown
     assert shown[0] == shown[1].payments[0]
 
@@ -212,24 +207,24 @@ async def test_all_kinds_of_client_return_the_same_results(nodes):
 async def test_a_payee_can_tell_the_agreed_payment_from_anothers_under_the_same_id(nodes):
     agreed = replace(request(500), payer_account="charlie@SBI")
     async with connect(nodes) as shop:
-        await shop.log_in("bob", "bob123")
+        await shop.login("bob", "bob123")
         for paid, is_it in ((replace(agreed, payer_account="alice@HDFC", amount_minor=1), False), (agreed, True)):
             user = paid.payer_account.partition("@")[0]
             with connect(nodes, Client) as payer:
-                payer.log_in(user, f"{user}123")
-                payer.pay(paid)
+                payer.login(user, f"{user}123")
+                payer.send(paid)
             assert (await shop.payment(agreed.payment_id, payer=user)).fulfills(agreed) == is_it
 
 
 async def test_an_ended_session_is_renewed_once_for_all_callers(nodes):
     with connect(nodes, Client) as alone:
-        alone.log_in("charlie", "charlie123")
+        alone.login("charlie", "charlie123")
         before = len(alone.sessions())
         async with connect(nodes) as client:
-            await client.log_in("charlie", "charlie123")
+            await client.login("charlie", "charlie123")
             other = connect(nodes)
             other._metadata = client._metadata
-            await other.log_out()
+            await other.logout()
             await other.close()
             await asyncio.gather(*(client.balances() for _ in range(20)))
         assert len(alone.sessions()) == before + 1
@@ -241,30 +236,21 @@ def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(nodes
 
     async def pay():
         if keeps_client:
-            return await kept.pay(request())
+            return await kept.send(request())
         async with connect(nodes) as client:
-            await client.log_in("alice", "alice123")
-            return await client.pay(request())
+            await client.login("alice", "alice123")
+            return await client.send(request())
 
-    asyncio.run(kept.log_in("alice", "alice123"))
+    asyncio.run(kept.login("alice", "alice123"))
     assert {asyncio.run(pay()).outcome for _ in range(20)} == {"committed"}
     assert caplog.messages == []
 
 
-def test_threads_share_one_stream(nodes):
-    with connect(nodes, ThreadedClient) as client, ThreadPoolExecutor(8) as threads:
-        client.log_in("alice", "alice123")
-        results = list(threads.map(client.pay, [request() for _ in range(80)]))
-        with pytest.raises(InvalidRequest):
-            client.pay(request(0))
-    assert [result.outcome for result in results] == ["committed"] * 80
-
-
-def test_an_outbox_is_delivered_through_a_threaded_client(nodes, tmp_path):
+def test_an_outbox_is_delivered_through_a_client(nodes, tmp_path):
     outbox = Outbox(tmp_path / "outbox.db")
     outbox.save("alice", request())
-    with connect(nodes, ThreadedClient) as client:
-        client.log_in("alice", "alice123")
+    with connect(nodes, Client) as client:
+        client.login("alice", "alice123")
         [ended] = OutboxSender(outbox, client, "alice").deliver_all(until=threading.Event())
     assert ended.state is OutboxState.COMMITTED
 
@@ -286,8 +272,8 @@ def is_connected(nodes):
 def test_a_closed_client_leaves_no_connection_after_a_cancelled_call(nodes, gc_disabled):
     async def shop():
         async with connect(nodes) as client:
-            await client.log_in("alice", "alice123")
-            await client.pay(request())
+            await client.login("alice", "alice123")
+            await client.send(request())
             looking = asyncio.create_task(client.balances())
             await asyncio.sleep(0)
             looking.cancel()
@@ -297,9 +283,9 @@ def test_a_closed_client_leaves_no_connection_after_a_cancelled_call(nodes, gc_d
     wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)
 
 
-def test_a_closed_threaded_client_leaves_no_connection_though_a_call_has_failed(nodes, gc_disabled):
-    with connect(nodes, ThreadedClient) as client:
-        client.log_in("alice", "alice123")
+def test_a_closed_blocking_client_leaves_no_connection_though_a_call_has_failed(nodes, gc_disabled):
+    with connect(nodes, Client) as client:
+        client.login("alice", "alice123")
         with pytest.raises(NotFound):
             client.payment(new_payment_id())
     wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)

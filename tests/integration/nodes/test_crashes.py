@@ -141,7 +141,7 @@ async def test_after_a_kill_at_full_speed_every_acknowledged_outcome_holds(nodes
     before_minor = read_balances(nodes)
     async with async_client(nodes) as client:
         requests = [async_request("alice@ICICI", "bob@HDFC") for _ in range(4000)]
-        paying = [asyncio.create_task(client.pay(payment)) for payment in requests]
+        paying = [asyncio.create_task(client.send(payment)) for payment in requests]
         await paying[0]
         nodes.kill(victim)
         first = dict(zip(requests, await asyncio.gather(*paying, return_exceptions=True), strict=True))
@@ -150,7 +150,7 @@ async def test_after_a_kill_at_full_speed_every_acknowledged_outcome_holds(nodes
         await asyncio.to_thread(nodes.start, victim)
         wait_until(lambda: not any_in_doubt(nodes), "nothing in doubt")
         after = await asyncio.gather(*(pay_until_known(client, payment) for payment in requests))
-        again = await asyncio.gather(*(client.pay(payment) for payment in requests))
+        again = await asyncio.gather(*(client.send(payment) for payment in requests))
     for before, result, repeated in zip(first.values(), after, again, strict=True):
         assert (repeated.outcome, repeated.reason, repeated.replayed) == (result.outcome, result.reason, True)
         if isinstance(before, PaymentResult):
@@ -170,7 +170,7 @@ async def pay_until_known(client, payment) -> PaymentResult:
     async with asyncio.timeout(30):
         while True:
             try:
-                return await client.pay(payment)
+                return await client.send(payment)
             except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(0.1)
 
@@ -180,16 +180,16 @@ async def test_a_paused_bank_delays_only_its_own_payments_and_they_are_declined_
         nodes.kill("SBI", signal.SIGSTOP)
         try:
             stuck = [async_request("alice@ICICI", "charlie@SBI") for _ in range(300)]
-            waiting = [asyncio.create_task(client.pay(payment)) for payment in stuck]
+            waiting = [asyncio.create_task(client.send(payment)) for payment in stuck]
             others = [async_request("alice@ICICI", "bob@HDFC") for _ in range(200)]
-            results = await asyncio.gather(*map(client.pay, others))
+            results = await asyncio.gather(*map(client.send, others))
             assert {result.outcome for result in results} == {"committed"}
             assert not any(payment.done() for payment in waiting)
             assert {result.reason for result in await asyncio.gather(*waiting)} == {"bank_unavailable"}
         finally:
             nodes.kill("SBI", signal.SIGCONT)
         await asyncio.to_thread(wait_until, lambda: not any_in_doubt(nodes), "nothing in doubt")
-        again = await client.pay(stuck[0])
+        again = await client.send(stuck[0])
         assert (again.outcome, again.replayed) == ("declined", True)
 
 
@@ -198,7 +198,7 @@ async def async_client(nodes):
     async with AsyncClient(
         nodes.addresses["gateway"], load_tls(nodes.client_files, kind=PeerKind.CLIENT)
     ) as client:
-        await client.log_in("alice", "alice123")
+        await client.login("alice", "alice123")
         yield client
 
 

@@ -15,7 +15,6 @@ from interbank import (
     Client,
     OutcomeUnknown,
     PaymentRequest,
-    ThreadedClient,
     TlsError,
     new_payment_id,
 )
@@ -155,13 +154,12 @@ def trusting(nodes, tmp_path):
     return tls, lambda: swap_in(files.revoked, json.dumps({"revoked": [row]}).encode())
 
 
-@pytest.mark.parametrize("kind", [Client, ThreadedClient])
-def test_a_client_sends_no_password_to_a_revoked_gateway(nodes, trusting, kind):
+def test_a_client_sends_no_password_to_a_revoked_gateway(nodes, trusting):
     tls, revoke_gateway = trusting
-    with kind(nodes.addresses["gateway"], tls) as client:
-        client.log_in("alice", "alice123")
+    with Client(nodes.addresses["gateway"], tls) as client:
+        client.login("alice", "alice123")
         revoke_gateway()
-        for call in (client.payments, lambda: client.log_in("alice", "alice123")):
+        for call in (client.history_page, lambda: client.login("alice", "alice123")):
             with pytest.raises(TlsError):
                 call()
 
@@ -169,12 +167,12 @@ def test_a_client_sends_no_password_to_a_revoked_gateway(nodes, trusting, kind):
 async def test_a_client_stops_waiting_for_a_revoked_gateway(nodes, trusting):
     tls, revoke_gateway = trusting
     async with AsyncClient(nodes.addresses["gateway"], tls) as client:
-        await client.log_in("alice", "alice123")
+        await client.login("alice", "alice123")
         request = PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR")
-        await client.pay(request)
+        await client.send(request)
         nodes.kill("gateway", signal.SIGSTOP)
         try:
-            paying = asyncio.create_task(client.pay(replace(request, payment_id=new_payment_id()), 20))
+            paying = asyncio.create_task(client.send(replace(request, payment_id=new_payment_id()), 20))
             await until(client._has_in_flight)
             revoke_gateway()
             with pytest.raises(OutcomeUnknown, match="was revoked"):

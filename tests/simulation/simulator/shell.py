@@ -17,11 +17,11 @@ from interbank.client import Client
 from interbank.errors import (
     ClientError,
     IdempotencyConflict,
-    InternalError,
+    Internal,
     NotFound,
     NotStarted,
     OutcomeUnknown,
-    Overloaded,
+    ResourceExhausted,
     TlsError,
     Unauthenticated,
     Unavailable,
@@ -160,7 +160,7 @@ class Shell(Client):
 
     # -- what its sender calls ------------------------------------------------
 
-    def pay(self, request: PaymentRequest, *, as_user: str = "") -> PaymentResult:
+    def send(self, request: PaymentRequest, *, as_user: str = "") -> PaymentResult:
         """Request a payment, and wait."""
         assert as_user == self.user, "the sender names the user of the item"
         payment = payment_from_request(request)
@@ -221,8 +221,8 @@ def _explain(answer: Answer) -> ClientError:
         case BankUnavailable(bank):
             return NotStarted(f"{bank} is unavailable")
         case GatewayOverloaded():
-            return Overloaded("too many payments are in flight")
+            return ResourceExhausted("too many payments are in flight")
         case RecordConflict(bank):
-            return InternalError(f"{bank} has a conflicting record")
+            return Internal(f"{bank} has a conflicting record")
         case _:
             raise AssertionError(answer)

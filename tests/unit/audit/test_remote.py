@@ -2,7 +2,7 @@
 
 import pytest
 
-from interbank.errors import InternalError, NotFound, SnapshotExpired
+from interbank.errors import Internal, NotFound, SnapshotExpired
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.remote import read_snapshot
@@ -51,7 +51,7 @@ def test_every_page_of_accounts_is_read():
 
 def test_a_bank_that_sends_unreadable_records_is_named():
     bank = FakeNode(read_records=lambda *_: pb.ReadRecordsResponse(entries={"sequences": [1, 2]}))
-    with pytest.raises(InternalError, match=r"^SBI sent"):
+    with pytest.raises(Internal, match=r"^SBI sent"):
         read_all(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=2)), bank)
 
 

@@ -1,11 +1,6 @@
 """Payments on one stream, checked by what is sent and received on it; the test plays the gateway."""
 
 import asyncio
-import os
-import signal
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -14,20 +9,19 @@ import pytest
 
 from interbank import (
     AsyncClient,
-    InvalidRequest,
+    InvalidArgument,
     OutcomeUnknown,
     PaymentRequest,
-    ThreadedClient,
     Unauthenticated,
     async_client,
     new_payment_id,
 )
 from interbank.connection import REQUEST_ID_KEY
-from interbank.errors import ClientClosed, NotStarted, Overloaded
+from interbank.errors import ClientClosed, NotStarted, ResourceExhausted
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
 from tests.support.credentials import Authority
-from tests.support.timing import until, wait_until
+from tests.support.timing import until
 
 WITHIN_S = 30.0
 IDENTITY, FILES = Identity("test.local", PeerKind.CLIENT), SimpleNamespace(revoked=None)
@@ -122,7 +116,7 @@ def gateway(monkeypatch):
 @pytest.fixture
 async def client(gateway):
     async with AsyncClient("nowhere:1", TLS) as client:
-        await client.log_in("alice", "pw")
+        await client.login("alice", "pw")
         yield client
 
 
@@ -131,7 +125,7 @@ def request(amount_minor: int, payment_id: str = "", payee: str = "bob@HDFC") ->
 
 
 def begin(client: AsyncClient, asked: PaymentRequest, timeout_s: float = WITHIN_S):
-    return asyncio.ensure_future(client.pay(asked, timeout_s))
+    return asyncio.ensure_future(client.send(asked, timeout_s))
 
 
 async def has_sent(gateway: Gateway, *amounts: int, stream: int = 0) -> Stream:
@@ -143,7 +137,7 @@ async def has_sent(gateway: Gateway, *amounts: int, stream: int = 0) -> Stream:
 
 
 async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client, gateway, monkeypatch):
-    monkeypatch.setattr(async_client, "_BATCH_MAX", 2)
+    monkeypatch.setattr(async_client, "BATCH_MAX", 2)
     paying = [begin(client, request(number)) for number in range(1, 6)]
     stream = await has_sent(gateway, 1, 2, 3, 4, 5)
     assert max(map(len, stream.sent)) == 2
@@ -155,9 +149,9 @@ async def test_waiting_payments_are_sent_in_as_many_messages_as_they_need(client
 async def test_a_late_response_is_never_taken_for_that_of_another_payment(client, gateway, other):
     asked = request(7)
     with pytest.raises(OutcomeUnknown, match="did not respond in time"):
-        await client.pay(asked, 0.01)
+        await client.send(asked, 0.01)
     with pytest.raises(NotStarted, match="in flight for another payment"):
-        await client.pay(request(**other, payment_id=asked.payment_id))
+        await client.send(request(**other, payment_id=asked.payment_id))
     again = begin(client, asked)
     (await has_sent(gateway, 7)).answer()
     assert (await again).outcome == "committed"
@@ -172,7 +166,7 @@ async def test_the_id_of_a_cancelled_caller_cannot_be_reused_while_its_payment_i
     with pytest.raises(asyncio.CancelledError):
         await cancelled
     with pytest.raises(NotStarted, match="in flight for another payment"):
-        await client.pay(request(8, payment_id=asked.payment_id), 0.05)
+        await client.send(request(8, payment_id=asked.payment_id), 0.05)
 
 
 async def test_an_id_counts_as_used_only_once_the_gateway_confirms_it(client, gateway):
@@ -181,9 +175,9 @@ async def test_an_id_counts_as_used_only_once_the_gateway_confirms_it(client, ga
     other = begin(client, replace(asked, amount_minor=8))
     stream = await has_sent(gateway, 8)
     with pytest.raises(NotStarted):
-        await client.pay(asked)
+        await client.send(asked)
     stream.disconnect(grpc.StatusCode.RESOURCE_EXHAUSTED)
-    with pytest.raises(Overloaded):
+    with pytest.raises(ResourceExhausted):
         await other
     again = begin(client, asked)
     (await has_sent(gateway, 7, stream=1)).answer()
@@ -195,7 +189,7 @@ async def test_a_short_timeout_of_one_caller_does_not_affect_the_others(client, 
     patient, hasty = begin(client, asked), begin(client, asked, 0.01)
     await has_sent(gateway, 7)
     with pytest.raises(OutcomeUnknown):
-        await client.pay(request(9), 0.05)  # the short timeout is long over by then
+        await client.send(request(9), 0.05)  # the short timeout is long over by then
     (await has_sent(gateway, 7, 9)).answer()
     assert (await patient).outcome == (await hasty).outcome == "committed"
 
@@ -203,7 +197,7 @@ async def test_a_short_timeout_of_one_caller_does_not_affect_the_others(client, 
 async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the_next(
     client, gateway, monkeypatch
 ):
-    monkeypatch.setattr(async_client, "_BATCH_MAX", 1)
+    monkeypatch.setattr(async_client, "BATCH_MAX", 1)
     first = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     stream.is_ready.clear()
@@ -246,7 +240,7 @@ def test_a_client_whose_gateway_is_unavailable_leaves_no_errors_to_the_next_even
             for _ in range(40):
                 await asyncio.sleep(0.01)
                 with pytest.raises(NotStarted):
-                    await client.pay(request(1))
+                    await client.send(request(1))
 
     for _ in range(2):
         asyncio.run(pay())
@@ -267,7 +261,7 @@ async def test_a_slow_payment_does_not_delay_others(client, gateway, monkeypatch
 async def test_a_client_with_nothing_to_pay_has_no_task(gateway):
     """Otherwise, asyncio would complain to a program that drops a client without closing it."""
     client = AsyncClient("nowhere:1", TLS)
-    await client.log_in("alice", "pw")
+    await client.login("alice", "pw")
     paying = begin(client, request(1))
     stream = await has_sent(gateway, 1)
     stream.answer()
@@ -279,7 +273,7 @@ async def test_a_client_with_nothing_to_pay_has_no_task(gateway):
 async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_started(client, gateway):
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.RESOURCE_EXHAUSTED)
-    with pytest.raises(Overloaded):
+    with pytest.raises(ResourceExhausted):
         await paying
 
 
@@ -287,7 +281,7 @@ async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_reque
     gateway.is_reachable = False
     given_up = request(1)
     with pytest.raises(OutcomeUnknown, match="did not respond in time"):
-        await client.pay(given_up, 0.01)
+        await client.send(given_up, 0.01)
     gateway.is_reachable = True
     later = begin(client, request(2))
     await has_sent(gateway, 2)
@@ -300,7 +294,7 @@ async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_reque
 async def test_a_payment_with_an_invalid_timeout_is_never_sent(client, gateway):
     """It used to be committed, although its caller got a TypeError."""
     with pytest.raises(TypeError):
-        await client.pay(request(1), None)
+        await client.send(request(1), None)
     later = begin(client, request(2))
     (await has_sent(gateway, 2)).answer()
     await later
@@ -400,7 +394,7 @@ async def test_each_session_has_its_own_stream_which_carries_no_earlier_payment(
     gateway.is_reachable = has_left
     before = begin(client, request(1))
     await until(lambda: gateway.streams and bool(gateway.streams[0].sent) is has_left)
-    await client.log_in("bob", "pw")
+    await client.login("bob", "pw")
     with pytest.raises(OutcomeUnknown, match="the client was closed"):
         await before
     gateway.is_reachable = True
@@ -414,12 +408,12 @@ async def test_each_session_has_its_own_stream_which_carries_no_earlier_payment(
 
 async def test_a_payment_of_a_user_who_is_not_logged_in_is_never_sent(client, gateway):
     with pytest.raises(Unauthenticated, match="bob is not logged in"):
-        await client.pay(request(1), as_user="bob")
+        await client.send(request(1), as_user="bob")
     assert gateway.streams == []
 
 
 async def test_nothing_logs_a_user_in_again_after_a_logout(client, gateway):
-    await client.log_out()
+    await client.logout()
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.UNAUTHENTICATED)
     with pytest.raises(Unauthenticated):
@@ -437,83 +431,8 @@ async def test_a_payment_requested_during_a_logout_does_not_log_the_user_in_agai
             await paying
 
     gateway.Logout = reject_a_payment
-    await client.log_out()
+    await client.logout()
     assert gateway.logins == ["alice"]
-
-
-def test_the_error_of_one_thread_does_not_show_the_calls_of_others(gateway):
-    shared = ThreadedClient("nowhere:1", TLS)
-    gateway.is_reachable = False
-
-    def pay(number):
-        with pytest.raises(NotStarted) as outcomes:
-            shared.pay(request(number))
-        return outcomes
-
-    with ThreadPoolExecutor(5) as threads:
-        paying = [threads.submit(pay, number) for number in range(1, 6)]
-        wait_until(lambda: len(getattr(shared._client, "_pending", ())) == 5, "all payments")
-        shared._loop.call_soon_threadsafe(
-            gateway.streams[0].disconnect, grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses"
-        )
-        depths = {len(each.result(WITHIN_S).traceback) for each in paying}
-    shared.close()
-    assert len(depths) == 1
-
-
-def test_a_thread_that_is_paying_when_its_client_is_closed_gets_an_error(gateway):
-    shared = ThreadedClient("nowhere:1", TLS)
-    with ThreadPoolExecutor(1) as thread:
-        paying = thread.submit(shared.pay, request(1))
-        wait_until(lambda: gateway.streams and gateway.streams[0].sent, "a payment in flight")
-        shared.close()
-        with pytest.raises(OutcomeUnknown, match="the client was closed"):
-            paying.result(WITHIN_S)
-
-
-def test_a_thread_that_is_logging_in_when_its_client_is_closed_gets_an_error(gateway):
-    shared = ThreadedClient("nowhere:1", TLS)
-    has_come = threading.Event()
-
-    async def answer_never(*_, **__):
-        has_come.set()
-        await asyncio.Event().wait()
-
-    gateway.Login = answer_never
-    with ThreadPoolExecutor(1) as thread:
-        logging_in = thread.submit(shared.log_in, "alice", "pw")
-        assert has_come.wait(WITHIN_S)
-        shared.close()
-        with pytest.raises(OutcomeUnknown, match="the client was closed"):
-            logging_in.result(WITHIN_S)
-
-
-def test_a_closed_or_forked_threaded_client_raises_and_blocks_no_thread(gateway):
-    shared = ThreadedClient("nowhere:1", TLS)
-    shared.log_in("alice", "pw")
-    shared._pid += 1
-    with pytest.raises(ClientClosed, match="another process"):
-        shared.pay(request(1))
-    shared._pid -= 1
-    outcomes: list[Exception] = []
-
-    def pay_on():
-        while not (outcomes and isinstance(outcomes[-1], ClientClosed)):
-            try:
-                shared.pay(request(1))
-            except (OutcomeUnknown, ClientClosed) as error:
-                outcomes.append(error)
-
-    threads = [threading.Thread(target=pay_on, daemon=True) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    while not (gateway.streams and gateway.streams[0].sent):
-        time.sleep(0.005)
-    shared.close()
-    shared.close()
-    for thread in threads:
-        thread.join(WITHIN_S)
-    assert not any(thread.is_alive() for thread in threads)
 
 
 async def test_a_payment_requested_during_a_login_is_not_sent_as_the_earlier_user(client, gateway):
@@ -525,7 +444,7 @@ async def test_a_payment_requested_during_a_login_is_not_sent_as_the_earlier_use
         return await log_in(request, **options)
 
     gateway.Login = answer_late
-    logging_in = asyncio.create_task(client.log_in("bob", "pw"))
+    logging_in = asyncio.create_task(client.login("bob", "pw"))
     await asyncio.sleep(0)
     paying = begin(client, request(1))
     await until(lambda: gateway.streams)
@@ -545,7 +464,7 @@ async def test_a_payment_requested_at_any_moment_of_a_login_keeps_no_stream_of_t
 ):
     before = begin(client, request(1))
     await has_sent(gateway, 1)
-    logging_in = asyncio.create_task(client.log_in("bob", "pw"))
+    logging_in = asyncio.create_task(client.login("bob", "pw"))
     for _ in range(rounds):
         await asyncio.sleep(0)
     meanwhile = begin(client, request(2))
@@ -567,7 +486,7 @@ async def test_a_payment_requested_at_any_moment_of_a_login_keeps_no_stream_of_t
 
 async def test_a_query_made_before_another_user_logged_in_does_not_show_their_data(client, gateway):
     async def reject(_, **__):
-        await client.log_in("bob", "pw")
+        await client.login("bob", "pw")
         raise failure(grpc.StatusCode.UNAUTHENTICATED)
 
     gateway.GetBalance = reject
@@ -639,7 +558,7 @@ async def test_switching_to_another_certificate_interrupts_no_other_login(gatewa
     replaced = SimpleNamespace(identity=IDENTITY, files=FILES, ca_pem=b"another")
     monkeypatch.setattr(async_client, "reload_if_changed", lambda _: replaced)
     client = AsyncClient("nowhere:1", TLS)
-    logging_in = [asyncio.create_task(client.log_in("alice", "pw")) for _ in range(3)]
+    logging_in = [asyncio.create_task(client.login("alice", "pw")) for _ in range(3)]
     await until(lambda: len(logins) == 3)
     for refused in logins[:2]:
         refused.set_exception(failure(grpc.StatusCode.UNAVAILABLE, REJECTED_HANDSHAKE))
@@ -655,7 +574,7 @@ async def test_a_late_response_to_a_login_does_not_affect_the_user_who_has_logge
     gateway, logins, is_rejected
 ):
     client = AsyncClient("nowhere:1", TLS)
-    alice, bob = (asyncio.create_task(client.log_in(user, "pw")) for user in ("alice", "bob"))
+    alice, bob = (asyncio.create_task(client.login(user, "pw")) for user in ("alice", "bob"))
     await until(lambda: len(logins) == 2)
     answers = [
         lambda: logins[1].set_result(pb.LoginResponse(user="bob", token="of bob")),
@@ -677,7 +596,7 @@ async def test_a_late_response_to_a_login_does_not_affect_the_user_who_has_logge
 
 async def test_closing_the_client_fails_a_pending_login_without_cancelling_its_task(gateway, logins):
     client = AsyncClient("nowhere:1", TLS)
-    logging_in, cancelled = (asyncio.create_task(client.log_in("alice", "pw")) for _ in range(2))
+    logging_in, cancelled = (asyncio.create_task(client.login("alice", "pw")) for _ in range(2))
     await until(lambda: len(logins) == 2)
     cancelled.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -689,7 +608,7 @@ async def test_closing_the_client_fails_a_pending_login_without_cancelling_its_t
 
 async def test_a_closed_client_raises_client_closed_from_every_method(client):
     await client.close()
-    for ask in (lambda: client.pay(request(1)), lambda: client.log_in("alice", "pw"), client.log_out):
+    for ask in (lambda: client.send(request(1)), lambda: client.login("alice", "pw"), client.logout):
         with pytest.raises(ClientClosed, match="create a new one"):
             await ask()
     await client.close()
@@ -700,13 +619,13 @@ def test_a_client_works_in_the_next_event_loop_once_its_last_one_has_ended(gatew
     client = AsyncClient("nowhere:1", TLS)
 
     async def log_in_and_leave_one_in_flight():
-        await client.log_in("alice", "pw")
+        await client.login("alice", "pw")
         begin(client, request(1))
         await has_sent(gateway, 1)
 
     async def pay():
         with pytest.raises(OutcomeUnknown, match="in time"):
-            await client.pay(request(2), 0.01)
+            await client.send(request(2), 0.01)
         paying = begin(client, request(3))
         (await has_sent(gateway, 2, 3, stream=1)).answer()
         return (await paying).outcome
@@ -719,7 +638,7 @@ def test_a_client_works_in_the_next_event_loop_once_its_last_one_has_ended(gatew
 
 async def test_a_client_rejects_a_second_event_loop_while_its_own_is_running(client):
     with pytest.raises(ClientClosed, match="another event loop"):
-        await asyncio.to_thread(asyncio.run, client.pay(request(1)))
+        await asyncio.to_thread(asyncio.run, client.send(request(1)))
 
 
 @pytest.mark.parametrize(
@@ -727,14 +646,12 @@ async def test_a_client_rejects_a_second_event_loop_while_its_own_is_running(cli
     [
         {"payment_id": b"01890a5d-ac96-774b-bcce-b302099a8057"},
         {"payment_id": None},
-        {"payment_id": "x" * 65},
         {"amount_minor": 2**63},
         {"memo": "x" * 5000},
     ],
     ids=[
         "an id of bytes",
         "no id",
-        "an id that comes back cut",
         "more than a message can hold",
         "as large as a message of others",
     ],
@@ -742,37 +659,6 @@ async def test_a_client_rejects_a_second_event_loop_while_its_own_is_running(cli
 async def test_a_payment_that_would_break_the_stream_for_others_is_rejected_before_it_is_sent(
     client, gateway, wrong
 ):
-    with pytest.raises(InvalidRequest):
-        await client.pay(replace(request(1), **wrong))
+    with pytest.raises(InvalidArgument):
+        await client.send(replace(request(1), **wrong))
     assert gateway.streams == []
-
-
-def test_a_process_forked_after_a_threaded_client_was_used_gets_an_error_and_can_end(gateway):
-    """Even with a client made after the fork, gRPC used to crash or hang there."""
-    shared = ThreadedClient("nowhere:1", TLS)
-    shared.log_in("alice", "pw")
-    with shared._close_lock:  # as if another thread were making a call
-        pid = os.fork()
-        if not pid:
-            of_its_own = ThreadedClient("nowhere:1", TLS)
-            outcomes = [_rejects_the_fork(client.log_in) for client in (shared, of_its_own)]
-            shared.close()
-            of_its_own.close()
-            os._exit(0 if all(outcomes) else 1)
-    ends_s, ended = time.monotonic() + WITHIN_S, (0, 0)
-    while not ended[0] and time.monotonic() < ends_s:
-        time.sleep(0.005)
-        ended = os.waitpid(pid, os.WNOHANG)
-    if not ended[0]:
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-    shared.close()
-    assert ended == (pid, 0)
-
-
-def _rejects_the_fork(log_in) -> bool:
-    try:
-        log_in("alice", "pw")
-    except ClientClosed as error:
-        return 'start it with "spawn"' in str(error)
-    return False

@@ -15,16 +15,16 @@ import pytest
 from interbank import (
     AsyncClient,
     Client,
-    InvalidRequest,
+    InvalidArgument,
+    OutcomeUnknown,
     PaymentRequest,
     PermissionDenied,
-    ThreadedClient,
     Unavailable,
     connection,
     new_payment_id,
 )
-from interbank.client import _Credentials
-from interbank.errors import ClientClosed, Unauthenticated
+from interbank.client import _Session
+from interbank.errors import ClientClosed, DeadlineExceeded, Unauthenticated
 from interbank.names import Identity, PeerKind
 from interbank.v1 import payment_pb2 as pb
 from tests.unit.client.failed import Failed
@@ -36,12 +36,13 @@ COMMITTED = pb.PayResponse(outcome=pb.OUTCOME_COMMITTED)
 class Renewed(Client):
     """A client whose certificate was replaced after it was made; its calls get the given answers, in order."""
 
-    def __init__(self, *answers):
-        self._tls, self._peer_name, self._credentials = None, "the gateway", _Credentials("alice")
+    def __init__(self, *answers, retry=False):
+        super().__init__("nowhere:1", SimpleNamespace(identity=Identity("test", PeerKind.CLIENT)), retry=retry)
+        self._session = _Session("alice")
         self.answers = list(answers)
         self._stub = SimpleNamespace(**dict.fromkeys(("GetBalance", "Login", "Logout", "Pay"), self._take))
 
-    def _apply_revocation(self):
+    def _connect(self):
         pass
 
     def _reload_certificate(self, failed):
@@ -70,7 +71,7 @@ def request(**fields):
 def test_a_payment_that_may_have_arrived_is_unknown_and_not_sent_again():
     client = Renewed(Failed(CODE.UNAVAILABLE, "Socket closed"), Failed(CODE.PERMISSION_DENIED, "revoked"))
     with pytest.raises(Unavailable):
-        client.pay(request())
+        client.send(request())
     assert len(client.answers) == 1
 
 
@@ -82,9 +83,9 @@ def test_a_payment_that_may_have_arrived_is_unknown_and_not_sent_again():
     ],
 )
 def test_a_payment_rejected_for_the_old_certificate_is_sent_again_with_the_new_one(first):
-    assert Renewed(first, COMMITTED).pay(request()).outcome == "committed"
+    assert Renewed(first, COMMITTED).send(request()).outcome == "committed"
     with pytest.raises(PermissionDenied):
-        Renewed(first, Failed(CODE.PERMISSION_DENIED, "not yours")).pay(request())
+        Renewed(first, Failed(CODE.PERMISSION_DENIED, "not yours")).send(request())
 
 
 def test_a_call_that_moves_no_money_is_repeated_after_any_error():
@@ -93,8 +94,8 @@ def test_a_call_that_moves_no_money_is_repeated_after_any_error():
 
 @pytest.mark.parametrize("wrong", [{"amount_minor": 10.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
 def test_values_that_no_message_can_hold_are_an_invalid_request(wrong):
-    with pytest.raises(InvalidRequest):
-        Renewed().pay(request(**wrong))
+    with pytest.raises(InvalidArgument):
+        Renewed().send(request(**wrong))
 
 
 @pytest.mark.parametrize(("timeout_s", "used_s"), [(1.5, 1.5), (math.inf, 1e9)])
@@ -103,7 +104,7 @@ def test_a_payment_waits_for_the_timeout_of_its_caller(timeout_s, used_s):
     client, waited = Renewed(COMMITTED), []
     answer = client._stub.Pay
     client._stub.Pay = lambda request, **options: waited.append(options["timeout"]) or answer(request)
-    client.pay(request(), timeout_s)
+    client.send(request(), timeout_s)
     assert waited == [used_s]
 
 
@@ -114,48 +115,56 @@ def test_the_packages_are_marked_as_typed():
 
 def test_a_payment_of_one_user_is_not_sent_while_another_is_logged_in():
     client = Renewed(COMMITTED, COMMITTED)
-    assert client.pay(request(), as_user="alice").outcome == "committed"
-    for other in (_Credentials("bob"), _Credentials()):
-        client._credentials = other
+    assert client.send(request(), as_user="alice").outcome == "committed"
+    for other in (_Session("bob"), _Session()):
+        client._session = other
         with pytest.raises(Unauthenticated, match="alice is not logged in"):
-            client.pay(request(), as_user="alice")
+            client.send(request(), as_user="alice")
     assert client.answers == [COMMITTED]
 
 
-@pytest.mark.parametrize("end", [lambda client: client.log_in("bob", "pw"), lambda client: client.log_out()])
-def test_a_failed_login_or_logout_still_ends_the_earlier_session(end):
+def test_a_failed_login_still_ends_the_earlier_session():
     client = Renewed(Failed(CODE.UNAVAILABLE), Failed(CODE.UNAVAILABLE), COMMITTED)
     with pytest.raises(Unavailable):
-        end(client)
+        client.login("bob", "pw")
     with pytest.raises(Unauthenticated):
-        client.pay(request(), as_user="alice")
-    assert client._credentials == _Credentials()
+        client.send(request(), as_user="alice")
 
 
-def test_a_payment_is_sent_as_its_user_even_if_another_thread_logs_in_meanwhile(monkeypatch):
-    client, sent = Renewed(COMMITTED), []
-    client._credentials = _Credentials("alice", (("authorization", "Bearer of alice"),))
+def test_a_failed_logout_can_be_repeated_with_the_same_token():
+    client, tokens = Renewed(Failed(CODE.DEADLINE_EXCEEDED), pb.LogoutResponse()), []
+    client._session = _Session("alice", (("authorization", "Bearer of alice"),), "pw")
+    client._stub.Logout = lambda _, metadata, **__: tokens.append(metadata) or client._take()
+    with pytest.raises(DeadlineExceeded):
+        client.logout()
+    assert client._session.password == ""
+    client.logout()
+    assert tokens == [(("authorization", "Bearer of alice"),)] * 2
+    assert client._session == _Session()
 
-    def log_bob_in(payment):
-        client._credentials = _Credentials("bob", (("authorization", "Bearer of bob"),))
-        return pb.PayRequest(payment_id=payment.payment_id)
 
-    monkeypatch.setattr(PaymentRequest, "to_proto", log_bob_in)
-    answer = client._stub.Pay
-    client._stub.Pay = lambda request, **options: sent.append(options["metadata"]) or answer(request)
-    client.pay(request(), as_user="alice")
-    assert sent == [(("authorization", "Bearer of alice"),)]
+def test_a_retry_is_not_sent_in_the_session_of_a_user_who_has_logged_in_meanwhile():
+    client = Renewed(Failed(CODE.DEADLINE_EXCEEDED), COMMITTED, retry=True)
+
+    def log_bob_in(*_, **__):
+        client._session = _Session("bob")
+        return client._take()
+
+    client._stub.Pay = log_bob_in
+    with pytest.raises(OutcomeUnknown, match="alice is not logged in"):
+        client.pay("alice@ICICI", "bob@HDFC", "1", "INR")
+    assert client.answers == [COMMITTED]
 
 
 def test_a_logout_does_not_end_the_session_that_another_thread_makes_meanwhile():
-    client, of_bob = Renewed(), _Credentials("bob", (("authorization", "Bearer of bob"),))
+    client, of_bob = Renewed(), _Session("bob", (("authorization", "Bearer of bob"),))
 
     def log_bob_in(*_, **__):
-        client._credentials = of_bob
+        client._session = of_bob
 
     client._stub.Logout = log_bob_in
-    client.log_out()
-    assert client._credentials == of_bob
+    client.logout()
+    assert client._session == of_bob
 
 
 def test_a_password_change_that_may_have_succeeded_is_not_repeated():
@@ -169,7 +178,7 @@ def test_a_password_change_that_may_have_succeeded_is_not_repeated():
 def test_an_empty_new_password_is_rejected():
     """In the request it would mean none: the gateway answered as if the password had been changed."""
     client = Renewed(pb.LoginResponse(user="alice"))
-    with pytest.raises(InvalidRequest, match="new_password"):
+    with pytest.raises(InvalidArgument, match="new_password"):
         client.change_password("alice123", "")
     assert len(client.answers) == 1
 
@@ -203,10 +212,10 @@ def _pay_through_interruptions():
         with suppress(KeyboardInterrupt):
             is_paying = True
             signal.setitimer(signal.ITIMER_REAL, 0.0002 + number % 100 * 0.00002)
-            client.pay(request())
+            client.send(request())
             is_paying = False
     is_paying = False
-    client.pay(request())
+    client.send(request())
     client.close()
     os._exit(0)
 
@@ -216,7 +225,7 @@ def test_a_closed_client_raises_client_closed():
     client._channel = SimpleNamespace(close=lambda: None)
     client.close()
     with pytest.raises(ClientClosed):
-        client.pay(request())
+        client.send(request())
 
 
 def test_a_call_whose_client_is_closed_by_another_thread_raises_client_closed():
@@ -232,7 +241,7 @@ def test_a_call_whose_client_is_closed_by_another_thread_raises_client_closed():
         client.balances()
 
 
-@pytest.mark.parametrize("make", [Client, AsyncClient, ThreadedClient])
+@pytest.mark.parametrize("make", [Client, AsyncClient])
 @pytest.mark.parametrize("address", ["http://localhost:50052", "localhost"])
 def test_an_invalid_address_is_rejected_at_once_and_not_reported_as_unavailable(make, address):
     with pytest.raises(ValueError, match=r"is not host:port, such as localhost:50052"):

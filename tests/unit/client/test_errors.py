@@ -10,13 +10,12 @@ from interbank.errors import (
     CERTIFICATE_FIELD,
     DataLoss,
     IdempotencyConflict,
-    InternalError,
-    InvalidRequest,
+    Internal,
+    InvalidArgument,
     NotFound,
     NotStarted,
-    OutcomeUnknown,
-    Overloaded,
     PermissionDenied,
+    ResourceExhausted,
     SnapshotExpired,
     TlsError,
     Unauthenticated,
@@ -57,20 +56,20 @@ def test_an_error_names_the_node_that_was_called(code, message):
 @pytest.mark.parametrize(
     ("code", "kind"),
     [
-        (CODE.CANCELLED, OutcomeUnknown),
-        (CODE.UNKNOWN, InternalError),
-        (CODE.INVALID_ARGUMENT, InvalidRequest),
-        (CODE.DEADLINE_EXCEEDED, OutcomeUnknown),
+        (CODE.CANCELLED, client.Cancelled),
+        (CODE.UNKNOWN, Internal),
+        (CODE.INVALID_ARGUMENT, InvalidArgument),
+        (CODE.DEADLINE_EXCEEDED, client.DeadlineExceeded),
         (CODE.NOT_FOUND, NotFound),
-        (CODE.ALREADY_EXISTS, InternalError),
+        (CODE.ALREADY_EXISTS, Internal),
         (CODE.PERMISSION_DENIED, PermissionDenied),
         (CODE.UNAUTHENTICATED, Unauthenticated),
-        (CODE.RESOURCE_EXHAUSTED, Overloaded),
+        (CODE.RESOURCE_EXHAUSTED, ResourceExhausted),
         (CODE.FAILED_PRECONDITION, IdempotencyConflict),
         (CODE.ABORTED, SnapshotExpired),
-        (CODE.OUT_OF_RANGE, InvalidRequest),
-        (CODE.UNIMPLEMENTED, InternalError),
-        (CODE.INTERNAL, InternalError),
+        (CODE.OUT_OF_RANGE, InvalidArgument),
+        (CODE.UNIMPLEMENTED, Internal),
+        (CODE.INTERNAL, Internal),
         (CODE.UNAVAILABLE, Unavailable),
         (CODE.DATA_LOSS, DataLoss),
     ],
@@ -82,7 +81,14 @@ def test_every_status_code_has_its_error(code, kind):
 def test_only_errors_that_end_a_payment_finally_are_rejections():
     kinds = (getattr(client, name) for name in client.__all__)
     refused = {kind for kind in kinds if isinstance(kind, type) and issubclass(kind, client.Rejected)}
-    assert refused == {client.Rejected, IdempotencyConflict, InvalidRequest, PermissionDenied, NotFound}
+    assert refused == {
+        client.Rejected,
+        client.FailedPrecondition,
+        IdempotencyConflict,
+        InvalidArgument,
+        PermissionDenied,
+        NotFound,
+    }
 
 
 @pytest.mark.parametrize(
@@ -127,8 +133,8 @@ def test_every_error_of_the_library_can_be_pickled():
     named = [*vars(client).values(), *vars(client.errors).values()]
     kinds = {kind for kind in named if isinstance(kind, type) and issubclass(kind, Exception)}
     for error in [
-        InvalidRequest("message", [("memo", "long")]),
-        *(kind("message") for kind in kinds - {InvalidRequest}),
+        InvalidArgument("message", [("memo", "long")]),
+        *(kind("message") for kind in kinds - {InvalidArgument}),
     ]:
         again = pickle.loads(pickle.dumps(error))
         assert (type(again), str(again), vars(again)) == (type(error), "message", vars(error))
@@ -143,4 +149,4 @@ def test_a_message_from_a_bank_is_attributed_to_it():
 
 def test_unreadable_details_of_an_error_are_ignored():
     error = from_rpc_error(Failed(CODE.INTERNAL, "x", (("grpc-status-details-bin", b"\xff\xff"),)))
-    assert (type(error), str(error)) == (InternalError, "INTERNAL: x")
+    assert (type(error), str(error)) == (Internal, "INTERNAL: x")

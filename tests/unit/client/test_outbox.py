@@ -12,7 +12,7 @@ import pytest
 
 from interbank import CannotCancel, Outbox, OutboxError, OutboxState, PaymentRequest, new_payment_id
 from interbank import outbox as outbox_module
-from interbank.errors import IdempotencyConflict, InvalidRequest
+from interbank.errors import IdempotencyConflict, InvalidArgument
 from interbank.failpoints import set_failpoint_hook
 from nodes.common.failpoints import Trigger, arm_failpoint, enable_failpoints, failpoint
 
@@ -287,7 +287,7 @@ def test_threads_that_save_the_same_payment_at_once_save_it_once(outbox):
 
 @pytest.mark.parametrize("fields", [{"amount_minor": 12.5}, {"amount_minor": 2**70}, {"memo": "\ud800"}])
 def test_what_no_message_can_hold_is_rejected_before_it_is_saved_and_not_blamed_on_the_file(outbox, fields):
-    with pytest.raises(InvalidRequest):
+    with pytest.raises(InvalidArgument):
         outbox.save("alice", replace(request(), **fields))
     assert outbox.all_items() == []
 

@@ -14,7 +14,7 @@ from interbank import (
     ClientClosed,
     DataLoss,
     DeliveryError,
-    InvalidRequest,
+    InvalidArgument,
     NotFound,
     Outbox,
     OutboxError,
@@ -31,7 +31,7 @@ from interbank import (
     new_payment_id,
 )
 from interbank import outbox_sender as sender_module
-from interbank.errors import IdempotencyConflict, InternalError, NotStarted, Overloaded
+from interbank.errors import IdempotencyConflict, Internal, NotStarted, ResourceExhausted
 from interbank.outbox import EXPIRES_AFTER_S, IN_FLIGHT_MAX_S
 from interbank.outbox_sender import classify, lock_path
 
@@ -49,7 +49,7 @@ class Gateway:
         self.meanwhile = lambda: None
         self.sent = []
 
-    def pay(self, request, *, as_user):
+    def send(self, request, *, as_user):
         assert as_user == request.payer_account.partition("@")[0], "whose it is, says so with each send"
         self.sent.append(request.payment_id)
         self.meanwhile()
@@ -126,15 +126,15 @@ def test_users_do_not_wait_for_the_items_of_others(outbox):
     [
         (COMMITTED, OutboxState.COMMITTED),
         (DECLINED, OutboxState.DECLINED),
-        (InvalidRequest("memo", []), OutboxState.REJECTED),
+        (InvalidArgument("memo", []), OutboxState.REJECTED),
         (PermissionDenied("not yours"), OutboxState.REJECTED),
         (NotFound("no bank"), OutboxState.REJECTED),
         (IdempotencyConflict("used"), OutboxState.REJECTED),
         (PENDING, None),
         (Unavailable("unavailable"), None),
-        (Overloaded("busy"), None),
+        (ResourceExhausted("busy"), None),
         (OutcomeUnknown("late"), None),
-        (InternalError("INTERNAL"), None),
+        (Internal("INTERNAL"), None),
     ],
 )
 def test_only_a_certain_outcome_is_final(answer, state):

@@ -53,7 +53,7 @@ def test_a_malformed_file_is_named(files, broken, content):
 
 
 def test_a_key_that_others_can_read_is_rejected(files):
-    files.key.chmod(0o640)
+    files.key.chmod(0o644)
     with pytest.raises(CertificateError, match=r"can be read by others: chmod 600"):
         load(files)
 

@@ -35,7 +35,7 @@ class FakeGateway:
         self.hold.set()
         self._user = ""
 
-    def log_in(self, user, password):
+    def login(self, user, password, *, renew=True):
         self._require_up()
         if password != self.passwords.get(user, f"{user}123"):
             raise Unauthenticated("user or password is wrong")
@@ -44,7 +44,7 @@ class FakeGateway:
         return SessionInfo(user, "customer", datetime.now(UTC) + timedelta(hours=1))
 
     def change_password(self, password, new_password):
-        session = self.log_in(self._user, password)
+        session = self.login(self._user, password)
         self.passwords[self._user] = new_password
         return session
 
@@ -53,7 +53,7 @@ class FakeGateway:
         now = datetime.now(UTC)
         return (ActiveSession(now, now + timedelta(hours=1), "client/shell", is_current=True),)
 
-    def log_out(self, *, everywhere=False):
+    def logout(self, *, everywhere=False):
         self._require_session()
         self.ended.append("all" if everywhere else "one")
         self._user = ""
@@ -61,7 +61,7 @@ class FakeGateway:
     def expire(self):
         self._user = ""
 
-    def pay(self, request, *, as_user=""):
+    def send(self, request, *, as_user=""):
         self._require_session()
         if as_user not in ("", self._user):
             raise Unauthenticated(f"{as_user} is not logged in")
@@ -80,7 +80,7 @@ class FakeGateway:
             raise NotFound(f"{self._user} has no payment {payment_id}")
         return self.views[payment_id]
 
-    def payments(self, page_size=20, page_token="", user=""):
+    def history_page(self, page_size=20, page_token="", user=""):
         self._require_session()
         newest_first = list(self.views.values())[::-1]
         begin = len(self.views) - int(page_token) if page_token else 0

@@ -93,15 +93,15 @@ def test_a_payment_whose_outcome_cannot_be_printed_has_not_failed(open_shell, mo
 def test_the_exit_code_counts_the_final_outcome_of_a_payment(open_shell, capsys):
     shell = open_shell(is_json=True)
     shell.run("login alice")
-    pay = shell.gateway.pay
+    pay = shell.gateway.send
 
     def lose_the_answer(request, **options):
-        shell.gateway.pay = pay
+        shell.gateway.send = pay
         pay(request, **options)
         shell.gateway.hold.clear()
         raise OutcomeUnknown("no answer in time")
 
-    shell.gateway.pay = lose_the_answer
+    shell.gateway.send = lose_the_answer
     shell.run(PAY)
     shell.gateway.hold.set()
     wait_until(lambda: not shell.session.pending.items, "it is asked for again")
@@ -258,7 +258,7 @@ def test_a_long_memo_cannot_wrap_into_a_forged_payment(shell, capsys, monkeypatc
     shell.run("login alice")
     memos = [padding * count + forged for count in range(1, MEMO_MAX + 1 - len(forged))]
     for memo in memos:
-        shell.gateway.pay(PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR", memo))
+        shell.gateway.send(PaymentRequest(new_payment_id(), "alice@ICICI", "bob@HDFC", 1, "INR", memo))
     capsys.readouterr()
     shell.run("history -n 100")
     shown = click.unstyle(capsys.readouterr().out).splitlines()

@@ -11,7 +11,7 @@ import pytest
 from interbank import (
     Balances,
     DataLoss,
-    InvalidRequest,
+    InvalidArgument,
     Outbox,
     OutboxError,
     OutboxItem,
@@ -121,19 +121,19 @@ def test_a_statement_needs_the_balances_of_all_banks(alice):
 
 def test_a_payment_is_on_disk_before_it_is_sent(alice):
     kept = []
-    pay = alice.gateway.pay
+    pay = alice.gateway.send
 
     def look_then_pay(request, **options):
         kept.append(alice.outbox.find("alice", request.payment_id))
         return pay(request, **options)
 
-    alice.gateway.pay = look_then_pay
+    alice.gateway.send = look_then_pay
     alice.do("pay bob@HDFC 1 from ICICI")
     assert kept[0] is not None
 
 
 def test_a_saved_payment_is_shown_as_unknown_when_the_outbox_cannot_be_read(shell, monkeypatch):
-    def fail(*_):
+    def fail(*_, **__):
         raise OutboxError("disk I/O error")
 
     def save(*item):
@@ -196,22 +196,22 @@ def test_payments_made_while_the_gateway_is_down_are_sent_in_order_later(alice):
 
 @pytest.mark.parametrize("error", [Unavailable("it is unavailable"), OutcomeUnknown("it did not respond in time")])
 def test_payments_can_be_queued_before_the_gateway_accepts_the_login(shell, error):
-    log_in, shell.gateway.is_down = shell.gateway.log_in, True
+    log_in, shell.gateway.is_down = shell.gateway.login, True
 
-    def fail(*_):
+    def fail(*_, **__):
         raise error
 
-    shell.gateway.log_in = fail
+    shell.gateway.login = fail
     assert shell.do("login alice").fields == {"user": "alice", "gateway": "unavailable"}
     assert shell.item("pay bob@HDFC 1 from ICICI").state is OutboxState.NEVER_SENT
     assert shell.gateway.sent == []
-    shell.gateway.log_in, shell.gateway.is_down = log_in, False
+    shell.gateway.login, shell.gateway.is_down = log_in, False
     assert shell.next_outcome().state is OutboxState.COMMITTED
     assert shell.session.is_logged_in
 
 
 def test_an_unanswered_payment_is_unknown_and_retried_with_the_same_id(alice):
-    pay, is_lost = alice.gateway.pay, threading.Event()
+    pay, is_lost = alice.gateway.send, threading.Event()
 
     def pay_and_lose_the_answer(request, **options):
         result = pay(request, **options)
@@ -220,7 +220,7 @@ def test_an_unanswered_payment_is_unknown_and_retried_with_the_same_id(alice):
         is_lost.set()
         raise OutcomeUnknown("no answer in time")
 
-    alice.gateway.pay = pay_and_lose_the_answer
+    alice.gateway.send = pay_and_lose_the_answer
     sent = alice.do("pay bob@HDFC 1 from ICICI")
     payment_id = sent.payments[0].request.payment_id
     assert sent.lines[0].startswith(f"Sent, outcome unknown: {payment_id}")
@@ -240,7 +240,7 @@ def test_a_shell_can_pay_after_its_outbox_was_deleted(alice):
 
 
 def test_a_payment_that_needs_the_operator_gives_that_reason_and_blocks_no_other(alice):
-    pay, asked = alice.gateway.pay, []
+    pay, asked = alice.gateway.send, []
 
     def contradict(request, **options):
         asked.append(request.payment_id)
@@ -248,7 +248,7 @@ def test_a_payment_that_needs_the_operator_gives_that_reason_and_blocks_no_other
             raise DataLoss("HDFC's record of this payment contradicts the gateway's; ask the operator")
         return pay(request, **options)
 
-    alice.gateway.pay = contradict
+    alice.gateway.send = contradict
     rent = alice.do('pay bob@HDFC 7 from ICICI memo "rent"')
     assert (rent.payments[0].state, rent.fields["wait_reason"].partition("; ")[2]) == (
         OutboxState.UNKNOWN,
@@ -494,14 +494,14 @@ def test_a_session_renewed_during_logout_ends_as_well(shell, monkeypatch):
     monkeypatch.setattr("orchestrator.shell.session._STOP_TIMEOUT_S", 0.0)
     shell.gateway.is_down = True
     shell.do("login alice")
-    log_in, begun, may_answer = shell.gateway.log_in, threading.Event(), threading.Event()
+    log_in, begun, may_answer = shell.gateway.login, threading.Event(), threading.Event()
 
-    def log_in_late(user, password):
+    def log_in_late(user, password, **_):
         begun.set()
         may_answer.wait(DEADLINE_S)
         return log_in(user, password)
 
-    shell.gateway.log_in = log_in_late
+    shell.gateway.login = log_in_late
     shell.gateway.is_down = False
     assert begun.wait(DEADLINE_S)
     renewing = shell.session._worker._thread
@@ -532,9 +532,9 @@ def test_watch_shows_each_payment_once_even_across_pages(alice, monkeypatch):
 
 def test_a_rejection_by_the_gateway_uses_the_words_that_the_user_typed(shell):
     def reject(_, **__):
-        raise InvalidRequest("amount_minor: is more than this gateway takes", [])
+        raise InvalidArgument("amount_minor: is more than this gateway takes", [])
 
-    shell.gateway.pay = reject
+    shell.gateway.send = reject
     shell.do("login alice")
     assert "rejected: amount: is more than this gateway takes." in shell.text("pay bob@HDFC 1 from ICICI")
     assert "rejected: amount: is more" in shell.text("outbox ls")

@@ -275,7 +275,7 @@ def result(outcome, *, replayed=True):
     ],
 )
 def test_an_acknowledged_outcome_must_hold_in_a_lookup_and_in_a_retry(recorded, retried, finding):
-    client = SimpleNamespace(payment=respond(recorded), pay=respond(retried))
+    client = SimpleNamespace(payment=respond(recorded), send=respond(retried))
     findings = checker.check_replay(
         attempt(UNRECORDED, COMMITTED), SimpleNamespace(call=lambda call: call(client))
     )
@@ -299,6 +299,7 @@ def test_an_acknowledged_outcome_must_hold_in_a_lookup_and_in_a_retry(recorded, 
     ],
 )
 def test_the_payment_of_a_crashed_shell_must_end_once_and_as_recorded(states, outcomes, was_saved, findings):
-    items = [OutboxItem("alice", request(key), OutboxState[state], "", 0.0) for key, state in enumerate(states)]
+    requests = [SimpleNamespace(payment_id=str(key)) for key in range(len(states))]
+    items = [OutboxItem("alice", requests[key], OutboxState[state], "", 0.0) for key, state in enumerate(states)]
     recorded = [SimpleNamespace(payment_id=str(key), outcome=outcome) for key, outcome in enumerate(outcomes)]
     assert checker.check_outbox(items, recorded, was_saved=was_saved) == findings

@@ -54,7 +54,7 @@ class FakeGateway:
     def close(self):
         pass
 
-    def pay(self, request):
+    def send(self, request):
         if self.bodies.setdefault(request.payment_id, request) != request:
             raise IdempotencyConflict("amount_minor differs")
         response = self.responses.pop(0) if self.responses else COMMITTED

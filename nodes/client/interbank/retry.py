@@ -1,0 +1,113 @@
+"""When both clients retry a call, and what they report about a payment after several attempts."""
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from tenacity import RetryCallState, retry_if_exception, stop_before_delay, wait_random_exponential
+
+from interbank.connection import ATTEMPT_TIMEOUT_S, BATCH_MAX, REQUEST_BYTES_MAX
+from interbank.errors import (
+    ClientError,
+    DataLoss,
+    Internal,
+    InvalidArgument,
+    OutcomeUnknown,
+    ResourceExhausted,
+    Unavailable,
+)
+from interbank.models import PaymentRequest, PaymentResult, batched_size
+
+Answer = PaymentResult | ClientError
+
+_BACKOFF = wait_random_exponential(multiplier=0.1, max=1.0)
+_LAST_START = 0.9
+"""No attempt starts after this share of the timeout: it would time out, and make a known outcome unknown."""
+
+
+def is_transient(error: object) -> bool:
+    """Return whether the same call may succeed later without anybody's intervention."""
+    if isinstance(error, ResourceExhausted):
+        return error.retry_after_s is not None  # otherwise the request is too large
+    return isinstance(error, Unavailable | OutcomeUnknown | Internal) and not isinstance(error, DataLoss)
+
+
+def wait_for_retry_info(state: RetryCallState) -> float:
+    """Return the seconds that the gateway asked to wait after the last attempt, as a wait strategy."""
+    return getattr(state.outcome and state.outcome.exception(), "retry_after_s", None) or 0.0
+
+
+def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, Any]:
+    """Return tenacity's arguments for retrying transient errors of type ``only`` for ``timeout`` seconds."""
+    return {
+        "retry": retry_if_exception(lambda error: isinstance(error, only) and is_transient(error)),
+        "wait": lambda state: wait_for_retry_info(state) + _BACKOFF(state),
+        "stop": stop_before_delay(timeout * _LAST_START),
+        "reraise": True,
+    }
+
+
+class Attempts:
+    """The attempts at some payments with distinct ids. ``remaining`` are those that need another.
+
+    ``unknown`` holds the payments to which the client has had no response, also in earlier calls.
+    """
+
+    def __init__(self, requests: Sequence[PaymentRequest], deadline: float, unknown: set[PaymentRequest]) -> None:
+        self.remaining = requests
+        self.answers: dict[str, Answer] = {}
+        self._deadline = deadline
+        self._unknown = unknown
+
+    @property
+    def timeout(self) -> float:
+        """The seconds that the next attempt may take."""
+        return min(ATTEMPT_TIMEOUT_S, self._deadline - time.monotonic())
+
+    def record(self, answers: Sequence[Answer]) -> None:
+        """Record an answer for each remaining payment. If any remains, raise the error with the longest delay."""
+        attempted, self.remaining, errors = self.remaining, [], []
+        for request, answer in zip(attempted, answers, strict=True):
+            self.answers[request.payment_id] = self._qualify(request, answer)
+            if isinstance(answer, ClientError) and is_transient(answer):
+                self.remaining.append(request)
+                errors.append(answer)
+        if errors:
+            raise max(errors, key=lambda error: error.retry_after_s or 0.0)
+
+    def _qualify(self, request: PaymentRequest, answer: Answer) -> Answer:
+        if isinstance(answer, PaymentResult):
+            self._unknown.discard(request)
+            return answer
+        error = answer
+        if error.may_have_moved:
+            self._unknown.add(request)
+        elif request in self._unknown:
+            error = OutcomeUnknown(f"an earlier attempt got no response, and the last failed: {error.message}")
+        return error.for_payment(request.payment_id)
+
+
+def split_batches(requests: Iterable[PaymentRequest]) -> Iterator[list[PaymentRequest] | ClientError]:
+    """Yield batches that fit into one message, and in its place the error of a request that cannot be sent.
+
+    Results are matched by id, so a repeated id starts a new batch.
+    """
+    listed = list(requests)  # if the iterable raises, nothing has been paid
+    if strangers := [each for each in listed if not isinstance(each, PaymentRequest)]:
+        raise InvalidArgument(f"{strangers[0]!r} is not a payment: make one with PaymentRequest.create(...)")
+    batch: dict[str, PaymentRequest] = {}
+    total = 0
+    for request in listed:
+        try:
+            size, error = batched_size(request.to_proto()), None
+        except InvalidArgument as invalid:
+            size, error = 0, invalid.for_payment(request.payment_id)
+        if error or request.payment_id in batch or len(batch) == BATCH_MAX or total + size > REQUEST_BYTES_MAX:
+            yield from [[*batch.values()]] if batch else []
+            batch, total = {}, 0
+        if error:
+            yield error
+        else:
+            batch[request.payment_id], total = request, total + size
+    if batch:
+        yield [*batch.values()]
