@@ -117,4 +117,4 @@ wheel: setup ## build the wheels of the server and of the client library into di
 	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./nodes/client
 
 clean: ## remove everything generated here except certs, logs and state
-	rm -rf .venv .venv-proto .venv-fuzz .venv-bench dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -129,12 +129,13 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     from orchestrator.config.cluster_yaml import export_hint
     from orchestrator.ops.drift import check_drift
     from orchestrator.ops.status import BANK_DOWN, exit_code, print_status
+    from orchestrator.proxy.addresses import CLIENT, GATEWAY
     from orchestrator.supervisor.up import format_last_output, is_settled
 
     code = exit_code(nodes)
     if all_ready([node for node in nodes if node["state"] != "REMOTE"]):
         code &= ~BANK_DOWN
-    print_status(nodes, output, code)
+    print_status(nodes, output, code, client_address=config.address_for(CLIENT, GATEWAY))
     for node in nodes:
         if node["state"] == "FATAL":
             click.echo(f"\n{node['name']} could not be started: {node['reason']}", err=True)

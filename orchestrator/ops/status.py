@@ -165,8 +165,8 @@ def _hints(nodes: Nodes) -> Iterator[str]:
 # Output
 
 
-def print_status(nodes: Nodes, output: str, code: int) -> None:
-    """Print the status as ``table``, ``wide`` or ``json``. The JSON includes the exit ``code``."""
+def print_status(nodes: Nodes, output: str, code: int, **fields: object) -> None:
+    """Print the status as ``table``, ``wide`` or ``json``. The JSON includes the exit ``code`` and ``fields``."""
     if output != "json":
         click.echo("\n".join(render_status(nodes, is_wide=output == "wide")))
         return
@@ -175,7 +175,7 @@ def print_status(nodes: Nodes, output: str, code: int) -> None:
         for node, row in zip(nodes, status_rows(nodes), strict=True)
     ]
     document = {"exit_code": code, "summary": summarize(nodes), "warnings": list_warnings(nodes), "nodes": details}
-    click.echo(json.dumps(document, indent=2))
+    click.echo(json.dumps(document | fields, indent=2))
 
 
 def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:

@@ -23,6 +23,7 @@ import pytest
 
 from orchestrator.cli.main import cluster as cluster_command
 from tests.support.running_cluster import RunningCluster, environment
+from tests.support.tools import require_programs
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
@@ -38,8 +39,9 @@ def code_blocks(page):
     return re.findall(r"^```(\w+)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
-def pages_with(*languages):
+def pages_with(*languages, but=""):
     pages = [page for page in PAGES if any(language in languages for language, _ in code_blocks(page))]
+    pages = [page for page in pages if page.name != but]
     return pytest.mark.parametrize("page", pages, ids=lambda page: str(page.relative_to(ROOT)))
 
 
@@ -76,9 +78,13 @@ class Reader:
         return text
 
     def console(self, block):
+        definitions = ""  # of functions and variables, for the later commands of the block
         for command, expected in re.findall(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
             status = re.search(r"# exits (\d+)", command)
-            output = self.run("bash", "-o", "pipefail", "-c", command, expect=int(status[1]) if status else 0)
+            script = definitions + command.replace("50052", str(self.cluster.gateway_port))
+            if re.match(r"\w+(\(\) |=\$\()", command):
+                definitions = f"{script}\n"
+            output = self.run("bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0)
             assert_shows(expected, output)
 
     def session(self, block):
@@ -90,7 +96,8 @@ class Reader:
     def python(self, block):
         program = self.cluster.folder / "test_example.py"
         program.write_text(block.replace("50052", str(self.cluster.gateway_port)))
-        self.run(sys.executable, *(["-m", "pytest", "-q"] if "def test_" in block else []), program)
+        runner = ["-m", "pytest", "-q", "-p", "interbank.testing", "--interbank-cluster=./cluster"]
+        self.run(sys.executable, *(runner if "def test_" in block else []), program)
 
     def yaml(self, block):
         if block.startswith("# cluster.yaml\n"):
@@ -100,8 +107,10 @@ class Reader:
 
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-@pages_with("console", "session", "python")
+@pages_with("console", "session", "python", but="shop.md")  # test_shop.py runs that one
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
+    commands = "".join(block for language, block in code_blocks(page) if language == "console")
+    require_programs(*(name for name in ("grpcurl", "jq") if re.search(rf"\b{name} ", commands)))
     (tmp_path / "payments").mkdir()
     with RunningCluster(tmp_path / "payments") as cluster:
         reader = Reader(cluster)

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 import textwrap
@@ -13,6 +12,7 @@ import pytest
 import interbank
 from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
+from tests.support.tools import require_programs, skip_for_lack_of
 
 pytestmark = pytest.mark.cluster
 
@@ -36,13 +36,12 @@ def test_the_client_librarys_first_example_pays_as_written(cluster):
 @pytest.fixture(scope="module")
 def with_packages(tmp_path_factory):
     """Return a folder with the packages that the Node.js client needs."""
-    if shutil.which("npm") is None:
-        pytest.skip("needs Node.js with npm")
+    require_programs("node", "npm")
     folder = tmp_path_factory.mktemp("node")
     install = "npm install --silent --no-audit --no-fund @grpc/grpc-js@1 @grpc/proto-loader@0.8"
     installed = run(folder, *install.split())
     if installed.returncode:
-        pytest.skip(f"the packages of the other language cannot be had here: {installed.stderr[-200:]}")
+        skip_for_lack_of(f"packages from npm: {installed.stderr[-200:]}")
     return folder
 
 

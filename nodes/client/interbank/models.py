@@ -1,5 +1,7 @@
 """Payments, balances and sessions as callers see them, with their protobuf conversions."""
 
+import os
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
@@ -7,8 +9,6 @@ from decimal import Decimal
 from numbers import Integral
 from typing import Any, Literal, Self, TypeVar
 from uuid import UUID
-
-import uuid_utils
 
 from interbank.errors import ClientError, InvalidArgument, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
@@ -37,7 +37,10 @@ _REASONS: dict[int, str] = {
 
 def new_payment_id() -> str:
     """Generate the id of a new payment, which is also its idempotency key (UUID version 7)."""
-    return str(uuid_utils.uuid7())
+    # RFC 9562, 6.2, method 3. The standard library has uuid7 only from Python 3.14.
+    ms, ns = divmod(time.time_ns(), 1_000_000)
+    high, low = f"{ms:012x}", f"{int.from_bytes(os.urandom(8)) >> 2 | 1 << 63:x}"
+    return f"{high[:8]}-{high[8:]}-7{ns * 4096 // 1_000_000:03x}-{low[:4]}-{low[4:]}"
 
 
 def parse_key(key: UUID | str) -> str:
