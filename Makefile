@@ -10,7 +10,7 @@ COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --n
 .PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling bench-fairness matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: .venv/.stamp-dev ## create .venv with everything for development
 

@@ -15,6 +15,9 @@ gateway:
   # host:port that clients and banks connect to. On a machine with many outgoing connections, use ports below 32768
   # for all nodes: the kernel assigns higher ones as ephemeral ports, which a node cannot bind meanwhile.
   address: localhost:50052
+  # What the gateway binds, if `address` is not this machine's own, as behind NAT or in a container: 0.0.0.0, '[::]'
+  # or host:port. Commands and banks on this machine then connect here. A bank has the same setting.
+  # listen: localhost:50052
   # A payment is declined if its banks have not voted within this time.
   # payment_timeout: 2s
   # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The

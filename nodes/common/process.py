@@ -14,7 +14,6 @@ Source: sysexits.h.
 """
 
 import asyncio
-import ctypes
 import errno
 import gc
 import itertools
@@ -22,7 +21,6 @@ import os
 import re
 import resource
 import signal
-import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -36,6 +34,7 @@ import click
 from interbank.names import is_address
 from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, TransientError, print_error
+from nodes.common.platform import set_parent_death_signal
 
 EXIT_CRASHED = 70
 EXIT_TEMPFAIL = 75
@@ -45,7 +44,6 @@ _DURATION = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)(?P<unit>ms|s|m)")
 _DURATION_MIN_S = 0.001
 _DURATION_MAX_S = 24 * 60 * 60.0
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
-_PR_SET_PDEATHSIG = 1
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 _GC_THRESHOLDS = 100_000, 20, 50
 """Payments create no reference cycles, but so many objects that the defaults cost a sixth of the CPU time."""
@@ -127,17 +125,13 @@ def exit_with_parent(lifeline_fd: int | None) -> None:
 
     Two mechanisms are combined, because each has a gap. The kernel's parent-death signal exists only on Linux, and
     is tied to the thread that started the process. The lifeline, a pipe whose write end only the parent holds,
-    closes when the parent dies, but a stopped process does not notice that.
+    closes when the parent dies, but a process that hangs in native code does not notice that.
     """
     if lifeline_fd is None:
         return
     os.set_inheritable(lifeline_fd, False)
     os.set_blocking(lifeline_fd, True)
-    if sys.platform == "linux":
-        parent = os.getppid()
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
-            os._exit(0)
+    set_parent_death_signal()
     threading.Thread(target=_exit_at_eof, args=(lifeline_fd,), daemon=True, name="lifeline").start()
 
 

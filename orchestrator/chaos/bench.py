@@ -25,6 +25,7 @@ from typing import Any
 
 import psutil
 
+from nodes.common.platform import IS_LINUX, fsync, written_bytes
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
 from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
@@ -94,7 +95,7 @@ class BenchLoad:
         """Configure the generator for a cluster of `cluster_spec`, or for ``user`` in any running cluster."""
         spec, config = self.cluster_spec, cluster.config
         return GeneratorConfig(
-            address=config.gateway.address,
+            address=config.gateway.local_address,
             tls_files=cluster.tls_files,
             password=cluster.password,
             currency=config.currency,
@@ -261,10 +262,10 @@ class _CostMeter:
             role = {GATEWAY: "gateway", "callers": "generator"}.get(name, "bank")
             try:
                 process = psutil.Process(pid)
-                cpu, memory, io = process.cpu_times(), process.memory_info(), process.io_counters()
+                cpu, memory, written = process.cpu_times(), process.memory_info(), written_bytes(pid)
             except psutil.NoSuchProcess as error:
                 raise CommandError(f"{name} exited during the load; see its log") from error
-            costs.append(ProcessCost(name, role, cpu.user + cpu.system, memory.rss, 0, io.write_bytes))
+            costs.append(ProcessCost(name, role, cpu.user + cpu.system, memory.rss, 0, written))
         return costs
 
 
@@ -278,7 +279,7 @@ def describe_machine(folder: Path) -> dict[str, Any]:
         for _ in range(_FSYNC_SAMPLES):
             file.write(bytes(4096))
             started_s = time.perf_counter()
-            os.fdatasync(file)
+            fsync(file.fileno())
             fsyncs_ms.append((time.perf_counter() - started_s) * 1000)
     return {
         "at": format_time(time.time()),
@@ -324,7 +325,7 @@ def process_rows(result: BenchResult) -> list[tuple[str, ...]]:
             f"{cost.cpu_s / result.window.duration_s:.0%}",
             f"{cost.rss_bytes / _MB:.0f}",
             *((f"{cost.fsyncs:,}", f"{payments / cost.fsyncs:.1f}") if cost.fsyncs else ("-", "-")),
-            f"{cost.written_bytes / payments:,.0f}",
+            f"{cost.written_bytes / payments:,.0f}" if IS_LINUX else "-",
         )
         for cost in result.costs
     )

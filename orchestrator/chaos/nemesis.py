@@ -8,7 +8,7 @@
     cut, partition    one direction of a link, or both, carry nothing for a time
     delay, drop       one direction is slow, or loses packets, for a time
     reset             connections are reset in the middle of a message, for a time
-    disk-full         a node's next write to its files fails, as on a full disk
+    disk-full         a node's next write to its files fails, as on a full disk (Linux)
     kill-client       SIGKILL to a client that pays from its outbox
     kill-supervisor   SIGKILL to the supervisor, which ends all nodes; then `up`
     ================  =====================================================================
@@ -19,7 +19,6 @@ while the supervisor is down, is recorded with its error and does not count.
 """
 
 import json
-import resource
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from typing import Self
 
 import psutil
 
+from nodes.common.platform import IS_LINUX, limit_file_size
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
@@ -42,6 +42,7 @@ from orchestrator.supervisor.control import (
 NODE_KINDS = ("kill", "restart", "pause", "disk-full")
 LINK_KINDS = ("cut", "partition", "delay", "drop", "reset")
 KINDS = (*NODE_KINDS, *LINK_KINDS, "kill-all", "kill-client", "kill-supervisor")
+UNSUPPORTED_KINDS = () if IS_LINUX else ("disk-full",)
 
 _QUIET_S = 1.5
 """The time without faults at both ends of a run, as a baseline for the charts."""
@@ -124,9 +125,11 @@ class Schedule:
 
 
 def validate_kind(kind: str) -> None:
-    """Raise `CommandError` unless the kind of fault exists."""
+    """Raise `CommandError` unless the kind of fault exists, and can be injected on this system."""
     if kind not in KINDS:
         raise CommandError(f"there is no kind of fault {kind!r}; known kinds: {', '.join(KINDS)}")
+    if kind in UNSUPPORTED_KINDS:
+        raise CommandError(f"the fault {kind} needs Linux: leave it out, or run this in a Linux container")
 
 
 def _targets(kind: str, banks: Sequence[str]) -> list[str]:
@@ -248,11 +251,10 @@ class Nemesis:
         pid = self._running_nodes().get(step.target)
         if pid is None:
             raise CommandError(f"{step.target} is not running")
-        process = psutil.Process(pid)
-        process.rlimit(psutil.RLIMIT_FSIZE, (_FULL_DISK_BYTES, resource.RLIM_INFINITY))
+        limit_file_size(pid, _FULL_DISK_BYTES)
         self._healing.wait(step.lasts_s)
-        with suppress(psutil.NoSuchProcess):  # as expected, the node has exited after a failed write
-            process.rlimit(psutil.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+        with suppress(ProcessLookupError):  # as expected, the node has exited after a failed write
+            limit_file_size(pid, None)
             raise CommandError(f"{step.target} wrote nothing during the fault")
 
     def _kill_supervisor(self) -> None:

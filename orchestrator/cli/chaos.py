@@ -450,7 +450,7 @@ def run(
 
     \b
     Kinds of faults: kill restart pause disk-full cut partition delay drop reset kill-all
-      kill-client kill-supervisor
+      kill-client kill-supervisor (disk-full needs Linux)
     \b
     Exit code: 0 if every check passes, 1 if any fails (the cluster's folder is kept).
     \b
@@ -463,7 +463,7 @@ def run(
     from tempfile import mkdtemp
 
     from orchestrator.chaos.harness.cluster import ClusterHandle, TempCluster
-    from orchestrator.chaos.nemesis import KINDS, Schedule, validate_kind
+    from orchestrator.chaos.nemesis import KINDS, UNSUPPORTED_KINDS, Schedule, validate_kind
     from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
@@ -474,7 +474,10 @@ def run(
     if schedule_file:
         schedule = Schedule.from_json(schedule_file.read_bytes())
     else:
-        kinds = kinds or tuple(kind for kind in KINDS if not (here and kind == "kill-client"))
+        if not kinds and UNSUPPORTED_KINDS:
+            click.echo(f"skipping {', '.join(UNSUPPORTED_KINDS)}, which needs Linux", err=True)
+        skipped = (*UNSUPPORTED_KINDS, *(["kill-client"] if here else []))
+        kinds = kinds or tuple(kind for kind in KINDS if kind not in skipped)
         schedule = Schedule.draw(secrets.randbelow(10**6) if seed is None else seed, for_s, banks, kinds, every_s)
     if existing:
         _validate_schedule_here(schedule, banks)

@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import signal
 import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -62,6 +63,7 @@ def init(*, folder: Path, free_ports: bool, output: str) -> None:
 @click.command()
 @folder_option
 @click.option("--foreground", is_flag=True, help="Stay in the foreground, show events, and stop on Ctrl-C.")
+@click.option("--json-logs", is_flag=True, help="With --foreground: print requests and events as JSON lines.")
 @click.option(
     "--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for the nodes."
 )
@@ -69,7 +71,14 @@ def init(*, folder: Path, free_ports: bool, output: str) -> None:
 @click.option("--lifeline-fd", type=int, hidden=True, help="Stop the cluster when this pipe is closed.")
 @output_option
 def up(
-    *, folder: ClusterFolder, foreground: bool, wait_s: float, dry_run: bool, lifeline_fd: int | None, output: str
+    *,
+    folder: ClusterFolder,
+    foreground: bool,
+    json_logs: bool,
+    wait_s: float,
+    dry_run: bool,
+    lifeline_fd: int | None,
+    output: str,
 ) -> None:
     """Start the gateway and the banks, wait until all are ready, and show their status.
 
@@ -84,8 +93,16 @@ def up(
       cluster up
       cluster up -f shop/cluster.yaml --wait 60s
       cluster up --foreground
+      cluster up --foreground --json-logs     in a container
     """
+    if json_logs and not foreground:
+        raise click.UsageError("--json-logs needs --foreground; for a running cluster, use `logs -f -o json`")
+    if foreground:
+        # Until the daemon has its own handler: process 1 of a container ignores every signal without one.
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+
     from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.json_logs import stream_json_logs
     from orchestrator.ops.logs import event_printer
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up, run_in_foreground
@@ -95,6 +112,9 @@ def up(
     require_databases(folder)
     if dry_run:
         _show_plan(config, output)
+    elif json_logs:
+        with stream_json_logs(folder.logs, sys.stdout.fileno()) as on_event:
+            run_in_foreground(config, wait_s, on_event, lifeline_fd)
     elif foreground:
         if output != "json":
             load_zone()  # now, and not at the first event

@@ -280,7 +280,7 @@ def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
     if not is_address(listen):
         raise click.BadParameter(f"{listen!r} is not host:port", param_hint="--listen")
     if error := bind_error(listen):
-        raise CommandError(f"cannot listen on {listen}: {error}; choose another port")
+        raise CommandError(f"cannot listen on {listen}: {error.cause}; choose another address")
     host, port = split_address(listen)
     _, thread = start_http_server(port, host, registry)
     click.echo(f"http://{listen}/metrics", err=True)

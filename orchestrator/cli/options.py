@@ -102,9 +102,12 @@ def _require_owner(directory: Path) -> None:
     """Reject another user's cluster, whose nodes could not read the files that root writes there.
 
     Also reject another user's symbolic link to our files, through which their cluster.yaml and users.json would
-    control our cluster. A link that root made is trusted: it leads to another disk, such as /var/log.
+    control our cluster. A link that root made is trusted: it leads to another disk, such as /var/log. So is
+    a folder of root's that this user has been given access to, such as a container's volume or mounted secret.
     """
-    for uid in ({directory.lstat().st_uid} - {0} | {directory.stat().st_uid}) - {os.geteuid()}:
+    access = os.R_OK | os.X_OK | (0 if directory.name == "certs" else os.W_OK)
+    trusted = {os.geteuid(), 0} if os.access(directory, access) else {os.geteuid()}
+    for uid in ({directory.lstat().st_uid} - {0} | {directory.stat().st_uid}) - trusted:
         try:
             name = pwd.getpwuid(uid).pw_name
         except KeyError:

@@ -1,17 +1,27 @@
 """The schema of cluster.yaml. `load_config` reports all errors at once, each with its line and key."""
 
+import json
 import re
 from collections.abc import Callable
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, PrivateAttr, ValidationError
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    PrivateAttr,
+    ValidationError,
+    ValidationInfo,
+)
 
 from interbank.money import normalize_currency
 from interbank.names import (
     CLIENT_NAME_RULE,
     CLUSTER_NAME_RULE,
+    encode_address,
     fold_user,
     is_address,
     is_client_name,
@@ -24,7 +34,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.strict_yaml import YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
-from orchestrator.proxy.addresses import GATEWAY, Link, make_links, split_address
+from orchestrator.proxy.addresses import GATEWAY, Link, list_routes, split_address
 
 _DURATION_MAX_S = 3600.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
@@ -63,6 +73,22 @@ def _validate_path(value: object) -> object:
     return value
 
 
+def _parse_address(text: str) -> str:
+    if not is_address(text):
+        raise ValueError(
+            f"{text!r} is not host:port with a port from 1 to 65535, such as localhost:50052 or '[::1]:50052'"
+        )
+    return encode_address(text)
+
+
+def _parse_listen(text: str, info: ValidationInfo) -> str:
+    """Complete a host without a port, such as 0.0.0.0 or ::, with the port of ``address``."""
+    if text.isdigit():  # a resolver would take it for an IPv4 address
+        raise ValueError(f"{text!r} is not host:port; write 0.0.0.0:{text} to listen on all interfaces")
+    port = split_address(info.data.get("address", ":1"))[1]
+    return _parse_address(next(filter(is_address, (f"{text}:{port}", f"[{text}]:{port}")), text))
+
+
 def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
     def validate(value: str) -> str:
         if not is_valid(value):
@@ -73,7 +99,7 @@ def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
 
 
 Seconds = Annotated[float, BeforeValidator(_parse_duration)]
-Address = Annotated[str, _require(is_address, "is not host:port with a port from 1 to 65535")]
+Address = Annotated[str, AfterValidator(_parse_address)]
 Currency = Annotated[str, AfterValidator(normalize_currency)]
 ClusterName = Annotated[str, _require(is_cluster_name, f"is not a valid name for a cluster: {CLUSTER_NAME_RULE}")]
 BankName = Annotated[str, AfterValidator(normalize_bank)]
@@ -97,7 +123,25 @@ class LimitsConfig(_Section):
     """Requests per second, or None for no limit."""
 
 
-class GatewayConfig(_Section):
+class _NodeConfig(_Section):
+    address: Address
+    """Where other hosts reach the node."""
+    listen: Annotated[str, AfterValidator(_parse_listen)] = ""
+
+    @property
+    def listen_address(self) -> str:
+        """The address that the node binds."""
+        return self.listen or self.address
+
+    @property
+    def local_address(self) -> str:
+        """Where the node's own host reaches it. Behind NAT, ``address`` may not lead there."""
+        host, port = split_address(self.listen_address)
+        # gRPC also accepts IPv4 on [::], and many containers have no ::1.
+        return f"127.0.0.1:{port}" if host in _WILDCARD_HOSTS else self.listen_address
+
+
+class GatewayConfig(_NodeConfig):
     """Where the gateway listens, how long banks may take to vote, and the limits on clients."""
 
     address: Address = "localhost:50052"
@@ -105,10 +149,9 @@ class GatewayConfig(_Section):
     limits: LimitsConfig = LimitsConfig()
 
 
-class BankConfig(_Section):
+class BankConfig(_NodeConfig):
     """Where a bank listens, and whether this host starts it."""
 
-    address: Address
     runs: Literal["here", "elsewhere"] = "here"
 
 
@@ -168,16 +211,34 @@ class ClusterConfig(_Section):
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The address of each node by name, the gateway first."""
-        return {GATEWAY: self.gateway.address, **{name: bank.address for name, bank in self.banks.items()}}
+        """The address at which this host reaches each node, by name, the gateway first."""
+        banks = {name: bank.local_address for name, bank in self.banks.items()}
+        return {GATEWAY: self.gateway.local_address, **banks, **self.remote_banks}
+
+    @property
+    def listen_addresses(self) -> dict[str, str]:
+        """The address that each node of this host binds, by name, the gateway first."""
+        banks = {name: self.banks[name].listen_address for name in self.local_banks}
+        return {GATEWAY: self.gateway.listen_address, **banks}
 
     @property
     def links(self) -> tuple[Link, ...]:
-        """The connections that pass through the fault proxy; only a test cluster has any."""
-        return make_links(self.addresses) if self.is_test else ()
+        """The connections that pass through the fault proxy; only a test cluster that has been up has any."""
+        try:
+            proxies = json.loads(self.folder.links.read_bytes()) if self.is_test else {}
+        except (FileNotFoundError, ValueError):  # `up` writes it
+            return ()
+        targets = self.addresses
+        return tuple(
+            Link(caller, server, address, targets[server])
+            for caller, server in list_routes(list(self.banks))
+            if (address := proxies.get(f"{caller}->{server}"))
+        )
 
     def address_for(self, caller: str, server: str) -> str:
         """Return the address at which ``caller`` reaches ``server``: in a test cluster, that of the proxy."""
+        if caller in self.remote_banks:
+            return self.gateway.address
         proxied = {(link.caller, link.server): link.address for link in self.links}
         return proxied.get((caller, server), self.addresses[server])
 
@@ -279,28 +340,35 @@ def _check_addresses(document: YamlDocument) -> None:
     if document.section().get("banks") == {}:
         document.report(("banks",), "needs at least one bank")
     gateway = _valid_section(document, GatewayConfig, "gateway")
-    # The key of each node's section, its address, and whether it is on another host.
-    nodes: list[tuple[tuple[str, ...], str, bool]] = [(("gateway",), gateway.address, False)] if gateway else []
+    # The key that has each node's port, its value, and whether the node is on another host.
+    nodes: list[tuple[tuple[str, ...], str, bool]] = []
+    if gateway:
+        nodes.append((("gateway", _bound_key(gateway)), gateway.listen_address, False))
     for name in document.section("banks"):
         if bank := _valid_section(document, BankConfig, "banks", name):
-            nodes.append((("banks", name), bank.address, bank.runs == "elsewhere" and not _is_local(bank.address)))
+            if bank.runs == "elsewhere" and not _is_local(bank.address):
+                nodes.append((("banks", name, "address"), bank.address, True))
+            else:
+                nodes.append((("banks", name, _bound_key(bank)), bank.listen_address, False))
             if is_test and bank.runs == "elsewhere":
                 document.report(("banks", name, "runs"), "in a test cluster, every bank runs here: remove this")
     owners: dict[tuple[str, int], tuple[str, ...]] = {}
     for key, address, is_remote in nodes:
         host, port = split_address(address)
         if (owner := owners.setdefault((host if is_remote else "", port), key)) != key:
-            document.report((*key, "address"), f"port {port} is also the port of {'.'.join(owner)}.address")
-        if is_test and host in _WILDCARD_HOSTS:
-            document.report((*key, "address"), "a test cluster listens only on this machine: write localhost")
-    remote = [key[-1] for key, _, is_remote in nodes if is_remote]
+            document.report(key, f"port {port} is also the port of {'.'.join(owner)}")
+    remote = [key[1] for key, _, is_remote in nodes if is_remote]
     if remote and gateway and _is_local(gateway.address) and not is_test:
         message = f"{remote[0]} runs elsewhere and must be able to reach it: write this host's name or address"
         document.report(("gateway", "address"), message)
 
 
+def _bound_key(node: _NodeConfig) -> str:
+    return "listen" if node.listen else "address"
+
+
 def _is_local(address: str) -> bool:
-    return _LOCAL_HOST.fullmatch(split_address(address)[0]) is not None
+    return _LOCAL_HOST.fullmatch(split_address(address)[0].lower().rstrip(".")) is not None
 
 
 def _check_durations(document: YamlDocument) -> None:

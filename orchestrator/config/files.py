@@ -1,9 +1,11 @@
 """Atomic file writes: to a temporary file in the same folder, fsynced, then renamed into place."""
 
+import errno
 import os
 from pathlib import Path
 
 from nodes.common.failpoints import failpoint
+from nodes.common.platform import fsync
 from nodes.storage.sqlite.database import fsync_directory
 from orchestrator.output.errors import errors_with_path
 
@@ -21,7 +23,7 @@ def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
             file.write(content)
             file.flush()
             failpoint("up.file.before-fsync")
-            os.fsync(descriptor)
+            fsync(descriptor)
         failpoint("up.file.before-rename")
         temporary.replace(path)
         failpoint("up.file.after-rename")
@@ -29,3 +31,22 @@ def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
         temporary.unlink(missing_ok=True)
         raise
     fsync_directory(path.parent)
+
+
+def chmod_own(path: Path, mode: int) -> bool:
+    """Change a mode and return True, unless the path is another user's or read-only, like a mounted secret."""
+    if path.stat().st_uid != os.geteuid():
+        return False
+    try:
+        path.chmod(mode)
+    except OSError as error:
+        if error.errno != errno.EROFS:
+            raise
+        return False
+    return True
+
+
+def is_folder_exposed(path: Path) -> bool:
+    """Return whether a folder of keys is open to other users. Root may let the members of a group read it."""
+    status = path.stat()
+    return bool(status.st_mode & (0o027 if status.st_uid == 0 else 0o077))

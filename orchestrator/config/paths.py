@@ -101,6 +101,11 @@ class ClusterFolder:
         return self.state / "banks.json"
 
     @property
+    def links(self) -> Path:
+        """The addresses of the fault proxy in a test cluster, as ``{"HDFC->gateway": "127.0.0.1:40123"}``."""
+        return self.state / "links.json"
+
+    @property
     def outbox(self) -> Path:
         """The shell's outbox."""
         return self.state / "outbox.db"

@@ -5,24 +5,35 @@ import re
 import socket
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
 from interbank.sanitize import escape_unprintable
+from nodes.common.platform import listening_pid
 from orchestrator.proxy.addresses import split_address
 
 _TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
-_NO_IPV6 = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""A machine without IPv6 may still resolve localhost to ::1."""
+_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_USE_LISTEN = "write one of this machine's addresses, or, behind NAT or in a container, add `listen: 0.0.0.0`"
 
 
-def bind_error(address: str) -> str | None:
+class BindError(NamedTuple):
+    """Why a server cannot listen at an address, and what to change in cluster.yaml."""
+
+    cause: str
+    remedy: str
+    is_in_use: bool = False
+
+
+def bind_error(address: str) -> BindError | None:
     """Return why a server cannot listen at ``host:port`` now, or None if it can."""
     host, port = split_address(address)
     try:
         endpoints = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as error:
-        return f"{host} is not a known host: {error.strerror}"
+        return BindError(f"{host} is not a known host ({error.strerror})", f"correct the name, {_USE_LISTEN}")
+    foreign = []
     for family, _, _, _, endpoint in endpoints:
         try:
             with socket.socket(family) as listener:
@@ -32,24 +43,24 @@ def bind_error(address: str) -> str | None:
                 listener.listen(1)
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
-                return f"port {port} is in use by {_describe_port_owner(port)}"
-            if error.errno not in _NO_IPV6:
-                return f"port {port}: {error.strerror}"
-    return None
+                cause = f"port {port} is in use by {_describe_port_owner(port)}"
+                return BindError(cause, "free the port, or choose another", is_in_use=True)
+            if error.errno not in _NOT_HERE:
+                return BindError(f"{address}: {error.strerror}", "choose another address, or a port above 1023")
+            foreign.append(str(endpoint[0]))
+    # One address is enough: a machine without IPv6 may still resolve localhost to ::1.
+    if len(foreign) < len(endpoints):
+        return None
+    subject = host if host in foreign else f"{host} resolves to {', '.join(foreign)}, which"
+    return BindError(f"{subject} is on no network interface of this machine", _USE_LISTEN)
 
 
 def _describe_port_owner(port: int) -> str:
     """Name the process that listens on a port."""
     with suppress(psutil.Error):
-        for connection in psutil.net_connections("tcp"):
-            if (
-                connection.status == psutil.CONN_LISTEN
-                and connection.laddr
-                and connection.laddr.port == port
-                and connection.pid
-            ):
-                command = escape_unprintable(" ".join(psutil.Process(connection.pid).cmdline()[:4]))
-                return f"process {connection.pid} ({command[:80]})"
+        if pid := listening_pid(port):
+            command = escape_unprintable(" ".join(psutil.Process(pid).cmdline()[:4]))
+            return f"process {pid} ({command[:80]})"
     return "another user's process, or by an outgoing connection (try again in a minute)"
 
 

@@ -4,6 +4,7 @@ Standard YAML reads ``NO`` as false and ``12:30`` as 750, silently keeps the las
 lines expand to gigabytes through aliases. Here duplicate keys and aliases are errors.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ from nodes.common.errors import ConfigIssue
 
 KeyPath = tuple[str, ...]
 """``("banks", "HDFC", "address")``, shown as ``banks.HDFC.address``."""
+_BARE_IPV6 = re.compile(r": +\[[0-9A-Fa-f]*:")
 
 
 class YamlDocument:
@@ -29,7 +31,9 @@ class YamlDocument:
             self.content = {} if root is None else self._convert(root, ())
         except yaml.MarkedYAMLError as error:
             line = error.problem_mark.line + 1 if error.problem_mark else 0
-            self.issues = [ConfigIssue("", f"is not YAML: {error.problem}", line)]
+            is_ipv6 = _BARE_IPV6.search("".join(text.splitlines()[line - 1 : line]))
+            hint = "; write an IPv6 address in quotes, as in '[::1]:50052'" if is_ipv6 else ""
+            self.issues = [ConfigIssue("", f"is not YAML: {error.problem}{hint}", line)]
         except yaml.YAMLError as error:
             self.issues = [ConfigIssue("", f"is not YAML: {str(error).splitlines()[0]}")]
         except RecursionError:

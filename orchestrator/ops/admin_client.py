@@ -138,12 +138,12 @@ class AdminClient(Connection):
 
 def connect_gateway(config: ClusterConfig) -> AdminClient:
     """Return a client of the gateway. Raises if the operator's certificate is missing or unusable."""
-    return AdminClient(config.gateway.address, _load_operator_tls(config.folder))
+    return AdminClient(config.gateway.local_address, _load_operator_tls(config.folder))
 
 
 def connect_bank(config: ClusterConfig, name: str) -> AdminClient:
     """Return a client of a bank. Raises if the operator's certificate is missing or unusable."""
-    return AdminClient(config.banks[name].address, _load_operator_tls(config.folder), name)
+    return AdminClient(config.addresses[name], _load_operator_tls(config.folder), name)
 
 
 def query_banks(

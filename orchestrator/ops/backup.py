@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 from interbank import ClientError, Outbox
 from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import summarize_findings
+from nodes.common.platform import fsync
 from nodes.storage.sqlite.database import fsync_directory
 from nodes.storage.sqlite.reader import copy_stopped_database, writable_copy
 from nodes.storage.sqlite.swap import clear_bank_addresses
@@ -183,7 +184,7 @@ def copy_file(source: Path, target: Path) -> None:
     with errors_with_path(target), os.fdopen(descriptor, "wb") as copy, source.open("rb") as file:
         shutil.copyfileobj(file, copy, _CHUNK_BYTES)
         copy.flush()
-        os.fsync(copy.fileno())
+        fsync(copy.fileno())
 
 
 def _fsync_tree(root: Path) -> None:

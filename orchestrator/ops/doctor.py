@@ -16,7 +16,6 @@ from orchestrator.config.users import read_users, users_with_demo_password
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
-from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import preflight
 from orchestrator.supervisor.control import Nodes, SupervisorTimeout
 from orchestrator.supervisor.lock import LockHeld, file_lock, is_held
@@ -106,8 +105,8 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
         else:
             yield CheckResult("certificates", "ok", detail)
     for key in sorted(config.folder.certs.rglob("*.key")):
-        if check_key_permissions(key, key.stat()):
-            advice = "`cluster down`, then `cluster up` corrects that"
+        if key.exists() and check_key_permissions(key, key.stat()):
+            advice = "`cluster down`, then `cluster up` corrects that; mount a secret with mode 0440"
             yield CheckResult("keys", "fail", f"{key} can be read by other users", advice)
 
 
@@ -115,10 +114,9 @@ def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:
     if is_held(config.folder.supervisor_lock):
         yield CheckResult("ports", "ok", "used by this cluster, which is up")
         return
-    for name in (GATEWAY, *config.local_banks):
-        address = config.addresses[name]
+    for name, address in config.listen_addresses.items():
         if error := bind_error(address):
-            yield CheckResult("ports", "fail", error, "free the port, or change it in cluster.yaml")
+            yield CheckResult("ports", "fail", f"{name}: {error.cause}", f"{error.remedy} in cluster.yaml")
         else:
             yield CheckResult("ports", "ok", f"{address} is free")
 

@@ -14,14 +14,14 @@ _ADD = "`cluster up` starts it while the others keep running"
 def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
     """Yield the differences in nodes and settings."""
     running = {node["name"]: node for node in nodes}
-    for name, address in config.addresses.items():
+    for name, address in (config.addresses | config.listen_addresses).items():
         node = running.pop(name, None)
         if node is None:
             remedy = _ADD if name in addable_banks(config, nodes) else _RESTART
             yield f"{name} is in cluster.yaml, but not in the running cluster: {remedy}"
             continue
-        if node["address"] != address:
-            yield f"{name} runs at {node['address']}, but cluster.yaml has {address}: {_RESTART}"
+        if (actual := node.get("listen") or node["address"]) != address:
+            yield f"{name} runs at {actual}, but cluster.yaml has {address}: {_RESTART}"
         if (is_remote := node["state"] == "REMOTE") != (name in config.remote_banks):
             yield f"{name} runs {'elsewhere' if is_remote else 'here'}, unlike in cluster.yaml: {_RESTART}"
     for name in running:

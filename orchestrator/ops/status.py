@@ -241,7 +241,7 @@ def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
         "cpu": f"{node['cpu_percent']:.1f}%" if has_process else "-",
         "rss": f"{node['rss_bytes'] / 2**20:.0f} MB" if has_process else "-",
         "cert": "revoked" if _is_revoked(node) else validity,
-        "address": node["address"],
+        "address": node.get("listen") or node["address"],
         "version": node["version"] or "-",
         "info": "; ".join(filter(None, info)),
     }

@@ -8,6 +8,7 @@ same host could impersonate the gateway.
 Every decision is based on the files alone, so `ensure_certificates` repairs whatever a crash or an edit has left.
 """
 
+import os
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -23,13 +24,14 @@ from interbank.tls import (
     NO_REVOCATIONS,
     RevocationList,
     certificate_identity,
+    check_key_permissions,
     is_issued_by,
     is_revoked,
     load_revocations,
     reissued_name,
 )
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
-from orchestrator.config.files import atomic_write
+from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
@@ -71,7 +73,7 @@ class LeafSpec(NamedTuple):
     certificate: Path
     key: Path
     address: str
-    """Where its node listens; empty for a client."""
+    """Where this host reaches its node; empty for a client."""
     is_remote: bool
     """Whether its node runs on another host, to which the operator copies the files."""
     revoked_before: int
@@ -112,7 +114,9 @@ def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
         "operator": Identity(config.name, PeerKind.OPERATOR),
         **{name: Identity(config.name, PeerKind.CLIENT, name) for name in ("shell", *config.clients)},
     }
-    gateway_hosts = "localhost", "127.0.0.1", "::1", split_address(config.gateway.address)[0]
+    # A certificate has no place for the zone of an IPv6 address, or for the final dot of a name.
+    host = split_address(config.gateway.address)[0].partition("%")[0].removesuffix(".").lower()
+    gateway_hosts = "localhost", "127.0.0.1", "::1", host
     revoked = _load_revocations(config.folder)
     return [
         LeafSpec(
@@ -215,6 +219,8 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
         return f"stays revoked until `cluster certs rotate {leaf.name}`"
     if authority.load_authority(folder) is None and not diagnose_leaf(leaf, ca):
         return f"to renew it, put {folder.ca_key} back and run `cluster certs renew`"
+    if leaf.certificate.exists() and not os.access(leaf.certificate.parent, os.W_OK):
+        return f"{leaf.certificate.parent} is read-only: run `cluster certs renew` where its files come from"
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     return f"replaced; {export_hint(leaf.name)}" if leaf.is_remote and problem != _MISSING else "replaced"
 
@@ -231,11 +237,14 @@ def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) 
 
 
 def _restrict_permissions(folder: ClusterFolder) -> Iterator[CertificateChange]:
-    for path in (folder.certs, *sorted(folder.certs.rglob("*"))):
-        # A file of any other type may hold a key, as next.pem does.
-        allowed = 0o700 if path.is_dir() else 0o644 if path.suffix in (".crt", ".json", ".md") else 0o600
-        if path.stat().st_mode & 0o777 & ~allowed:
-            path.chmod(allowed)
+    for path in filter(Path.exists, (folder.certs, *sorted(folder.certs.rglob("*")))):
+        if path.is_dir():
+            is_open, mode = is_folder_exposed(path), 0o700
+        elif path.suffix in (".crt", ".json", ".md"):
+            is_open, mode = bool(path.stat().st_mode & 0o022), 0o644
+        else:  # a file of any other type may hold a key, as next.pem does
+            is_open, mode = bool(check_key_permissions(path, path.stat())), 0o600
+        if is_open and chmod_own(path, mode):
             yield CertificateChange(path, "could be read by others; access removed")
 
 

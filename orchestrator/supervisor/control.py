@@ -6,18 +6,16 @@ sockets, which spares `cluster status` the import of asyncio.
 """
 
 import json
-import os
 import socket
-import struct
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import nodes as nodes_package
 import orchestrator
+from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.output.errors import CommandError
 
 Message = dict[str, Any]
@@ -29,7 +27,6 @@ PROGRAM_CHANGED = (
     "the program has changed since the cluster was started: `cluster down`, then `cluster up` runs the new version"
 )
 _RESPONSE_TIMEOUT_S = 5.0
-_PEER_CREDENTIALS = struct.Struct("3i")
 
 
 class SupervisorNotRunning(Exception):
@@ -60,9 +57,8 @@ def stream_command(
                 yield response
         except TimeoutError as error:
             pid, _ = peer_credentials(connection)
-            raise SupervisorTimeout(
-                f"the supervisor (process {pid}) does not respond; `cluster down` stops it"
-            ) from error
+            name = f"the supervisor (process {pid})" if pid else "the supervisor"
+            raise SupervisorTimeout(f"{name} does not respond; `cluster down` stops it") from error
         except ConnectionError:
             return
 
@@ -146,23 +142,6 @@ def has_program_changed(path: Path) -> bool:
         return bool(fetch_supervisor(path)["program"] != program_fingerprint())
     except SupervisorNotRunning:
         return False
-
-
-@contextmanager
-def short_socket_path(path: Path) -> Iterator[str]:
-    """Yield an alias of ``path`` that fits the 107 bytes of a socket address. It is valid within the block."""
-    folder_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{folder_fd}/{path.name}"
-    finally:
-        os.close(folder_fd)
-
-
-def peer_credentials(connection: socket.socket) -> tuple[int, int]:
-    """Return the peer's process id and user id, as the kernel reports them (SO_PEERCRED)."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
-    return pid, uid
 
 
 def _connect(connection: socket.socket, path: Path) -> None:

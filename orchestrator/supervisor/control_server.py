@@ -1,6 +1,6 @@
 """The server of the control socket. `control` is its client, and `daemon` handles the requests.
 
-Only the daemon's own user is served: the socket has mode 0600, and the peer's user id is checked as well.
+Only the daemon's own user is served: the socket has mode 0600, and Linux also reports the peer's user id.
 """
 
 import asyncio
@@ -11,8 +11,9 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
+from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import Message, peer_credentials, short_socket_path
+from orchestrator.supervisor.control import Message
 
 Responses = AsyncGenerator[Message, None]
 
@@ -30,7 +31,7 @@ async def serve_control_socket(path: Path, handle: Callable[[Message], Responses
                 # Read first: a client that is disconnected while it sends would conclude that no daemon runs.
                 line = await reader.readline()
                 _, uid = peer_credentials(writer.get_extra_info("socket"))
-                if uid != os.getuid():
+                if uid not in (None, os.getuid()):
                     raise CommandError(f"user {uid} may not control this cluster")
                 await _respond(reader, writer, handle(json.loads(line)))
             except (CommandError, ValueError) as error:

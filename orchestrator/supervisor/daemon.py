@@ -34,6 +34,7 @@ from contextlib import ExitStack, aclosing, suppress
 import click
 
 from nodes.common.failpoints import enable_failpoints, failpoint
+from nodes.common.platform import avoid_child_watcher_threads
 from nodes.common.tasks import cancel_all
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
@@ -306,9 +307,7 @@ def supervise(plan: Plan, on_event: EventListener = lambda _: None, lifeline_fd:
     """Be the daemon until the cluster is stopped. Raises `LockHeld` if another daemon owns the folder."""
     os.umask(0o077)  # the nodes inherit it, so their databases and logs are private
     enable_failpoints(plan.folder.failpoint_file("supervisor") if plan.is_test else None)
-    if sys.version_info < (3, 12):
-        # The default watcher needs a thread for each helper, which a machine at its process limit cannot start.
-        asyncio.set_child_watcher(asyncio.PidfdChildWatcher())
+    avoid_child_watcher_threads()
 
     async def run() -> None:
         await Supervisor(plan, on_event).run(lifeline_fd)

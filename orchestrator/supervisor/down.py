@@ -87,4 +87,4 @@ def _kill_owner(lock: Path) -> None:
         with suppress(psutil.NoSuchProcess):  # it has just exited, or another `down` killed it
             psutil.Process(pid).kill()
     elif is_held(lock):
-        raise CommandError(f"{lock} is held by an unknown process; find it with `fuser {lock}`")
+        raise CommandError(f"{lock} is held by an unknown process; find it with `lsof {lock}`")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
+from nodes.common.platform import process_start
 from orchestrator.output.errors import CommandError, errors_with_path
 
 POLL_INTERVAL_S = 0.02
@@ -48,7 +49,7 @@ def file_lock(path: Path, *, timeout_s: float = 0.0) -> Iterator[None]:
     try:
         with errors_with_path(path):
             os.ftruncate(fd, 0)
-            os.pwrite(fd, json.dumps({"pid": os.getpid(), "start_tick": _start_tick(os.getpid())}).encode(), 0)
+            os.pwrite(fd, json.dumps({"pid": os.getpid(), "start": process_start(os.getpid())}).encode(), 0)
         yield
     finally:
         os.close(fd)
@@ -71,7 +72,7 @@ def owner_pid(path: Path) -> int | None:
     try:
         owner = json.loads(path.read_bytes())
         pid = int(owner["pid"])
-        return pid if _start_tick(pid) == owner["start_tick"] else None
+        return pid if process_start(pid) == owner["start"] else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
@@ -92,8 +93,3 @@ def _try_flock(fd: int, mode: int) -> bool:
     except BlockingIOError:
         return False
     return True
-
-
-def _start_tick(pid: int) -> int:
-    """Return when a process started, in ticks since boot. Unlike psutil's time, it survives a clock change."""
-    return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])

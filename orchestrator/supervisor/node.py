@@ -17,6 +17,7 @@ from typing import Any
 from uuid import uuid4
 
 from nodes.common.failpoints import failpoint
+from nodes.common.platform import uptime_s
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.control import Message
@@ -63,6 +64,7 @@ class Health:
             "name": spec.name,
             "role": spec.role,
             "address": spec.address,
+            "listen": spec.listen,
             "version": self.version,
             "certificate_ends_at": self.certificate.get("ends_at") or spec.certificate_ends_at,
             "certificate": self.certificate,
@@ -244,7 +246,7 @@ class ManagedNode:
         """Return the node's status."""
         process, node = self._process, self._node
         # From the boot clock: a wall-clock time that was saved at the start would be wrong after a clock change.
-        started_at = format_time(time.time() - (time.clock_gettime(time.CLOCK_BOOTTIME) - self._started_s))
+        started_at = format_time(time.time() - (uptime_s() - self._started_s))
         return {
             **self._health.describe(self.spec),
             "state": node.state.value,
@@ -319,7 +321,7 @@ class ManagedNode:
             message = f"{error.strerror}: {error.filename or command[0]}"
             self._apply(Exited(None, message))
             return
-        self._started_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._started_s = uptime_s()
         failpoint("supervisor.spawn.before-watch")
         self._process.watch(self._on_exit)
         self._monitor.watch(self.spec, self._instance)

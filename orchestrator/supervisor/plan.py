@@ -22,11 +22,13 @@ class NodeSpec:
     role: str
     """``gateway`` or ``bank``."""
     address: str
-    """host:port."""
+    """host:port at which this host reaches it."""
     command: list[str]
     """Empty for a remote node."""
     certificate_ends_at: str = ""
     """RFC 3339; empty if unknown."""
+    listen: str = ""
+    """host:port that it binds; empty for a remote node."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,9 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
     """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses."""
-    return config.model_dump(mode="json", exclude={"banks": True, "clients": True, "gateway": {"address"}})
+    return config.model_dump(
+        mode="json", exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}}
+    )
 
 
 def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
@@ -73,7 +75,7 @@ def bank_command(config: ClusterConfig, folder: ClusterFolder, name: str) -> lis
     return module_command(
         "nodes.bank",
         name=name,
-        listen=config.banks[name].address,
+        listen=config.banks[name].listen_address,
         advertise=config.address_for(GATEWAY, name),
         gateway=config.address_for(name, GATEWAY),
         accounts=folder.accounts(name),
@@ -86,7 +88,7 @@ def _gateway_command(config: ClusterConfig) -> list[str]:
     folder = config.folder
     return module_command(
         "nodes.gateway",
-        listen=config.gateway.address,
+        listen=config.gateway.listen_address,
         users=config.users,
         banks=folder.bank_list,
         token_key=folder.token_key,
@@ -111,7 +113,8 @@ def _common_flags(config: ClusterConfig, folder: ClusterFolder, name: str) -> di
 
 
 def _node_spec(config: ClusterConfig, name: str, certificate_ends_at: str) -> NodeSpec:
+    address, listen = config.addresses[name], config.listen_addresses.get(name, "")
     if name == GATEWAY:
-        return NodeSpec(name, "gateway", config.gateway.address, _gateway_command(config), certificate_ends_at)
+        return NodeSpec(name, "gateway", address, _gateway_command(config), certificate_ends_at, listen)
     command = [] if name in config.remote_banks else bank_command(config, config.folder, name)
-    return NodeSpec(name, "bank", config.banks[name].address, command, certificate_ends_at)
+    return NodeSpec(name, "bank", address, command, certificate_ends_at, listen)

@@ -4,7 +4,6 @@ A bank without a database opens the accounts of users.json with their opening ba
 a renamed bank would create money, and must stop `cluster up`. `cluster doctor` runs the same checks.
 """
 
-import os
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,6 +13,7 @@ from interbank.names import is_bank_name
 from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError
 from nodes.storage.sqlite.reader import check_databases, has_payments, unknown_banks_with_payments
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.files import chmod_own, is_folder_exposed
 from orchestrator.config.paths import ClusterFolder, has_content
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
@@ -107,15 +107,14 @@ def restrict_access(config: ClusterConfig) -> Iterator[str]:
         yield from _clear_mode_bits(config.users, stat.S_IROTH | stat.S_IWOTH, "readable")
     folder.logs.mkdir(mode=0o700, exist_ok=True)
     for directory in filter(Path.is_dir, (folder.certs, folder.logs, folder.state)):
-        if directory.stat().st_mode & 0o077:
-            directory.chmod(0o700)
-            if has_content(directory):  # git creates the empty ones world-readable, which exposes nothing
-                yield f"{directory}: was accessible to others; access removed"
+        is_open = is_folder_exposed(directory) if directory == folder.certs else directory.stat().st_mode & 0o077
+        # git creates the empty ones world-readable, which exposes nothing.
+        if is_open and chmod_own(directory, 0o700) and has_content(directory):
+            yield f"{directory}: was accessible to others; access removed"
 
 
 def _clear_mode_bits(path: Path, bits: int, access: str) -> Iterator[str]:
-    """Skip another user's path, such as a volume, and a sticky folder such as /tmp, where files are safe."""
-    status = path.stat()
-    if status.st_mode & bits and not status.st_mode & stat.S_ISVTX and status.st_uid == os.geteuid():
-        path.chmod(stat.S_IMODE(status.st_mode) & ~bits)
+    """Skip a sticky folder such as /tmp, where files are safe."""
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & bits and not mode & stat.S_ISVTX and chmod_own(path, mode & ~bits):
         yield f"{path}: was world-{access}; access removed"

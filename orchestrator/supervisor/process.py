@@ -7,8 +7,7 @@ Invariants:
 - No child outlives this process. A node exits at the end of its `Lifeline`, a helper at the end of its input.
 - A crash loop cannot grow an output file without bound.
 
-This needs Linux for pidfd_open(2). Spawn from the main thread only: the nodes set PR_SET_PDEATHSIG, which fires
-when the spawning thread ends.
+Spawn from the main thread only: the nodes' parent-death signal fires when the spawning thread ends.
 """
 
 import asyncio
@@ -26,6 +25,7 @@ from typing import BinaryIO, NamedTuple
 import psutil
 
 from nodes.common.failpoints import failpoint
+from nodes.common.platform import call_on_exit
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.restart_policy import RestartPolicy
@@ -96,7 +96,7 @@ class ProcessUsage(NamedTuple):
 
 
 class ChildProcess:
-    """One run of ``command`` in its own session, with stdout and stderr appended to ``output``.
+    """One run of ``command`` in its own process group, with stdout and stderr appended to ``output``.
 
     The constructor spawns it, and raises OSError if that fails.
     """
@@ -111,17 +111,17 @@ class ChildProcess:
                 stdout=file,
                 stderr=subprocess.STDOUT,
                 pass_fds=(lifeline_fd,),
-                start_new_session=True,
+                # Not a session: when this process dies, POSIX then sends SIGHUP and SIGCONT to a paused child.
+                process_group=0,
                 env=child_environment(),
             )
         self.pid = self._popen.pid
-        self._pidfd = os.pidfd_open(self.pid)
         self._stats = psutil.Process(self.pid)
-        self._stats.cpu_percent()  # the first call only starts the measurement
+        self.usage()  # the first call only starts the measurement
 
     def watch(self, on_exit: Callable[[int], None]) -> None:
         """Reap the child when it exits, then call ``on_exit`` with its exit code (negative for a signal)."""
-        asyncio.get_running_loop().add_reader(self._pidfd, self._reap, on_exit)
+        call_on_exit(self.pid, lambda: self._reap(on_exit))
 
     def terminate(self) -> None:
         """Send SIGTERM, and SIGCONT so that a paused child can handle it."""
@@ -131,7 +131,7 @@ class ChildProcess:
     def send_signal(self, number: signal.Signals) -> None:
         """Signal the child's process group, unless the child was reaped."""
         if self._popen.returncode is None:
-            with suppress(ProcessLookupError):
+            with suppress(ProcessLookupError, PermissionError):  # macOS refuses to signal a group of zombies
                 os.killpg(self.pid, number)
 
     def usage(self) -> ProcessUsage:
@@ -161,9 +161,7 @@ class ChildProcess:
     def _reap(self, on_exit: Callable[[int], None]) -> None:
         failpoint("supervisor.reap.before-wait")
         self.send_signal(signal.SIGKILL)
-        asyncio.get_running_loop().remove_reader(self._pidfd)
         code = self._popen.wait()
-        os.close(self._pidfd)
         failpoint("supervisor.reap.after-wait")
         on_exit(code)
 

@@ -17,14 +17,14 @@ from nodes.common.failpoints import failpoint
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.ports import bind_error
+from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import ensure_accounts, read_users
 from orchestrator.output.console import Progress
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves
-from orchestrator.proxy.addresses import GATEWAY, Link
+from orchestrator.proxy.addresses import GATEWAY, list_routes, split_address
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Node,
@@ -75,7 +75,7 @@ def run_in_foreground(
         if _is_up_after_transition(config.folder, timeout_s):
             raise CommandError("the cluster is already running in the background; `cluster down` stops it")
         plan = prepare(config, _notify)
-        _require_ports(plan.nodes, plan.links)
+        _require_ports(plan.nodes)
     supervise(plan, on_event, lifeline_fd)
 
 
@@ -129,6 +129,8 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     for bank in ensure_accounts(config):
         if bank in config.remote_banks and folder.certificate(bank).exists():
             notify(f"accounts: updated the list for {bank}; {export_hint(bank)}")
+    if config.is_test:
+        _write_links(config)
     _write_bank_list(config)
     is_first_start = not folder.has_certificates
     for renewed in ensure_certificates(config):
@@ -156,6 +158,22 @@ def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
         return
     for change in renew_leaves(config):
         yield change.path.stem, f"certificates: {change}"
+
+
+def _write_links(config: ClusterConfig) -> None:
+    """Give each link a port of the fault proxy. It keeps its earlier one if it can, for running clients."""
+    deadline_s = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
+    taken = {split_address(address)[1] for address in config.listen_addresses.values()}
+    kept = {
+        link.name: link.address
+        for link in config.links
+        if split_address(link.address)[1] not in taken and not _wait_for_port(link.address, deadline_s)
+    }
+    taken.update(split_address(address)[1] for address in kept.values())
+    free = (f"127.0.0.1:{port}" for port in iter(reserve_port, None) if port not in taken)
+    names = [f"{caller}->{server}" for caller, server in list_routes(list(config.banks))]
+    links = {name: kept.get(name) or next(free) for name in names}
+    atomic_write(config.folder.links, json.dumps(links).encode())
 
 
 def _write_bank_list(config: ClusterConfig) -> None:
@@ -189,7 +207,7 @@ def join_or_start(
         failpoint("up.start.before-prepare")
         plan = get_plan()
         failpoint("up.start.after-prepare")
-        _require_ports(plan.nodes, plan.links)
+        _require_ports(plan.nodes)
         _start_daemon(plan, lifeline_fd)
         return True
 
@@ -209,18 +227,20 @@ def _is_up_after_transition(folder: ClusterFolder, timeout_s: float) -> bool:
     return True
 
 
-def _require_ports(nodes: Iterable[NodeSpec], links: Iterable[Link] = ()) -> None:
+def _require_ports(nodes: Iterable[NodeSpec]) -> None:
     deadline_s = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
-    listeners = [(node.name, node.address) for node in nodes if node.command]
-    listeners += [(f"the proxy for {link.name}", link.address) for link in links]
-    for name, address in listeners:
-        while (error := bind_error(address)) is not None:
-            if time.monotonic() >= deadline_s:
-                raise CommandError(
-                    f"{name} cannot listen at {address}: {error}; "
-                    "fix that or change the address in cluster.yaml, then run `cluster up` again"
-                )
-            time.sleep(POLL_INTERVAL_S)
+    for node in nodes:
+        if node.listen and (error := _wait_for_port(node.listen, deadline_s)):
+            raise CommandError(
+                f"{node.name} cannot listen at {node.listen}: {error.cause}; "
+                f"{error.remedy} in cluster.yaml, then run `cluster up` again"
+            )
+
+
+def _wait_for_port(address: str, deadline_s: float) -> BindError | None:
+    while (error := bind_error(address)) and error.is_in_use and time.monotonic() < deadline_s:
+        time.sleep(POLL_INTERVAL_S)
+    return error
 
 
 def _start_daemon(plan: Plan, lifeline_fd: int | None) -> None:

@@ -96,7 +96,7 @@ def _node_spec(name: str, flags: list[str] | None) -> NodeSpec:
     command = (
         [] if flags is None else [sys.executable, "-S", str(HERE / "fake_node.py"), "--listen", address, *flags]
     )
-    return NodeSpec(name, "gateway" if name == "gateway" else "bank", address, command)
+    return NodeSpec(name, "gateway" if name == "gateway" else "bank", address, command, listen=address)
 
 
 def _by_name(nodes) -> dict[str, Node]:

@@ -30,6 +30,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
+from ipaddress import IPv6Address
 from uuid import UUID, uuid5
 
 from interbank.sanitize import describe_character, quote
@@ -42,10 +43,10 @@ _ACCOUNT_MAX = 64 + 1 + 32
 _CLIENT_NAME = re.compile(r"[a-z][a-z0-9-]{0,31}")
 _CLUSTER_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
 _CLUSTER_NAME_MAX = 100
-_LABEL = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
-"""One label of a host name; Python raises UnicodeError when it looks up others."""
 _ADDRESS = re.compile(
-    rf"((?=[^:]{{1,253}}:){_LABEL}(\.{_LABEL})*|\[[0-9A-Fa-f:.]{{2,45}}\]):(?P<port>[0-9]{{1,5}})"
+    r"((?=[^:]{1,253}\.?:)[\w-]{1,63}(\.[\w-]{1,63})*\.?|\[(?P<ipv6>[0-9A-Fa-f:.]{2,45}(%[\w.-]{1,32})?)\])"
+    r":(?P<port>[0-9]{1,5})",
+    re.ASCII,
 )
 _PORT_MAX = 65535
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -165,9 +166,23 @@ def _split_account(text: str) -> tuple[str, str] | None:
 
 
 def is_address(text: str) -> bool:
-    """Return whether ``text`` is host:port (``localhost:50052``, ``[::1]:50052``) with a port of 1 to 65535."""
-    match = _ADDRESS.fullmatch(text)
+    """Return whether ``text`` is host:port (``localhost:50052``, ``[::1]:50052``) with a port of 1 to 65535.
+
+    The host is whatever a resolver may know: ``my_bank``, ``Pay.Example.org.``, an internationalized name.
+    """
+    try:
+        match = _ADDRESS.fullmatch(encode_address(text))
+        if match and match["ipv6"]:
+            IPv6Address(match["ipv6"])
+    except ValueError:
+        return False
     return match is not None and 1 <= int(match["port"]) <= _PORT_MAX
+
+
+def encode_address(address: str) -> str:
+    """Return host:port with the host in ASCII (IDNA), which gRPC and certificates need. Raises ValueError."""
+    host, colon, port = address.rpartition(":")
+    return f"{host.encode('idna').decode()}{colon}{port}"
 
 
 class PeerKind(Enum):

@@ -313,6 +313,7 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
             f"the outbox {path} has schema version {version}, and this program needs {_SCHEMA_VERSION}:"
             " send its payments with the version that wrote it, then move it away"
         )
+    connection.pragma("fullfsync", True)  # on macOS, also flush the drive's cache
     connection.pragma("journal_mode", "WAL")
     connection.pragma("synchronous", "FULL")
     connection.execute("BEGIN EXCLUSIVE")
@@ -336,6 +337,6 @@ def _rewrite_wal(connection: apsw.Connection) -> None:
         for start in range(0, size, _VFS_WRITE_BYTES_MAX):
             wal.xWrite(wal.xRead(min(_VFS_WRITE_BYTES_MAX, size - start), start), start)
         if size:
-            wal.xSync(apsw.SQLITE_SYNC_NORMAL)
+            wal.xSync(apsw.SQLITE_SYNC_FULL)
     finally:
         wal.xClose()

@@ -29,16 +29,20 @@ from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import quote
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from interbank.names import Identity, PeerKind, parse_identity
+from interbank.names import Identity, PeerKind, encode_address, parse_identity
 
 if TYPE_CHECKING:
     import grpc
+
+# gRPC's own resolver waits for DNS even if /etc/hosts has the name, and knows no mDNS. This selects the system's.
+os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024
 
@@ -169,7 +173,7 @@ def dial_blocking(address: str, tls: Tls, peer: Identity, *, interceptors: Seque
 
 def _target(address: str) -> str:
     # Without a scheme, gRPC takes ``unix:1`` for a socket file and ``xds:1`` for a service to query.
-    return f"dns:///{address}"
+    return f"dns:///{quote(encode_address(address), safe=':[]')}"
 
 
 def _options(peer: Identity, tls: Tls) -> list[tuple[str, Any]]:

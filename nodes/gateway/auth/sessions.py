@@ -12,9 +12,7 @@ of that user's hash in the file deletes the override.
 
 import asyncio
 import hashlib
-import os
 import secrets
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
+from nodes.common.platform import lower_thread_priority
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.users import Users
 from nodes.rpc.context import Caller, Principal
@@ -86,7 +85,7 @@ class SessionManager:
         # One login runs at a time. Two would triple the 99th percentile of payment latency. Also, the rate limit
         # counts a running login as failed, and could reject another because of it.
         self._running = asyncio.Lock()
-        self._hashing = ThreadPoolExecutor(1, thread_name_prefix="password", initializer=_lower_thread_priority)
+        self._hashing = ThreadPoolExecutor(1, "password", lower_thread_priority, (_NICE_INCREMENT,))
         self._overrides = store.load_overrides()
         self._sessions: dict[str, dict[str, Session]] = {}
         """By user and token id, oldest first."""
@@ -272,12 +271,6 @@ class SessionManager:
         self._sessions.setdefault(session.user, {})[session.token_id] = session
         remaining_s = min(session.expires_at - self._clock(), LIFETIME_S_MAX)
         self._deadlines[session.token_id] = self._monotonic() + remaining_s
-
-
-def _lower_thread_priority() -> None:
-    # On Linux, PRIO_PROCESS with a thread id affects only that thread.
-    thread = threading.get_native_id()
-    os.setpriority(os.PRIO_PROCESS, thread, min(19, os.getpriority(os.PRIO_PROCESS, thread) + _NICE_INCREMENT))
 
 
 def _wrong_password(user: str) -> Unauthenticated:

@@ -27,6 +27,7 @@ import apsw
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
+from nodes.common.platform import fsync
 
 DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 """After one of these a process cannot know what is durable. It must exit, whichever request failed."""
@@ -187,6 +188,7 @@ def _configure(connection: apsw.Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
     connection.pragma("journal_mode", "WAL")
     connection.pragma("synchronous", "FULL")
+    connection.pragma("fullfsync", True)  # on macOS, also flush the drive's cache
     connection.pragma("foreign_keys", True)
     connection.pragma("trusted_schema", False)
     # Otherwise REPLACE deletes a row without firing the triggers that forbid it.
@@ -222,7 +224,7 @@ def _rewrite_wal(connection: apsw.Connection) -> None:
         for offset in range(0, size, _VFS_WRITE_BYTES_MAX):
             wal.xWrite(wal.xRead(min(_VFS_WRITE_BYTES_MAX, size - offset), offset), offset)
         if size:
-            wal.xSync(apsw.SQLITE_SYNC_NORMAL)
+            wal.xSync(apsw.SQLITE_SYNC_FULL)
     finally:
         wal.xClose()
 
@@ -266,6 +268,7 @@ def copy_database(connection: apsw.Connection, path: Path) -> None:
     """Copy an open database, including the commits in its WAL, to ``path``, which must not exist."""
     os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     with closing(apsw.Connection(str(path))) as copy:
+        copy.pragma("fullfsync", True)
         try:
             with copy.backup("main", connection, "main") as backup:
                 backup.step()
@@ -278,7 +281,7 @@ def fsync_directory(directory: Path) -> None:
     """Make the creation, removal and renaming of files in a directory durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        fsync(descriptor)
     finally:
         os.close(descriptor)
 

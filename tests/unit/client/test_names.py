@@ -129,6 +129,18 @@ def test_addresses_are_host_and_port(text):
         assert is_address(good)
 
 
+@pytest.mark.parametrize(
+    "host", ["my_bank", "_x.example", "Pay.Example.ORG.", "bücher.example", "[fe80::1%eth0]", "[::ffff:127.0.0.1]"]
+)
+def test_every_host_that_a_resolver_may_know_is_accepted(host):
+    assert is_address(f"{host}:1")
+
+
+@pytest.mark.parametrize("host", ["::1", "[:::]", "[1.2.3.4]", ".", "a..", "a/b", "a%41", "a@b"])
+def test_a_malformed_host_is_rejected(host):
+    assert not is_address(f"{host}:1")
+
+
 @pytest.mark.parametrize("host", ["bank..example", "a" * 64])
 def test_a_host_name_that_cannot_be_encoded_for_dns_is_rejected(host):
     with pytest.raises(UnicodeError):

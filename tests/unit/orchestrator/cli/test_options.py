@@ -62,6 +62,7 @@ def test_only_its_own_user_may_command_a_cluster(tmp_path, monkeypatch, director
     assert require_folder(tmp_path / "cluster.yaml")
     own, name = os.geteuid(), getpass.getuser()
     monkeypatch.setattr(os, "geteuid", lambda: own + 1)
+    monkeypatch.setattr(os, "access", lambda *_: False)
     with pytest.raises(CommandError, match=f"is the cluster of user {name}: run this command as `sudo -u {name} "):
         require_folder(tmp_path / "cluster.yaml")
 

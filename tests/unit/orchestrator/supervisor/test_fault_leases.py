@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.proxy.addresses import make_links, split_address
+from orchestrator.config.ports import reserve_port
+from orchestrator.proxy.addresses import Link, list_routes, split_address
 from orchestrator.supervisor.control import stream_command
 from orchestrator.supervisor.fault_leases import FaultLeases
 from orchestrator.supervisor.plan import Plan
@@ -18,6 +19,11 @@ from tests.support.timing import wait_until
 CUT = {"kind": "cut", "source": "HDFC", "target": "gateway", "owner": "a test"}
 
 
+def make_links(addresses):
+    routes = list_routes([name for name in addresses if name != "gateway"])
+    return [Link(caller, server, f"127.0.0.1:{reserve_port()}", addresses[server]) for caller, server in routes]
+
+
 @pytest.fixture
 def events():
     return []
@@ -25,7 +31,7 @@ def events():
 
 @pytest.fixture
 def leases(events, tmp_path):
-    links = list(make_links({"gateway": "localhost:5000", "HDFC": "localhost:6001"}))
+    links = make_links({"gateway": "localhost:5000", "HDFC": "localhost:6001"})
     plan = Plan(str(tmp_path), [], RestartPolicy(), [], [], links=links)
     return FaultLeases(plan, lambda *event: events.append(" ".join(event)))
 
@@ -74,7 +80,7 @@ async def test_an_invalid_fault_is_rejected(leases, events, fields, message):
 @pytest.mark.cluster
 def test_a_fault_survives_the_proxy_but_not_its_client_and_the_proxy_not_the_daemon(make_cluster):
     cluster = make_cluster()
-    links = list(make_links({name: spec.address for name, spec in cluster.specs.items()}))
+    links = make_links({name: spec.address for name, spec in cluster.specs.items()})
     cluster.plan = replace(cluster.plan, links=links, proxy_command=proxy_command(links))
 
     def is_open(name):

@@ -68,9 +68,7 @@ def test_a_lock_on_a_file_that_was_just_deleted_is_acquired_again(path, monkeypa
         assert is_held(path)
 
 
-@pytest.mark.parametrize(
-    "content", [b"", b"{" * 200, b"[]", b'{"pid": 1, "start_tick": -1}', b'{"pid": "x"}', b"\xff"]
-)
+@pytest.mark.parametrize("content", [b"", b"{" * 200, b"[]", b'{"pid": 1, "start": -1}', b'{"pid": "x"}', b"\xff"])
 def test_a_reused_pid_or_a_corrupt_file_names_no_owner(path, content):
     path.write_bytes(content)
     assert (owner_pid(path), is_held(path)) == (None, False)

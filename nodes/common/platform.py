@@ -1,0 +1,181 @@
+"""Everything that depends on the operating system, each with a portable way beside the one of Linux.
+
+With ``INTERBANK_PORTABLE=1`` in the environment, which child processes inherit, Linux takes the portable ways too.
+That is how they are tested. The supervisor imports this module, so it must not load gRPC. psutil, asyncio and
+ctypes are imported where they are used, because `cluster status` needs none of them.
+"""
+
+# ruff: noqa: PLC0415
+import errno
+import fcntl
+import os
+import resource
+import signal
+import socket
+import struct
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+IS_LINUX = sys.platform == "linux" and os.environ.get("INTERBANK_PORTABLE", "") in ("", "0")
+
+_PR_SET_PDEATHSIG = 1
+_PEER_CREDENTIALS = struct.Struct("3i")
+_SOCKET_PATH_BYTES_MAX = 103
+_EXIT_POLL_INTERVAL_S = 0.05
+
+
+# -- processes ----------------------------------------------------------------------
+
+
+def set_parent_death_signal() -> None:
+    """Have the kernel kill this process when the thread that started it ends. Does nothing except on Linux."""
+    if IS_LINUX:
+        import ctypes
+
+        parent = os.getppid()
+        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(0)
+
+
+def call_on_exit(pid: int, callback: Callable[[], None]) -> None:
+    """Run ``callback`` on the running event loop once the child ``pid`` has exited. The child is not reaped."""
+    import asyncio
+
+    import psutil
+
+    loop = asyncio.get_running_loop()
+
+    def on_readable(pidfd: int) -> None:
+        loop.remove_reader(pidfd)
+        os.close(pidfd)
+        callback()
+
+    def poll() -> None:
+        with suppress(psutil.NoSuchProcess):
+            if psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+                loop.call_later(_EXIT_POLL_INTERVAL_S, poll)
+                return
+        callback()
+
+    if (pidfd := _open_pidfd(pid)) is None:
+        loop.call_soon(poll)
+    else:
+        loop.add_reader(pidfd, on_readable, pidfd)
+
+
+def avoid_child_watcher_threads() -> None:
+    """Let asyncio await children without a thread for each, which a machine at its process limit cannot start."""
+    if sys.version_info < (3, 12) and (pidfd := _open_pidfd(os.getpid())) is not None:
+        import asyncio
+
+        os.close(pidfd)
+        asyncio.set_child_watcher(asyncio.PidfdChildWatcher())
+
+
+def _open_pidfd(pid: int) -> int | None:
+    if IS_LINUX:
+        with suppress(OSError, AttributeError):  # an old kernel, a sandbox, or a Python that was built for one
+            return os.pidfd_open(pid)
+    return None
+
+
+def process_start(pid: int) -> float:
+    """Return a number that tells a process from others that have had its pid. Raises OSError if there is none."""
+    if IS_LINUX:  # ticks since boot: on Linux, psutil's time changes when the clock is set
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+    import psutil
+
+    try:
+        return psutil.Process(pid).create_time()
+    except psutil.Error as error:
+        raise ProcessLookupError(pid) from error
+
+
+def lower_thread_priority(increment: int) -> None:
+    """Raise the nice value of the calling thread. Does nothing except on Linux, where each thread has its own."""
+    if IS_LINUX:
+        thread = threading.get_native_id()
+        os.setpriority(os.PRIO_PROCESS, thread, min(19, os.getpriority(os.PRIO_PROCESS, thread) + increment))
+
+
+def limit_file_size(pid: int, size_bytes: int | None) -> None:
+    """Limit the size of another process's files, or lift the limit. Needs Linux. Raises ProcessLookupError."""
+    unlimited = resource.RLIM_INFINITY
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, (unlimited if size_bytes is None else size_bytes, unlimited))
+
+
+def written_bytes(pid: int) -> int:
+    """Return how many bytes a process has written to disks; 0 except on Linux. Raises `psutil.NoSuchProcess`."""
+    import psutil
+
+    return psutil.Process(pid).io_counters().write_bytes if IS_LINUX else 0
+
+
+def uptime_s() -> float:
+    """Read a clock that cannot be set, and that also runs while the machine sleeps."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC)
+
+
+# -- files and sockets --------------------------------------------------------------
+
+
+def fsync(descriptor: int) -> None:
+    """Make a file or directory durable. On macOS, the plain system call leaves the data in the drive's cache."""
+    if command := getattr(fcntl, "F_FULLFSYNC", None):
+        try:
+            fcntl.fcntl(descriptor, command)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # as on network file systems
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+@contextmanager
+def short_socket_path(path: Path) -> Iterator[str]:
+    """Yield an alias of ``path`` that fits into the address of a Unix socket. It is valid within the block."""
+    if len(os.fsencode(path)) <= _SOCKET_PATH_BYTES_MAX:
+        yield str(path)
+    elif IS_LINUX:  # this also works on a full disk
+        folder_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{folder_fd}/{path.name}"
+        finally:
+            os.close(folder_fd)
+    else:
+        from tempfile import TemporaryDirectory
+
+        with TemporaryDirectory(dir="/tmp") as private:  # TMPDIR may itself be too long
+            Path(private, "link").symlink_to(path.parent.absolute())
+            yield f"{private}/link/{path.name}"
+
+
+def peer_credentials(connection: socket.socket) -> tuple[int, int] | tuple[None, None]:
+    """Return the process id and user id at the other end of a Unix socket; None for both except on Linux."""
+    if not IS_LINUX:
+        return None, None
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
+    return pid, uid
+
+
+def listening_pid(port: int) -> int | None:
+    """Return the process that listens on a TCP port, or None if this user can see none."""
+    import psutil
+
+    if IS_LINUX:
+        sockets = [(each.pid, each.status, each.laddr) for each in psutil.net_connections("tcp")]
+    else:  # macOS shows the whole table only to root
+        sockets = []
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                sockets += [(process.pid, each.status, each.laddr) for each in process.net_connections("tcp")]
+    return next(
+        (pid for pid, state, at in sockets if state == psutil.CONN_LISTEN and at and at.port == port), None
+    )

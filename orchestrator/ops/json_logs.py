@@ -1,0 +1,64 @@
+"""`up --foreground --json-logs`: the logs of the nodes and the supervisor on stdout, for a container's collector.
+
+A thread follows the log files, so no node ever waits for the reader. A slow reader falls behind, and misses only
+what has been rotated away twice. Once the reader is gone, the logs remain in the files.
+"""
+
+import json
+import os
+import select
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from orchestrator.ops.logs import LogFilter, LogFollower, LogLine
+from orchestrator.supervisor.daemon import EventListener
+from orchestrator.supervisor.events import SupervisorEvent
+
+_SUPERVISOR = "supervisor"
+_POLL_INTERVAL_S = 0.1
+_DRAIN_TIMEOUT_S = 2.0
+
+
+@contextmanager
+def stream_json_logs(logs: Path, descriptor: int) -> Iterator[EventListener]:
+    """Copy new log lines to ``descriptor``, a JSON object each. Pass the supervisor's events to the listener."""
+    followers = {_SUPERVISOR: LogFollower(logs, [_SUPERVISOR])}
+    stopping = threading.Event()
+
+    def follow_new_node(event: SupervisorEvent) -> None:
+        if event["node"] and event["node"] not in followers:
+            followers[event["node"]] = LogFollower(logs, [event["node"]])
+
+    def copy() -> None:
+        is_last_round = False
+        with suppress(OSError):  # the reader is gone
+            while not is_last_round:
+                is_last_round = stopping.wait(_POLL_INTERVAL_S)
+                lines: list[LogLine] = []
+                for follower in list(followers.values()):
+                    with suppress(OSError):  # the file was being rotated: the next round reads it
+                        lines += follower.read_new(LogFilter())
+                for line in sorted(lines, key=lambda line: line.time):
+                    _write_line(descriptor, line)
+
+    thread = threading.Thread(target=copy, name="json-logs", daemon=True)
+    thread.start()
+    try:
+        yield follow_new_node
+    finally:
+        stopping.set()
+        thread.join(_DRAIN_TIMEOUT_S)
+
+
+def _write_line(descriptor: int, line: LogLine) -> None:
+    fields = {"time": line.time, **line.fields}
+    fields["node"] = fields.get("node") or line.node
+    # Not through sys.stdout, whose lock a blocked thread would hold while the interpreter exits.
+    data = json.dumps(fields).encode() + b"\n"
+    while data:
+        try:
+            data = data[os.write(descriptor, data) :]
+        except BlockingIOError:
+            select.select([], [descriptor], [])
