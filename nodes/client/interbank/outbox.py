@@ -26,6 +26,7 @@ import apsw
 from interbank.errors import IdempotencyConflict
 from interbank.failpoints import failpoint
 from interbank.models import PaymentRequest, parse_key
+from interbank.names import fold_user
 
 EXPIRES_AFTER_S = 24 * 3600
 IN_FLIGHT_MAX_S = 300.0
@@ -126,6 +127,7 @@ class Outbox:
         """
         message = request.to_proto()  # also normalizes, for example a memo of None
         request = PaymentRequest(*(getattr(message, field.name) for field in fields(PaymentRequest)))
+        user = fold_user(user)
         item = OutboxItem(user, request, OutboxState.NEVER_SENT, "", self._clock())
         with self._open() as connection:
             for known in _select_items(connection, _ONE, (user, request.payment_id)):
@@ -170,7 +172,7 @@ class Outbox:
 
     def cancel(self, user: str, key: UUID | str) -> OutboxItem:
         """Cancel an item that was never sent, by its key or id. Raises `CannotCancel` for any other."""
-        payment_id = parse_key(key)
+        user, payment_id = fold_user(user), parse_key(key)
         with self._open() as connection:
             connection.execute(
                 "UPDATE item SET state = ?, reason = 'cancelled by the user'"
@@ -189,18 +191,18 @@ class Outbox:
 
     def find(self, user: str, key: UUID | str) -> OutboxItem | None:
         """Return the user's item with this idempotency key or id, or None."""
-        return next(iter(self._select(_ONE, (user, parse_key(key)))), None)
+        return next(iter(self._select(_ONE, (fold_user(user), parse_key(key)))), None)
 
     def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
         """Return a user's newest ``limit`` items and all older ones that are not final, oldest first."""
         # Scans the table from its end: the only index with all of a user's items is ordered by payment id.
         newest = "SELECT number FROM item NOT INDEXED WHERE user = ? ORDER BY number DESC LIMIT ?"
         clauses = f"WHERE number IN ({newest}) OR user = ? AND state <= 2 ORDER BY number"
-        return self._select(clauses, (user, limit, user))
+        return self._select(clauses, (fold_user(user), limit, fold_user(user)))
 
     def waiting(self, user: str) -> list[OutboxItem]:
         """Return a user's items that are not final, oldest first."""
-        return self._select("WHERE user = ? AND state <= 2 ORDER BY number", (user,))
+        return self._select("WHERE user = ? AND state <= 2 ORDER BY number", (fold_user(user),))
 
     def all_items(self) -> list[OutboxItem]:
         """Return the items of all users, oldest first."""

@@ -41,6 +41,7 @@ from interbank.errors import (
 )
 from interbank.failpoints import failpoint
 from interbank.models import PaymentResult
+from interbank.names import fold_user
 from interbank.outbox import Outbox, OutboxError, OutboxItem, OutboxState, PriorState
 from interbank.retry import wait_for_retry_info
 
@@ -118,7 +119,7 @@ class OutboxSender:
     ) -> None:
         self._outbox = outbox
         self._client = client
-        self._user = user
+        self._user = fold_user(user)
         self._report = report
 
     def deliver_all(self, *, until: Event | None = None, patience_s: float = math.inf) -> list[OutboxItem]:

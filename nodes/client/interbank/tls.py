@@ -37,6 +37,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import Identity, PeerKind, encode_address, parse_identity
+from interbank.sanitize import decode_text
 
 if TYPE_CHECKING:
     import grpc
@@ -276,7 +277,11 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
         if kind is PeerKind.CLIENT:
             purpose += f"; copy certs/{source} from the cluster's folder, where `cluster up` creates it"
             purpose += "" if path is files.ca else " for each name under `clients` in cluster.yaml"
-        return contents[path] if path in contents else _read(path, purpose, is_secret=path is files.key)
+        content = contents[path] if path in contents else _read(path, purpose, is_secret=path is files.key)
+        try:
+            return decode_text(content).encode()
+        except UnicodeError as error:
+            raise CertificateError(f"{path} is not PEM text in UTF-8 or UTF-16: replace it") from error
 
     authorities = _valid_authorities(files.ca, read(files.ca, "its authority", "ca/ca.crt"))
     pem = read(files.certificate, "its own certificate", f"client/{name or 'NAME'}.crt")
@@ -400,7 +405,7 @@ def load_revocations(path: Path) -> RevocationList:
     Raises `CertificateError`, also if the file is missing: losing it must not undo a revocation.
     """
     try:
-        return _parse_revocations(path.read_text(encoding="utf-8"))
+        return _parse_revocations(decode_text(path.read_bytes()))
     except FileNotFoundError as error:
         raise CertificateError(f"there is no file {path}: {_RESTORE_REVOCATIONS}") from error
     except OSError as error:

@@ -39,6 +39,13 @@ def test_saved_payments_come_back_complete_and_in_order(outbox):
     assert outbox.all_items() == [*saved, of_bob]
 
 
+def test_two_spellings_of_a_user_have_the_same_items(outbox):
+    item = outbox.save("Alice", request())
+    assert outbox.save("alice", item.request) == item
+    assert outbox.waiting("ALICE") == outbox.items("ALICE") == [item]
+    assert outbox.cancel("ALICE", item.request.payment_id).state is OutboxState.CANCELLED
+
+
 def test_an_item_goes_from_never_sent_to_unknown_to_its_end_and_no_further(outbox):
     item = outbox.save("alice", request())
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.NEVER_SENT

@@ -35,6 +35,14 @@ def test_a_valid_certificate_names_its_identity(files, authority):
     assert load(files).identity == authority.identity(PeerKind.BANK, "HDFC")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_pem_files_may_come_from_windows(files, encoding):
+    expected = load(files)
+    for path in (files.ca, files.certificate, files.key):
+        path.write_text(path.read_text(), encoding, newline="\r\n")
+    assert load(files) == expected
+
+
 @pytest.mark.parametrize("missing", ["ca", "certificate", "key"])
 def test_a_missing_file_is_reported_with_the_node_that_needs_it(files, missing):
     path = getattr(files, missing)

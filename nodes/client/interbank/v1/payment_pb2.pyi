@@ -289,7 +289,7 @@ class PayRequest(google.protobuf.message.Message):
     amount_minor: builtins.int
     """Positive. Pass an integer or a string of digits: protobuf.js turns 12.50 into 12."""
     currency: builtins.str
-    """ISO 4217, upper-case."""
+    """ISO 4217, in either case."""
     memo: builtins.str
     """Up to 140 characters, on one line."""
     def __init__(

@@ -132,7 +132,7 @@ async def test_a_slow_bank_delays_no_balance_at_another(service, gateway):
     gateway.banks["HDFC"].balances = [pb.Balance(account="alice@HDFC")]
     gateway.banks["SBI"].may_respond.clear()
     everywhere = asyncio.create_task(service.GetBalance(pb.GetBalanceRequest(), None))
-    response = await service.GetBalance(pb.GetBalanceRequest(bank="HDFC"), None)
+    response = await service.GetBalance(pb.GetBalanceRequest(bank="hdfc", user="Alice"), None)
     assert (list(response.balances), everywhere.done()) == (gateway.banks["HDFC"].balances, False)
     everywhere.cancel()
 

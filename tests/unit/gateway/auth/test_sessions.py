@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from nodes.gateway.auth import sessions as module
 from nodes.gateway.auth.login_limiter import PER_USER_AND_CERTIFICATE
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.rpc.context import Caller
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
@@ -78,6 +79,16 @@ def gateway() -> Iterator[Gateway]:
 @pytest.fixture
 def sessions(gateway: Gateway) -> SessionManager:
     return gateway.start()
+
+
+async def test_all_spellings_of_a_user_share_one_login_limit(sessions: SessionManager) -> None:
+    assert (await sessions.log_in("ALICE", "alice123", caller())).user == "alice"
+    with suppress(ResourceExhausted):
+        for _ in range(1000):
+            with suppress(Unauthenticated):
+                await sessions.log_in("Alice", "wrong", caller())
+    with pytest.raises(ResourceExhausted):
+        await sessions.log_in("aLICE", "alice123", caller())
 
 
 class SlowHashing:
