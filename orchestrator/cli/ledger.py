@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from interbank.money import format_money
-from interbank.names import fold_node, fold_user
+from interbank.names import fold_node, fold_user, payment_id_from_key
 from orchestrator.cli.options import (
     PAYMENT_ID,
     Group,
@@ -190,7 +190,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
 
 
 @payment.command("show")
-@click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
+@click.argument("payment_id", metavar="ID|KEY", type=payment_id_from_key)
 @output_option
 @folder_option
 def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
@@ -199,7 +199,7 @@ def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None
     \b
     Examples:
       cluster payment show 01890a5d-ac96-774b-bcce-b302099a8057
-      cluster payment show 01890a5d-ac96-774b-bcce-b302099a8057 -o json
+      cluster payment show salary-2026-12 -o json
     """
     from google.protobuf.json_format import MessageToDict
 
@@ -237,7 +237,7 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
 
 
 @payment.command("explain")
-@click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
+@click.argument("payment_id", metavar="ID|KEY", type=payment_id_from_key)
 @output_option
 @folder_option
 def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> None:
@@ -249,7 +249,7 @@ def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> N
     \b
     Examples:
       cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057
-      cluster payment explain 01890a5d-ac96-774b-bcce-b302099a8057 -o json
+      cluster payment explain salary-2026-12 -o json
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.explain import conclude, gather_evidence, make_timeline

@@ -48,7 +48,8 @@ def shell(
     """Log in, pay, and see balances and history: interactively, with -e "...", or from a pipe.
 
     The shell asks for the password; without a terminal it comes from --password-file or CLUSTER_PASSWORD.
-    While the gateway is unavailable, payments are saved, and sent when it is back.
+    While the gateway is unavailable, payments are saved, and sent when it is back. `pay ... id KEY` pays
+    once, however often it is run: use it in every script.
 
     \b
     Exit code of a non-interactive shell, for the first line that failed, by its state at the end:
@@ -56,6 +57,8 @@ def shell(
       2  it is not a valid command
       3  the payment was declined
       4  the payment is queued, and the next shell will send it: do not pay again
+      5  no new payment: the line repeats one whose outcome was never shown, and that was paid
+      6  the same, but that one was not paid
     \b
     Examples:
       cluster shell
@@ -71,14 +74,16 @@ def shell(
     from orchestrator.shell.commands import Interpreter
     from orchestrator.shell.session import ShellSession, connect
 
-    if output != "json":
-        load_zone()  # now, and not between two payments
+    load_zone()  # now, and not between two payments
     config = load_config(folder.config)
     enable_storage_failpoints(folder.failpoint_file("shell") if config.is_test else None)
     set_failpoint_hook(failpoint if config.is_test else None)
     is_interactive = not lines and sys.stdin.isatty()
     # Only one shell of a user sends at a time, so one that Ctrl-Z suspended would block the others.
     signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
+            signal.signal(number, lambda received, _: sys.exit(128 + received))  # reports the payment in flight
     with connect(config) as client:
         session = ShellSession(
             client,

@@ -13,6 +13,10 @@ DECLINED = 3
 """Non-interactive `cluster shell`: a payment was declined."""
 QUEUED = 4
 """Non-interactive `cluster shell`: a payment is waiting in the outbox."""
+ALREADY_PAID = 5
+"""Non-interactive `cluster shell`: a line repeated a payment whose outcome was never shown. It had been paid."""
+ALREADY_FAILED = 6
+"""The same, but it had not been paid."""
 AUDIT_FAILED = 8
 """`cluster audit`, and one bit of `cluster status`: records disagree, or money was created or lost."""
 STATUS_UNKNOWN = 64

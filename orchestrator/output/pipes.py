@@ -11,10 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 
-class _ReaderLeft(BaseException):
-    """Not an `OSError`, which the interrupted code could take for a failure of its own."""
-
-
 @contextmanager
 def exit_with_reader() -> Iterator[None]:
     """Exit silently with code 0 once stdout is a pipe without a reader, even if the block writes nothing.
@@ -26,25 +22,22 @@ def exit_with_reader() -> Iterator[None]:
         yield
         return
 
-    def interrupt(*_: object) -> None:
+    def exit_if_broken(*_: object) -> None:
         if select.select([pipe], [], [], 0)[0]:  # a socket can cause SIGPIPE, too
             signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-            raise _ReaderLeft
+            discard_stdout()
+            sys.exit()
 
     def signal_when_broken(thread_id: int) -> None:
         select.select([pipe], [], [])
         signal.pthread_kill(thread_id, signal.SIGPIPE)
 
+    signal.signal(signal.SIGPIPE, exit_if_broken)
+    threading.Thread(target=signal_when_broken, args=[threading.get_ident()], daemon=True).start()
     try:
-        try:
-            signal.signal(signal.SIGPIPE, interrupt)
-            threading.Thread(target=signal_when_broken, args=[threading.get_ident()], daemon=True).start()
-            yield
-        finally:
-            signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # Python's default
-    except _ReaderLeft:
-        discard_stdout()
-        sys.exit()
+        yield
+    finally:
+        signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # Python's default
 
 
 def discard_stdout() -> None:

@@ -1,17 +1,34 @@
-"""Execution of the shell's commands: dispatch, output, confirmation prompts and the exit code."""
+"""Execution of the shell's commands: dispatch, output, confirmation prompts and the exit code.
+
+A script that was stopped is usually run again. So a payment is *acknowledged* in the outbox only once its outcome
+has been printed for the `pay` that requested it, and until then the same `pay` without an id reports it instead of
+paying. Notices and listings in other shells do not count: the script that runs again has not seen them.
+"""
 
 import json
 import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 import click
 
-from interbank import CannotCancel, ClientError, OutboxError, OutboxItem, OutboxState
+from interbank import CannotCancel, ClientError, NotFound, OutboxError, OutboxItem, OutboxState
+from interbank.names import payment_id_from_key
+from interbank.sanitize import quote
 from orchestrator.output.console import fit_terminal
-from orchestrator.output.errors import DECLINED, FAILED, OK, QUEUED, USAGE, CommandError
+from orchestrator.output.errors import (
+    ALREADY_FAILED,
+    ALREADY_PAID,
+    DECLINED,
+    FAILED,
+    OK,
+    QUEUED,
+    USAGE,
+    CommandError,
+)
 from orchestrator.output.pipes import discard_stdout, exit_with_reader
 from orchestrator.shell import parser, rendering
 from orchestrator.shell.parser import Command, ParseError, Simple
@@ -34,7 +51,7 @@ _EXIT_CODES = {
 }
 
 
-def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911, PLR0912 - one case per command
+def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911 - one case per command
     """Run a command that has one result and needs no further input."""
     match command:
         case parser.LogIn(user):
@@ -53,21 +70,30 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
             return rendering.render_history(
                 user or session.user, page.payments, has_more=bool(page.next_page_token)
             )
-        case parser.ShowPayment(payment_id, user):
-            view = session.query(lambda client: client.payment(payment_id, user))
+        case parser.ShowPayment(key, user):
+            with _errors_with_key(key):
+                view = session.query(lambda client: client.payment(key, user))
             return rendering.render_history(user or session.user, [view])
         case parser.ShowStatement(period, user):
             return rendering.render_statements(period, session.statements(period, user))
-        case parser.Pay():
-            return rendering.render_payment(*session.pay(command))
-        case parser.CancelPayment(payment_id):
-            return rendering.render_payment(session.cancel(payment_id))
+        case parser.CancelPayment(key):
+            with _errors_with_key(key):
+                return rendering.render_payment(session.cancel(key))
         case Simple.LIST_OUTBOX:
             return rendering.render_outbox(session.outbox_items(), were_sent=False)
         case Simple.SEND_OUTBOX:
             return rendering.render_outbox(session.send_outbox(), were_sent=True)
         case _:
             raise AssertionError(f"{command} is run by the interpreter")
+
+
+@contextmanager
+def _errors_with_key(key: str) -> Iterator[None]:
+    """Name a payment in errors as the user did."""
+    try:
+        yield
+    except (NotFound, CannotCancel) as error:
+        raise CommandError(str(error).replace(payment_id_from_key(key), quote(key))) from error
 
 
 class Interpreter:
@@ -83,18 +109,22 @@ class Interpreter:
         self._prompt = prompt
         self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of failed lines by number
         self._late_outcomes: list[OutboxItem] = []
+        self._requested: set[str] = set()  # the ids of this shell's `pay` commands
+        self._repeats: set[str] = set()  # those of them that an earlier shell requested first
+        self._is_output_lost = False
         session.pending.on_final = self._report_final
 
     @property
     def exit_code(self) -> int:
         """The exit code of the first line that failed. A payment counts with its latest state."""
-        return next(filter(None, self._exit_codes.values()), OK)
+        failures = [code for code in self._exit_codes.values() if code != OK]
+        return min(failures, key=lambda code: code == ALREADY_PAID, default=OK)
 
     def run_lines(self, lines: Iterable[str], *, keep_going: bool) -> None:
         """Run lines until `quit` or the first failure. With ``keep_going``, a failure does not stop them."""
         for line in lines:
             code = self.run_line(line)
-            if self.has_quit or (code and not keep_going):
+            if self.has_quit or (code not in (OK, ALREADY_PAID) and not keep_going):
                 break
 
     def run_line(self, line: str) -> int:
@@ -112,8 +142,10 @@ class Interpreter:
 
         This comes last, because a program that reads one object per command would take them for the next result.
         """
-        for item in self._late_outcomes if self._is_json else ():
-            click.echo(json.dumps(rendering.render_payment(item).fields, ensure_ascii=False))
+        for item in self._late_outcomes:
+            if self._is_json:
+                self._print(rendering.render_payment(item, is_repeat=item.request.payment_id in self._repeats))
+            self._acknowledge(item)
 
     def _run(self, command: Command) -> int:
         match command:
@@ -159,45 +191,66 @@ class Interpreter:
     # Payments
 
     def _pay(self, command: parser.Pay) -> int:
-        if self._is_interactive and not self._confirm_if_duplicate(command):
+        earlier = None if command.key or command.is_forced else self._find_earlier(command)
+        if earlier is not None and self._is_interactive and not self._confirm_duplicate(earlier):
             click.echo("Not paid a second time.")
             return OK
+        is_repeat = False
+        if earlier is not None and not self._is_interactive:
+            command, is_repeat = replace(command, key=earlier.request.payment_id), True
+            self._repeats.add(command.key)
         try:
             with self._notice_if_slow():
-                output = execute(self._session, command)
-            return self._print(output)
-        except KeyboardInterrupt:
-            self._report_interrupted()
+                item, wait_reason = self._session.pay(command)
+            if item.state is OutboxState.CANCELLED:
+                raise CommandError(f"payment {item.request.payment_id} was cancelled; use a new id to pay")
+            self._requested.add(item.request.payment_id)
+            code = self._print(rendering.render_payment(item, wait_reason, is_repeat=is_repeat))
+            self._acknowledge(item)
+            return code
+        except (KeyboardInterrupt, SystemExit):
+            with suppress(OSError):  # after SIGHUP there is no terminal
+                self._report_interrupted()
             raise
         finally:
             self._session.pending.release_current()
 
-    def _confirm_if_duplicate(self, command: parser.Pay) -> bool:
-        """Return whether to pay. People often repeat a payment that seems to hang."""
+    def _find_earlier(self, command: parser.Pay) -> OutboxItem | None:
+        """Return the payment that this one probably repeats. Equal lines of one script are separate payments."""
         with self._notice_if_slow():
-            duplicate = self._session.duplicate_of(command)
-        if duplicate is None:
-            return True
-        state = describe_item(duplicate, self._session.wait_reason)
+            for item in self._session.unacknowledged(command):
+                if item.request.payment_id not in self._requested:
+                    return item
+            return self._session.duplicate_of(command) if self._is_interactive else None
+
+    def _confirm_duplicate(self, earlier: OutboxItem) -> bool:
+        """Return whether to pay. People often repeat a payment that seems to hang."""
+        state = describe_item(earlier, self._session.wait_reason)
         click.echo(f"You have already requested the same payment. {state}", err=True)
+        self._session.acknowledge(earlier)
         return self._prompt("Pay a second time? Type yes: ").strip().lower() == "yes"
+
+    def _acknowledge(self, item: OutboxItem) -> None:
+        if item.request.payment_id in self._requested and not self._is_output_lost:
+            self._session.acknowledge(item)
 
     def _report_interrupted(self) -> None:
         item = self._session.resume_interrupted()
         if item is None:
             click.echo("Nothing was saved, and nothing was paid.", err=True)
-        elif item.state.is_final:
+            return
+        self._requested.add(item.request.payment_id)
+        click.echo(rendering.describe_interrupted(item), err=True)
+        if item.state.is_final or self._is_json:
             self._print(rendering.render_payment(item))
-        else:
-            click.echo(
-                f"The payment is saved as {item.request.payment_id}: `outbox ls` shows its state.", err=True
-            )
 
     def _report_final(self, item: OutboxItem) -> None:
         if item.request.payment_id in self._exit_codes:
             self._record_exit_codes([item])
             self._late_outcomes.append(item)
         click.echo(describe_item(item), err=True)
+        if self._is_interactive:  # a script may yet be stopped, so it waits for `print_late_outcomes`
+            self._acknowledge(item)
 
     @contextmanager
     def _notice_if_slow(self) -> Iterator[None]:
@@ -264,6 +317,7 @@ class Interpreter:
                 raise
             # An error would make the user pay again.
             discard_stdout()
+            self._is_output_lost = True
             click.echo(f"This could not be printed ({error.strerror}): " + "\n".join(output.lines), err=True)
         return self._record_exit_codes(output.payments)
 
@@ -277,5 +331,9 @@ class Interpreter:
 
     def _record_exit_codes(self, items: Sequence[OutboxItem]) -> int:
         codes = {item.request.payment_id: _EXIT_CODES[item.state] for item in items}
+        for item in items:
+            if item.state.is_final and item.request.payment_id in self._repeats:
+                is_paid = item.state is OutboxState.COMMITTED
+                codes[item.request.payment_id] = ALREADY_PAID if is_paid else ALREADY_FAILED
         self._exit_codes.update(codes.items())
         return next(filter(None, codes.values()), OK)

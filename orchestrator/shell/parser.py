@@ -18,7 +18,9 @@ from interbank.names import (
     normalize_account,
     normalize_bank,
     normalize_user,
+    payment_id_from_key,
 )
+from interbank.sanitize import quote
 from orchestrator.output.local_time import from_local, to_local
 from orchestrator.shell.statement import Period
 
@@ -26,8 +28,10 @@ HELP = """\
 login [USER]                                 log in; asks for the password
 balance [BANK]                               your balance at one bank, or at all
 pay USER@BANK AMOUNT from BANK [memo "..."]  pay from your account at a bank
+pay ... id KEY                               pay once, however often it is run
+pay ... --force                              pay even if it looks like a repeat
 history [-n COUNT]                           your payments, newest first
-payment ID                                   one payment
+payment ID                                   one payment, by its ID or KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
 outbox ls | send | cancel ID                 payments made on this machine
 watch [--for 10s]                            show new payments as they arrive
@@ -91,19 +95,21 @@ class LogIn:
 
 @dataclass(frozen=True)
 class Pay:
-    """Make a payment. ``amount`` is as typed."""
+    """Make a payment. ``amount`` is as typed. Without an idempotency ``key``, it gets a new id."""
 
     payee_account: str
     amount: str
     from_bank: str
     memo: str
+    key: str = ""
+    is_forced: bool = False
 
 
 @dataclass(frozen=True)
 class CancelPayment:
-    """Cancel a payment that was never sent."""
+    """Cancel a payment that was never sent. Here and below, ``key`` is its id or its idempotency key."""
 
-    payment_id: str
+    key: str
 
 
 @dataclass(frozen=True)
@@ -126,7 +132,7 @@ class ShowHistory:
 class ShowPayment:
     """Show one payment."""
 
-    payment_id: str
+    key: str
     user: str = ""
 
 
@@ -273,15 +279,52 @@ def _parse_balance(words: list[str]) -> Command:
     return ShowBalance(bank, user)
 
 
+def _parse_key(text: str) -> str:
+    try:
+        payment_id_from_key(text)
+    except ValueError as error:
+        raise ParseError(str(error)) from error
+    return text
+
+
 def _parse_pay(words: list[str]) -> Command:
     usage = 'write: pay bob@HDFC 1000 from ICICI memo "rent"'
-    has_memo = len(words) == 6 and words[4].lower() == "memo"
-    if not (has_memo or len(words) == 4) or words[2].lower() != "from":
-        raise ParseError(usage)
-    try:
-        return Pay(parse_account(words[0]), words[1], parse_bank(words[3]), words[5] if has_memo else "")
-    except ParseError as error:
-        raise ParseError(f"{error}; {usage}") from error
+    keywords = [word.lower() for word in words]
+    if "from" not in keywords[2:-1]:
+        raise ParseError(f"a payment needs a payee, an amount, and `from` with your bank; {usage}")
+    end = keywords.index("from", 2)
+    payee, bank = parse_account(words[0]), parse_bank(words[end + 1])
+    amount = " ".join(words[1:end])  # a symbol or a code may stand apart
+    if sum(any(map(str.isdigit, word)) for word in words[1:end]) > 1:
+        raise ParseError(f"{quote(amount)} is more than one number; write the amount without spaces, like 1000.50")
+    options = _parse_pay_options(words[end + 2 :])
+    if "id" in options and "--force" in options:
+        raise ParseError("a payment with an id is never made twice; omit --force, and use a new id to pay again")
+    key = _parse_key(options["id"]) if "id" in options else ""
+    return Pay(payee, amount, bank, options.get("memo", ""), key, is_forced="--force" in options)
+
+
+def _parse_pay_options(words: list[str]) -> dict[str, str]:
+    """Return the values of ``memo``, ``id`` and ``--force``, which may come in any order."""
+    options: dict[str, str] = {}
+    remaining, previous = iter(words), ""
+    for word in remaining:
+        name = word.lower()
+        if name in options:
+            raise ParseError(f"`{name}` is given twice; write it once, and put text of several words in quotes")
+        if name not in ("memo", "id", "--force"):
+            if word.startswith("#"):
+                advice = "a comment needs a line of its own, and a memo of several words needs quotes"
+            elif previous in ("memo", "id"):
+                advice = f'put several words in quotes: {previous} "May rent"'
+            else:
+                advice = 'only memo "...", id KEY and --force may follow the bank'
+            raise ParseError(f"{quote(word)} is unexpected; {advice}")
+        value = "" if name == "--force" else next(remaining, None)
+        if value is None or value == "--force":
+            raise ParseError(f'`{name}` needs a text after it; write: {name} "May rent"')
+        options[name], previous = value, name
+    return options
 
 
 def _parse_history(words: list[str]) -> Command:
@@ -297,8 +340,8 @@ def _parse_history(words: list[str]) -> Command:
 def _parse_payment(words: list[str]) -> Command:
     words, user = _split_user(words)
     if len(words) != 1:
-        raise ParseError("write: payment 01890a5d-ac96-774b-bcce-b302099a8057")
-    return ShowPayment(words[0].lower(), user)
+        raise ParseError('write: payment 01890a5d-ac96-774b-bcce-b302099a8057, or payment "rent 2026-12"')
+    return ShowPayment(_parse_key(words[0]), user)
 
 
 def _parse_statement(words: list[str]) -> Command:
@@ -328,8 +371,8 @@ def _parse_outbox(words: list[str]) -> Command:
             return Simple.LIST_OUTBOX
         case ["send"]:
             return Simple.SEND_OUTBOX
-        case ["cancel", payment_id]:
-            return CancelPayment(payment_id.lower())
+        case ["cancel", key]:
+            return CancelPayment(_parse_key(key))
         case _:
             raise ParseError("write: outbox ls, outbox send, or outbox cancel ID")
 
@@ -369,7 +412,7 @@ _KEYWORDS = {
     "history": ("-n", "of"),
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
-    "pay": ("from", "memo"),
+    "pay": ("from", "memo", "id", "--force"),
     "payment": ("of",),
     "statement": ("of",),
     "watch": ("--for",),

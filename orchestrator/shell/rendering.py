@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from interbank import ActiveSession, Balances, OutboxItem, OutboxState, PaymentRequest, PaymentView, SessionInfo
 from interbank.errors import GATEWAY
 from interbank.money import format_money
+from interbank.sanitize import quote
 from orchestrator.output.console import render_table
 from orchestrator.output.local_time import to_local
 from orchestrator.shell.statement import Period, Statement
@@ -117,10 +118,17 @@ def render_statements(period: Period, statements: Sequence[Statement]) -> Output
     )
 
 
-def render_payment(item: OutboxItem, wait_reason: str = "") -> Output:
-    """Render `pay` and `outbox cancel`."""
-    fields = {"payment": _item_fields(item), "wait_reason": wait_reason}
-    return Output([describe_item(item, wait_reason)], fields, [item])
+def render_payment(item: OutboxItem, wait_reason: str = "", *, is_repeat: bool = False) -> Output:
+    """Render `pay` and `outbox cancel`. With ``is_repeat``, an earlier shell requested the payment."""
+    lines = [describe_item(item, wait_reason)]
+    if is_repeat:
+        requested_at = _local(datetime.fromtimestamp(item.saved_at, UTC))
+        lines.append(
+            f"No new payment was made: this one was requested at {requested_at},"
+            " and its outcome had not been shown. To pay again, add --force to the line."
+        )
+    fields = {"payment": _item_fields(item), "wait_reason": wait_reason, "is_repeat": is_repeat}
+    return Output(lines, fields, [item])
 
 
 def render_outbox(items: Sequence[OutboxItem], *, were_sent: bool) -> Output:
@@ -152,6 +160,21 @@ def describe_item(item: OutboxItem, wait_reason: str = "") -> str:
             return f"Cancelled {what}.  {payment_id}"
         case _:
             return f"Not paid, {what}: {_describe_state(item).removesuffix('.')}.  {payment_id}"
+
+
+def describe_interrupted(item: OutboxItem) -> str:
+    """Describe a payment whose `pay` command was interrupted."""
+    return f"The payment is saved as {item.request.payment_id} ({_describe_state(item)}): `outbox ls` lists it."
+
+
+def describe_conflict(key: str, known: OutboxItem) -> str:
+    """Describe the payment that already has an idempotency key."""
+    request = known.request
+    return (
+        f"id {quote(key)} was used for another payment: {format_money(request.amount_minor, request.currency)} to"
+        f" {request.payee_account} from {request.payer_account} with memo {quote(request.memo)}"
+        f" ({_describe_state(known)}); use a new id"
+    )
 
 
 def _describe_wait(request: PaymentRequest, wait_reason: str) -> str:

@@ -29,8 +29,7 @@ from interbank import (
 )
 from interbank.failpoints import failpoint
 from interbank.money import parse_amount
-from interbank.names import Identity, PeerKind
-from interbank.tls import TlsFiles, load_tls
+from interbank.names import Identity, PeerKind, payment_id_from_key
 from nodes.core.validation import ValidationError, parse_payment
 from nodes.rpc.channels import ClientLoggingInterceptor
 from nodes.telemetry.logs import open_event_log
@@ -40,6 +39,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments
 from orchestrator.shell.parser import Pay
+from orchestrator.shell.rendering import describe_conflict
 from orchestrator.shell.statement import Period, Statement, make_statements
 
 _WATCH_INTERVAL_S = 1.0
@@ -47,7 +47,9 @@ _WATCH_PAGE_SIZE = 100
 _STATEMENT_PAGE_SIZE = 500
 _STATEMENT_ATTEMPTS = 50
 _STOP_TIMEOUT_S = 1.0
+_RATE_LIMIT_WAIT_S = 5.0
 _DUPLICATE_WINDOW_S = 60.0
+_NEVER_STARTED = (OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED)
 
 T = TypeVar("T")
 
@@ -56,16 +58,22 @@ def connect(config: ClusterConfig) -> Client:
     """Return a client with the shell's certificate. Raises `CertificateError` and `CommandError`."""
     folder = config.folder
     require_certificates(folder)
-    files = TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"), folder.revoked)
     log = open_event_log(folder.logs / "shell.log", "shell")
-    tls = load_tls(files, kind=PeerKind.CLIENT, name="shell")
-    gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
-    return Client(
-        config.address_for(CLIENT, GATEWAY),
-        tls,
-        retry=False,
-        interceptors=[ClientLoggingInterceptor(log, gateway)],
-    )
+    logging = ClientLoggingInterceptor(log, Identity(config.name, PeerKind.GATEWAY))
+    address = config.address_for(CLIENT, GATEWAY)
+    return Client(address, certs=folder.certs, name="shell", retry=False, interceptors=[logging])
+
+
+def _wait_out_limits(call: Callable[[], T]) -> T:
+    """Repeat a call that exceeded a rate limit, for as long as the gateway asks for short delays."""
+    deadline = time.monotonic() + _RATE_LIMIT_WAIT_S
+    while True:
+        try:
+            return call()
+        except ResourceExhausted as error:
+            if error.retry_after_s is None or time.monotonic() + error.retry_after_s > deadline:
+                raise
+            time.sleep(error.retry_after_s)
 
 
 @dataclass
@@ -167,7 +175,7 @@ class ShellSession:
                 "there is no terminal to ask for the password: use --password-file, or set CLUSTER_PASSWORD"
             )
         try:
-            info = self._client.login(user, password, renew=False)
+            info = _wait_out_limits(partial(self._client.login, user, password, renew=False))
         except Unauthenticated:
             self._passwords.invalidate()
             raise
@@ -250,7 +258,7 @@ class ShellSession:
             self.is_logged_in = False
             if password is not None:
                 try:
-                    self._client.login(user, password, renew=False)
+                    _wait_out_limits(partial(self._client.login, user, password, renew=False))
                     self.is_logged_in = True
                     failpoint("client.session.renewed")
                 except Unauthenticated:
@@ -265,13 +273,13 @@ class ShellSession:
         worker = self._require_worker()
         try:
             try:
-                return call(self._client)
+                return _wait_out_limits(partial(call, self._client))
             except Unauthenticated:
                 if not (self._renew_silently(self.user) or self._renew_with_prompt()):
                     raise
                 if worker.needs_login:
                     worker.wake()
-                return call(self._client)
+                return _wait_out_limits(partial(call, self._client))
         except Unauthenticated as error:
             raise CommandError(f"{error}; write: login {self.user}") from error
         except UNREACHABLE:
@@ -324,9 +332,16 @@ class ShellSession:
 
         Call ``pending.release_current`` once the result has been shown.
         """
-        item = self.pending.save_current(self._build_request(command))
+        request = self._build_request(command)
+        if command.key and (known := self._outbox.find(self.user, request.payment_id)):
+            if known.state is OutboxState.REJECTED:  # the key is unused, or belongs to a payment made elsewhere
+                self._outbox.discard_rejected(self.user, request.payment_id)
+            elif known.request != request:
+                raise CommandError(describe_conflict(command.key, known))
+        item = self.pending.save_current(request)
         try:
-            self._flush(item.request.payment_id)
+            if not item.state.is_final:
+                self._flush(item.request.payment_id)
             return self.pending.load_current() or item, self.wait_reason
         except OutboxError as error:
             # After an error the user would pay again, although this payment is sent once the outbox works.
@@ -341,18 +356,26 @@ class ShellSession:
 
     def duplicate_of(self, command: Pay) -> OutboxItem | None:
         """Return a pending or recently committed payment that differs from this one only in its id."""
-        request = self._build_request(command)
-        for item in reversed(self.outbox_items()):
+        for item in reversed(self._same_payments(command, self.outbox_items())):
             is_recent = item.state is OutboxState.COMMITTED and time.time() - item.saved_at < _DUPLICATE_WINDOW_S
-            is_same = replace(item.request, payment_id=request.payment_id) == request
-            if is_same and (is_recent or not item.state.is_final):
+            if is_recent or not item.state.is_final:
                 return item
         return None
 
-    def cancel(self, payment_id: str) -> OutboxItem:
+    def unacknowledged(self, command: Pay) -> list[OutboxItem]:
+        """Return the same payments of the last 24 hours whose outcome was never shown, oldest first."""
+        items = self._same_payments(command, self._outbox.unacknowledged(self._require_worker().user))
+        return [item for item in items if item.state not in _NEVER_STARTED]
+
+    def acknowledge(self, item: OutboxItem) -> None:
+        """Record that the outcome was shown, if the payment has one."""
+        with suppress(OutboxError):  # an error would make the user pay again
+            self._outbox.acknowledge(item)
+
+    def cancel(self, key: str) -> OutboxItem:
         """Cancel a payment that was never sent. Raises `CannotCancel`."""
         self._require_worker()
-        return self.pending.cancel(payment_id)
+        return self.pending.cancel(payment_id_from_key(key))
 
     def outbox_items(self) -> list[OutboxItem]:
         """Return the user's recent and pending payments in the outbox, oldest first."""
@@ -365,11 +388,16 @@ class ShellSession:
         items = self._outbox.all_items()
         return [item for item in items if item.user == self.user and item.request.payment_id in ids]
 
+    def _same_payments(self, command: Pay, items: list[OutboxItem]) -> list[OutboxItem]:
+        request = self._build_request(command)
+        return [item for item in items if replace(item.request, payment_id=request.payment_id) == request]
+
     def _build_request(self, command: Pay) -> PaymentRequest:
         accounts = f"{self._require_worker().user}@{command.from_bank}", command.payee_account
+        payment_id = payment_id_from_key(command.key) if command.key else new_payment_id()
         try:
             amount_minor = parse_amount(command.amount, self._currency)
-            request = PaymentRequest(new_payment_id(), *accounts, amount_minor, self._currency, command.memo)
+            request = PaymentRequest(payment_id, *accounts, amount_minor, self._currency, command.memo)
             parse_payment(request.payment_id, accounts, amount_minor, self._currency, command.memo)
         except (ValueError, ValidationError) as error:
             raise CommandError(str(error)) from error

@@ -31,15 +31,15 @@ def test_the_numbered_menu_works_in_a_pipe(cluster):
 INVALID_LINES = {
     "pya bob@HDFC 5 from ICICI": "there is no command 'pya'",
     "pay bob@HDFC five from ICICI": "'five' is not an amount",
-    "pay bob@HDFC 1.005 from ICICI": "more than the 2 decimals of INR",
-    "pay bob 5 from ICICI": "'bob' is not an account like bob@HDFC",
+    "pay bob@HDFC 1.0005 from ICICI": "more than the 2 decimals of INR",
+    "pay bob 5 from ICICI": "'bob' is not an account",
     "pay bob@HDFC 0 from ICICI": "error: amount: must be more than 0",
     "pay bob@NOWHERE 5 from ICICI": "there is no bank 'NOWHERE'",
     "pay nobody@HDFC 5 from ICICI": "payee account not found",
     "pay bob@HDFC 5 from NOWHERE": "there is no bank 'NOWHERE'",
     "balance NOWHERE": "there is no bank 'NOWHERE'",
     "payment 01890a5d-ac96-774b-bcce-b302099a8057": "alice has no payment",
-    "payment x": "error: ID: must be a UUID",
+    "outbox cancel x": "payment 'x' of alice in the outbox",
 }
 
 
@@ -123,7 +123,7 @@ def test_a_command_that_follows_something_ends_silently_with_its_reader(cluster,
 def shell_with_unanswered_payment(cluster, user, line):
     """Pause the gateway, and yield a shell that has sent ``line`` to it, with its outbox. Kill it at the end."""
     outbox = Outbox(ClusterFolder(cluster.folder).outbox)
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with cluster.begin("shell", "-u", user, password=f"{user}123", process_group=0, **pipes) as shell:
         try:
             assert shell.stdout.readline().startswith("Logged in")
@@ -133,6 +133,31 @@ def shell_with_unanswered_payment(cluster, user, line):
             yield shell, outbox
         finally:
             shell.kill()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+def test_a_script_that_is_killed_and_run_again_pays_once(cluster, number):
+    line = f"pay bob@HDFC 77 from ICICI memo {number.name}"
+    with shell_with_unanswered_payment(cluster, "alice", line) as (shell, outbox):
+        [payment_id] = (item.request.payment_id for item in outbox.waiting("alice"))
+        shell.send_signal(number)
+        shell.wait(DEADLINE_S)
+        cluster.run("chaos", "resume", "gateway")
+        if number is signal.SIGTERM:
+            assert shell.returncode == 143
+            assert f"{payment_id} (sent, outcome unknown)" in shell.stderr.read()
+    output = cluster.shell("alice", line, "history", expect=5)
+    assert (output.count(payment_id) > 1, output.count(number.name)) == (True, 1)
+
+
+def test_a_key_names_one_payment_even_after_the_outbox_is_lost(cluster):
+    line = 'pay bob@HDFC 78 from ICICI id "May salary"'
+    payment = cluster.shell_json("alice", line)["payment"]
+    ClusterFolder(cluster.folder).outbox.unlink()
+    assert "amount differs" in cluster.shell("alice", line.replace("78", "79"), expect=1)
+    assert cluster.shell_json("alice", line)["payment"] == payment
+    assert cluster.shell("alice", 'payment "May salary"', "history").count("₹78.00") == 2
+    assert "₹78.00 from alice@ICICI" in cluster.run("payment", "show", "May salary").stdout
 
 
 def test_a_shell_suspended_during_a_payment_blocks_no_other_shell_of_the_user(cluster):

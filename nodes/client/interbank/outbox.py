@@ -5,7 +5,8 @@
                  idempotency key for as long as it takes.
     final        COMMITTED, DECLINED, REJECTED, EXPIRED or CANCELLED. The state never changes again.
 
-`interbank.outbox_sender` sends a user's items in the order in which they were saved.
+`interbank.outbox_sender` sends a user's items in the order in which they were saved. A program can
+`acknowledge` each outcome that it has passed on, and after a crash find those that it has not.
 
 Processes can share an outbox: each operation opens the file with an exclusive lock, and the others wait.
 """
@@ -34,7 +35,7 @@ IN_FLIGHT_MAX_S = 300.0
 
 _LOCK_TIMEOUT_S = 10.0
 _VFS_WRITE_BYTES_MAX = 64 * 1024
-_SCHEMA_VERSION = 2
+_SCHEMA_VERSION = 3
 _SCHEMA = """
 CREATE TABLE item (
     number INTEGER PRIMARY KEY,
@@ -49,9 +50,11 @@ CREATE TABLE item (
     reason TEXT NOT NULL,
     saved_at REAL NOT NULL,
     sent_at REAL,
+    is_acknowledged INTEGER NOT NULL DEFAULT 0,
     UNIQUE (user, payment_id)
 ) STRICT;
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
+CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged = 0;
 """
 _COLUMNS = "user, state, reason, saved_at, payment_id, payer_account, payee_account, amount_minor, currency, memo"
 _ONE = "WHERE user = ? AND payment_id = ?"
@@ -188,6 +191,24 @@ class Outbox:
             why = "is already final" if item.state.is_final else "was sent, and its outcome is not known yet"
             raise CannotCancel(f"payment {payment_id} cannot be cancelled: it {why}")
         return item
+
+    def acknowledge(self, item: OutboxItem) -> None:
+        """Record that whoever requested the payment has its outcome. An item that is not final is unchanged."""
+        if item.state.is_final:
+            with self._open() as connection:
+                query = f"UPDATE item SET is_acknowledged = 1 {_ONE}"  # noqa: S608 - a constant
+                connection.execute(query, (item.user, item.request.payment_id))
+
+    def discard_rejected(self, user: str, payment_id: str) -> None:
+        """Remove the item if it is REJECTED. The gateway has not recorded it, so it can be saved and sent anew."""
+        with self._open() as connection:
+            query = f"DELETE FROM item {_ONE} AND state = ?"  # noqa: S608 - a constant
+            connection.execute(query, (user, payment_id, int(OutboxState.REJECTED)))
+
+    def unacknowledged(self, user: str) -> list[OutboxItem]:
+        """Return a user's items of the last 24 hours that were not acknowledged, oldest first."""
+        clauses = "WHERE user = ? AND saved_at > ? AND is_acknowledged = 0 ORDER BY saved_at, number"
+        return self._select(clauses, (user, self._clock() - EXPIRES_AFTER_S))
 
     def find(self, user: str, key: UUID | str) -> OutboxItem | None:
         """Return the user's item with this idempotency key or id, or None."""

@@ -166,6 +166,17 @@ def test_a_closed_pipe_causes_no_traceback():
     assert b"Traceback" not in output.stderr
 
 
+def test_a_reader_that_leaves_during_a_long_output_causes_no_message(tmp_path):
+    (tmp_path / "cluster.yaml").write_text("banks: {}")
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "gateway.log").write_text('{"ts": "2026-12-01T00:00:00.000000Z"}\n' * 10_000)
+    command = [sys.executable, "-m", "orchestrator", "logs", "-n", "10000", "--file", tmp_path / "cluster.yaml"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as logs:
+        assert logs.stdout.readline()
+        logs.stdout.close()
+        assert (logs.stderr.read(), logs.wait()) == (b"", 0)
+
+
 def test_a_character_that_the_output_encoding_lacks_is_replaced(call, monkeypatch):
     output = io.TextIOWrapper(io.BytesIO(), encoding="latin-1")
     monkeypatch.setattr(sys, "stdout", output)

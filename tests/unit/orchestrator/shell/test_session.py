@@ -18,6 +18,7 @@ from interbank import (
     OutboxState,
     OutcomeUnknown,
     PaymentRequest,
+    ResourceExhausted,
     Unauthenticated,
     Unavailable,
     new_payment_id,
@@ -26,8 +27,8 @@ from orchestrator.output.errors import CommandError
 from orchestrator.shell import outbox_worker
 from orchestrator.shell import session as shell_session
 from orchestrator.shell.commands import execute
-from orchestrator.shell.parser import parse
-from orchestrator.shell.rendering import describe_item, render_balances
+from orchestrator.shell.parser import Pay, parse
+from orchestrator.shell.rendering import describe_item, render_balances, render_payment
 from orchestrator.shell.session import Passwords, ShellSession
 from tests.support.timing import wait_until
 from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
@@ -53,7 +54,10 @@ class Shell:
 
     def do(self, line):
         try:
-            return execute(self.session, parse(line))
+            command = parse(line)
+            if isinstance(command, Pay):
+                return render_payment(*self.session.pay(command))
+            return execute(self.session, command)
         finally:
             self.session.pending.release_current()
 
@@ -111,6 +115,20 @@ def test_a_statement_adds_up_despite_a_concurrent_payment(alice, monkeypatch):
     assert lines[3].split()[3:] == ["bob@HDFC", "-₹1.00", "₹4,999.00"]
     assert lines[-1].split() == ["so", "far", "₹10,000.00"]
     assert alice.text("statement 2020-01").splitlines()[-1].split() == ["closing", "₹10,000.00"]
+
+
+def test_a_short_rate_limit_is_waited_out_and_a_long_one_reported(alice):
+    balances, delays_s = alice.gateway.balances, [3600.0, None, 0.01, 0.01]
+
+    def limit(*args, **options):
+        if (delay_s := delays_s.pop()) is not None:
+            raise ResourceExhausted("client/shell exceeds its rate limit", delay_s)
+        return balances(*args, **options)
+
+    alice.gateway.balances = limit
+    assert alice.text("balance HDFC").endswith("₹5,000.00")
+    with pytest.raises(ResourceExhausted, match="rate limit"):
+        alice.do("balance HDFC")
 
 
 def test_a_statement_needs_the_balances_of_all_banks(alice):
