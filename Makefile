@@ -104,7 +104,7 @@ proto: .venv-proto/.stamp ## regenerate the stubs from proto/**/*.proto
 		--plugin=protoc-gen-mypy=.venv-proto/bin/protoc-gen-mypy --mypy_out=quiet:nodes/client \
 		--plugin=protoc-gen-mypy_grpc=.venv-proto/bin/protoc-gen-mypy_grpc --mypy_grpc_out=quiet:nodes/client \
 		proto/interbank/v1/*.proto
-	rm -f nodes/client/interbank/v1/access_pb2_grpc.py nodes/client/interbank/v1/access_pb2_grpc.pyi
+	rm -f nodes/client/interbank/v1/{access,error_details}_pb2_grpc.{py,pyi}
 
 lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml -o requirements/runtime.txt

@@ -102,6 +102,7 @@ def test_the_library_requires_exactly_what_it_imports(library):
     imported -= {*sys.stdlib_module_names, "interbank", "pytest", "gevent"}
     providers = packages_distributions()
     needed = {name.replace("_", "-") for module in imported for name in providers[module]}
+    needed.remove("googleapis-common-protos")  # shares the namespace `google` with protobuf
     assert requirements(library) == needed
 
 

@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_LEFT_OUT = {"access_pb2_grpc.py", "access_pb2_grpc.pyi"}
+_LEFT_OUT = {f"{name}_pb2_grpc.{suffix}" for name in ("access", "error_details") for suffix in ("py", "pyi")}
 """Generated for a file without a service. They are empty, and not kept."""
 
 

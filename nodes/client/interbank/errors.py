@@ -13,16 +13,16 @@ not know about the attempts of another, such as the one before a restart.
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import copy
 from typing import Any, Self, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError
-from google.rpc.error_details_pb2 import BadRequest, RetryInfo
-from google.rpc.status_pb2 import Status
 
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.error_details_pb2 import BadRequest, RetryInfo, Status
 
 Detail = TypeVar("Detail", BadRequest, RetryInfo)
 
@@ -182,7 +182,7 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
     """Convert the error of a call to ``peer`` at ``address``."""
     at = f" at {address}" if address else ""
     code, message = error.code(), escape_unprintable(error.details() or "")
-    retry_info, bad_request = _unpack_detail(error, RetryInfo()), _unpack_detail(error, BadRequest())
+    retry_info, bad_request = _unpack_detail(error, RetryInfo), _unpack_detail(error, BadRequest)
     # A node's own UNAVAILABLE always has RetryInfo.
     if code is grpc.StatusCode.UNAVAILABLE and retry_info is None:
         return _from_connection_failure(message, peer, at)
@@ -233,11 +233,12 @@ def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:
     return kind(f"{peer} is unavailable{at}" + (f" ({cause})" if cause else ""))
 
 
-def _unpack_detail(error: grpc.RpcError, detail: Detail) -> Detail | None:
-    """Parse the error's first detail of that type into ``detail``; return None if it has none."""
+def _unpack_detail(error: grpc.RpcError, kind: type[Detail]) -> Detail | None:
+    """Return the error's first detail of that type, or None."""
     metadata: tuple[tuple[str, Any], ...] = tuple(error.trailing_metadata() or ())  # type: ignore[arg-type]
     encoded = next((value for key, value in metadata if key == _DETAILS_KEY), b"")
-    try:
-        return detail if any(each.Unpack(detail) for each in Status.FromString(encoded).details) else None
-    except DecodeError:
-        return None
+    with suppress(DecodeError):
+        for each in Status.FromString(encoded).details:
+            if each.TypeName() == f"google.rpc.{kind.DESCRIPTOR.name}":
+                return kind.FromString(each.value)
+    return None

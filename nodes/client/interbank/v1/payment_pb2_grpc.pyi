@@ -31,6 +31,11 @@ deadline of about 10 s, until you know its outcome. The results of Pay mean:
                         delay in RetryInfo if there is one. After DATA_LOSS, only the
                         operator can resolve the payment.
 
+To use any text as the key, derive payment_id as the Python library does. A UUID with
+hyphens is itself, in lower case. Any other text, unless it is blank, becomes the UUID
+version 5 of its exact UTF-8 bytes in the namespace 6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90.
+For example, order-1042 becomes 9e1970a5-96dd-5123-ab9a-fe3c629d306e.
+
 A rejection applies only to the attempt that received it. An earlier attempt that got
 no response may have been accepted, or may still arrive. Call GetPayment with the user
 as payer. Its NOT_FOUND is final only five minutes after the last attempt.
