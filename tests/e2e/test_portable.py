@@ -196,4 +196,4 @@ def test_process_1_of_a_container_runs_on_read_only_secrets_and_logs_json(uid):
             lines = [json.loads(line) for line in stdout]
     assert {line["node"] for line in lines} == {"supervisor", "gateway", "HDFC", "ICICI", "SBI"}
     assert (lines[0]["event"], lines[-1]["event"]) == ("supervisor-started", "supervisor-stopped")
-    assert any(line["event"] == "rpc" and "Pay" in line["method"] for line in lines)
+    assert any(line["event"] == "rpc" and "bob@HDFC" in str(line) for line in lines)
