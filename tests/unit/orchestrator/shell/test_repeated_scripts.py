@@ -2,6 +2,8 @@
 
 import json
 import time
+from contextlib import suppress
+from itertools import chain
 
 import click
 import pytest
@@ -10,6 +12,7 @@ from interbank import InvalidArgument, Outbox
 from orchestrator.shell import commands
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.session import Passwords, ShellSession
+from tests.support.timing import wait_until
 from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
 
 PAY = "pay bob@HDFC 77 from ICICI"
@@ -27,12 +30,12 @@ class Machine:
     def paid(self):
         return [view.amount_minor // 100 for view in self.gateway.views.values() if view.outcome == "committed"]
 
-    def run(self, *lines, is_json=False, answer=None, keep_going=False):
+    def run(self, *lines, script=None, is_json=False, answer=None, keep_going=False):
         """Return the exit code. With an ``answer`` to its questions, the shell is interactive."""
         session = ShellSession(self.gateway, self.outbox, "INR", passwords=Passwords("alice123"))
         shell = Interpreter(session, is_json=is_json, is_interactive=answer is not None, prompt=lambda _: answer)
         try:
-            shell.run_lines(["login alice", *lines], keep_going=keep_going)
+            shell.run_lines(chain(["login alice"], script or lines), keep_going=keep_going)
             session.finish()
         finally:
             session.close()
@@ -131,6 +134,28 @@ def test_a_repeat_is_the_same_payment_in_any_spelling(machine, line, code, paid)
     assert (machine.run(line), machine.paid) == (code, paid)
 
 
+def test_a_notice_in_an_interactive_shell_does_not_make_the_script_pay_again(machine, capsys):
+    machine.leave_queued(PAY)
+    machine.run(answer="")
+    assert "Paid ₹77.00" in capsys.readouterr().err
+    assert (machine.run(PAY), machine.paid) == (5, [77])
+
+
+@pytest.mark.parametrize(("is_killed", "code"), [(True, 5), (False, 0)])
+def test_a_late_outcome_counts_as_shown_only_if_the_script_reaches_its_end(machine, is_killed, code):
+    def script():
+        machine.gateway.is_down = True
+        yield PAY
+        machine.gateway.is_down = False
+        wait_until(lambda: not machine.outbox.waiting("alice"), "the payment is sent")
+        if is_killed:
+            raise SystemExit
+
+    with suppress(SystemExit):
+        machine.run(script=script(), keep_going=True)
+    assert machine.run(PAY) == code
+
+
 def test_a_repeat_of_a_payment_that_is_still_queued_queues_no_other(machine):
     machine.leave_queued(PAY)
     machine.leave_queued(PAY)
@@ -151,6 +176,7 @@ def test_a_script_continues_after_a_repeat_and_a_later_failure_sets_the_exit_cod
 @pytest.mark.parametrize("stop", [Machine.leave_queued, Machine.lose_output])
 def test_equal_lines_of_one_script_are_separate_payments(machine, stop):
     stop(machine, PAY, PAY)
+    assert len(machine.outbox.all_items()) == 2
     assert (machine.run(PAY, PAY), machine.paid) == (5, [77, 77])
     assert (machine.run(PAY, PAY), machine.paid) == (0, [77] * 4)
 
