@@ -121,7 +121,7 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
 def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
     folder = ClusterFolder(cluster.folder)
     with connect(load_config(folder.config)) as client:
-        client.login("alice", "alice123")
+        client.login("alice", "alice123", renew=False)
         for overlap, survives in (("1h", True), ("0s", False)):
             before = cluster.nodes()["gateway"]["certificate"]["token_key"]
             cluster.run("certs", "rotate", "--tokens", "--overlap", overlap)

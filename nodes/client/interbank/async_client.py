@@ -33,7 +33,7 @@ from interbank.connection import (
     REQUEST_BYTES_MAX,
     REQUEST_ID_KEY,
     Response,
-    record_aio_use,
+    forbid_fork,
     require_address,
 )
 from interbank.errors import (
@@ -139,7 +139,7 @@ class AsyncClient:
         """Bind to the running event loop and return it. Calls on a previous loop ended with that loop."""
         if self._is_closed:
             raise ClientClosed("this client was closed: create a new one")
-        record_aio_use(os.getpid())
+        forbid_fork(os.getpid())
         loop = asyncio.get_running_loop()
         if self._loop is loop:
             return loop
@@ -313,7 +313,9 @@ class AsyncClient:
         deadline = time.monotonic() + timeout
         # The first attempt is made without tenacity, which costs more than a batched payment.
         first = [await self._attempt(request, min(timeout, ATTEMPT_TIMEOUT_S), user)]
-        if isinstance(first[0], PaymentResult) and not self._unknown:
+        if isinstance(first[0], PaymentResult):
+            if self._unknown:
+                self._unknown.discard(request)
             return first[0]
         attempts = Attempts([request], deadline, self._unknown)
         with suppress(ClientError):  # it is among the answers

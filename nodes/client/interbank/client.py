@@ -41,6 +41,7 @@ from interbank.models import (
     answer_from_proto,
     parse_key,
 )
+from interbank.names import fold_user
 from interbank.retry import Answer, Attempts, policy, split_batches
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
 from interbank.v1 import payment_pb2 as pb
@@ -106,7 +107,9 @@ class Client(Connection):
 
         Raises `Unauthenticated` for a wrong password, and `ResourceExhausted` after too many.
         """
-        self._session = previous = _Session()  # the previous user is logged out even if this call fails
+        previous = self._session
+        if not password or (previous.user, previous.password) != (fold_user(user), password):
+            self._session = previous = _Session()  # the previous user is logged out even if this call fails
         request = pb.LoginRequest(user=user, password=password)
         return self._retrying(ResourceExhausted)(self._login, request, previous, renew=renew)
 
@@ -126,10 +129,10 @@ class Client(Connection):
 
         It is never retried. After `OutcomeUnknown` or `Unavailable`, either password may be valid: try both.
         """
-        session = self._session
-        return self._login(
-            password_change(session.user, password, new_password), session, renew=bool(session.password)
-        )
+        with self._exclusive("renewal"):  # a renewal would try the old password
+            session = self._session
+            request = password_change(session.user, password, new_password)
+            return self._login(request, session, renew=bool(session.password))
 
     def sessions(self) -> tuple[ActiveSession, ...]:
         """Return the user's active sessions, newest first."""
@@ -170,7 +173,7 @@ class Client(Connection):
         """Make payments in batches, and return the result or the error of each, in the order of ``requests``.
 
         Each batch of up to 1,024 is retried as in `pay`, for ``timeout`` seconds. Its payments run concurrently,
-        so none may depend on money that another brings.
+        so none may depend on money that another brings. If ``requests`` itself raises, nothing is paid.
         """
         user = self._session.user
         answers: list[Answer] = []
@@ -265,10 +268,15 @@ class Client(Connection):
     def _settle(self, requests: list[PaymentRequest], timeout: float, user: str) -> list[Answer]:
         """Send payments until each has an outcome, an error that is not transient, or no time left."""
         attempts = Attempts(requests, time.monotonic() + timeout, self._unknown)
-        with suppress(ClientError):  # it is among the answers
+        try:
             self._retrying(timeout=timeout)(
                 lambda: attempts.record(self._send_all(attempts.remaining, attempts.timeout, user))
             )
+        except ClientError:
+            pass  # it is among the answers
+        except BaseException:  # Ctrl-C, or a timeout of gevent
+            self._unknown.update(attempts.remaining)
+            raise
         return [attempts.answers[request.payment_id] for request in requests]
 
     def _send_all(self, requests: Sequence[PaymentRequest], timeout: float, user: str) -> list[Answer]:

@@ -1,5 +1,6 @@
 """The blocking connection to a node, which follows certificate changes, and the fork guard of all clients."""
 
+import _thread
 import os
 import sys
 import threading
@@ -34,12 +35,12 @@ _LOCK_POLL_S = 0.005
 Response = TypeVar("Response")
 
 _active_pids: list[int] = []
-"""A process id for each call in progress, and for good once asyncio was used. A fork copies the parent's."""
+"""A process id for each call in progress, and for good after `forbid_fork`. A fork copies the parent's."""
 
 
 @cache
-def record_aio_use(pid: int) -> None:
-    """Record that this process uses gRPC with asyncio. Raises `ClientClosed` as `require_unforked` does."""
+def forbid_fork(pid: int) -> None:
+    """Record that gRPC will not work in a child of this process. Raises as `require_unforked` does."""
     require_unforked()
     _active_pids.append(pid)
 
@@ -48,15 +49,34 @@ def require_unforked() -> None:
     """Raise `ClientClosed` in a process that was forked while gRPC was active: any call would crash or hang."""
     if _active_pids[:1] not in ([], [os.getpid()]):
         raise ClientClosed(
-            "gRPC does not work in a process that was forked during a call, or after an AsyncClient was used:"
-            ' log in after the fork, in each worker, or start processes with "spawn"'
+            "gRPC does not work in a process that was forked during a call, after an AsyncClient was used, or with"
+            ' GRPC_ENABLE_FORK_SUPPORT=0: make no call before the fork and log in in each worker, or use "spawn"'
         )
+
+
+def _is_under_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_anything_patched()
+
+
+@contextmanager
+def _native_locks() -> Iterator[None]:
+    """Give the channel that is created in this block a native lock. The block must not yield to other greenlets.
+
+    Native threads share that lock. With gevent's replacement they miss wake-ups, and hang under load.
+    """
+    patched = threading.RLock
+    if _is_under_gevent():
+        threading.RLock = _thread.RLock
+    try:
+        yield
+    finally:
+        threading.RLock = patched
 
 
 def _run_blocking(call: Callable[[], Response]) -> Response:
     """Run a call that blocks in C. Under gevent it runs on a native thread, so that other greenlets continue."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("socket"):
+    if not _is_under_gevent():
         return call()
 
     def capture() -> tuple[Any, Exception | None]:
@@ -133,7 +153,8 @@ class Connection:
 
     def _open(self) -> None:
         # A previous channel is not closed: other threads may have calls in flight. It ends with the last of them.
-        self._channel = dial_blocking(self._address, self._tls, self._peer, interceptors=self._interceptors)
+        with _native_locks():
+            self._channel = dial_blocking(self._address, self._tls, self._peer, interceptors=self._interceptors)
 
     def _call(
         self,
@@ -193,6 +214,8 @@ class Connection:
                 self._tls = tls
                 self._open()
                 self._pid = os.getpid()
+                if os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "false", "f", "no", "n"):
+                    forbid_fork(self._pid)
 
     def _reload_certificate(self, failed: Tls) -> bool:
         """Switch to the certificate on disk; return whether it differs from the one that failed."""

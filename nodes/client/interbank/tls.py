@@ -194,7 +194,8 @@ def load_client_tls(
         folder = Path(certs)
         defaults = folder / "ca/ca.crt", folder / f"client/{name}.crt", folder / f"client/{name}.key"
         pems = [default if pem is None else pem for pem, default in zip(pems, defaults, strict=True)]
-        revoked = revoked or folder / "ca/revoked.json"
+    if certs is not None:
+        revoked = revoked or Path(certs, "ca/revoked.json")
     paths, contents = [], {}
     for role, pem in zip(TlsFiles._fields, pems, strict=False):
         if pem is None:
@@ -329,12 +330,10 @@ def check_key_permissions(path: Path, status: os.stat_result) -> str | None:
     """Return the problem and its remedy if others can access a key. As in PostgreSQL, root's group may read."""
     if not status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
         return None
-    if status.st_uid == os.geteuid():
-        return f"{path} can be read by others: chmod 600 {path}"
-    return (
-        f"{path} can be read by others: have it owned by root with mode 0640 or 0440 and a group of this user"
-        " (in Kubernetes, defaultMode and fsGroup), or use a copy with mode 0600"
-    )
+    remedy = "mount it as root's, with mode 0640 or 0440 and a group of this user, or use a copy with mode 0600"
+    if status.st_uid == os.geteuid() and os.access(path.parent, os.W_OK):
+        remedy = f"chmod 600 {path}"
+    return f"{path} can be read by others: {remedy}"
 
 
 def _file_version(path: Path) -> tuple[int, int, int] | None:

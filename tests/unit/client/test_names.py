@@ -1,4 +1,6 @@
 import socket
+from pathlib import Path
+from uuid import UUID
 
 import pytest
 
@@ -14,6 +16,7 @@ from interbank.names import (
     normalize_bank,
     normalize_user,
     parse_identity,
+    payment_id_from_key,
     split_account,
 )
 
@@ -146,3 +149,29 @@ def test_a_host_name_that_cannot_be_encoded_for_dns_is_rejected(host):
     with pytest.raises(UnicodeError):
         socket.getaddrinfo(host, 1)
     assert not is_address(f"{host}:1")
+
+
+AN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+
+
+@pytest.mark.parametrize("key", [AN_ID, AN_ID.upper(), UUID(AN_ID)])
+def test_a_uuid_is_its_own_payment_id(key):
+    assert payment_id_from_key(key) == AN_ID
+
+
+def test_different_texts_are_different_payments():
+    keys = ["order-1", "Order-1", "order-1 ", "ऑर्डर-1", "x" * 10_000, AN_ID.replace("-", ""), AN_ID]
+    assert len({payment_id_from_key(key) for key in keys}) == len(keys)
+
+
+@pytest.mark.parametrize("document", ["docs/clients.md", "proto/interbank/v1/payment.proto"])
+def test_the_documented_test_vector_holds(document):
+    text = (Path(__file__).parents[3] / document).read_text()
+    assert payment_id_from_key("order-1042") == "9e1970a5-96dd-5123-ab9a-fe3c629d306e"
+    assert payment_id_from_key("order-1042") in text
+
+
+@pytest.mark.parametrize("key", ["", "  ", UUID(int=0), 1042, b"order", None, "\ud800"])
+def test_what_cannot_name_a_payment_is_not_a_key(key):
+    with pytest.raises(ValueError, match=r"idempotency key|surrogates"):
+        payment_id_from_key(key)

@@ -408,3 +408,20 @@ def test_two_senders_never_send_at_the_same_time(outbox):
         gateway = Gateway(COMMITTED)
         assert deliver(outbox, gateway, patience_s=0.0) == []
         assert gateway.sent == []
+
+
+def test_the_sender_waits_as_long_as_the_gateway_asks(outbox, monkeypatch):
+    waits = []
+    monkeypatch.setattr(sender_module, "sleep_using_event", lambda _: waits.append)
+    save(outbox)
+    deliver(outbox, Gateway(ResourceExhausted("busy", 7.0), COMMITTED))
+    assert waits == [7.0]
+
+
+def test_an_outbox_takes_its_path_its_keys_and_its_users_as_text(tmp_path):
+    outbox = Outbox(str(tmp_path / "outbox.db"))
+    item = outbox.save(
+        "Alice", PaymentRequest.create("Alice@icici", "bob@HDFC", "1", "INR", idempotency_key="tip")
+    )
+    assert outbox.find("alice", "tip") == outbox.find("ALICE", item.request.payment_id.upper()) == item
+    assert outbox.cancel("Alice", "tip").state is OutboxState.CANCELLED

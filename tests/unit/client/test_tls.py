@@ -1,15 +1,17 @@
 """An unusable certificate is reported with what to do, before anything starts."""
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
+from types import SimpleNamespace
 
 import grpc
 import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import PeerKind
-from interbank.tls import CertificateError, dial, load_tls
+from interbank.tls import CertificateError, check_key_permissions, dial, load_client_tls, load_tls, reload_tls
 from tests.support.credentials import Authority
 
 ON_A_CURVE_OF_112_BITS = (
@@ -178,3 +180,31 @@ async def test_an_address_is_only_ever_dialed_as_a_host(tmp_path, monkeypatch):
                 await channel.unary_unary("/x/y")(b"", timeout=3)
         with pytest.raises(BlockingIOError):
             listening.accept()
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "is_accepted"),
+    [
+        *((0, mode, True) for mode in (0o600, 0o640, 0o440)),
+        *((0, mode, False) for mode in (0o644, 0o660, 0o444)),
+        (1000, 0o400, True),
+        (1000, 0o640, False),
+    ],
+)
+def test_only_a_key_of_root_may_be_read_by_its_group(tmp_path, owner, mode, is_accepted):
+    problem = check_key_permissions(tmp_path / "key", SimpleNamespace(st_uid=owner, st_mode=mode))
+    assert (problem is None) is is_accepted
+    assert is_accepted or ("chmod" in problem) is (owner == os.geteuid()), "only the owner can chmod"
+
+
+@pytest.mark.parametrize("give", [str, lambda path: path.read_bytes(), lambda path: path.read_text()])
+def test_a_clients_files_are_given_as_paths_or_as_their_content(authority, give):
+    files = authority.leaf(authority.identity(PeerKind.CLIENT, "till"))
+    tls = load_client_tls(None, None, [give(path) for path in files[:3]], None)
+    assert (tls.identity.name, reload_tls(tls)) == ("till", tls)
+    assert "PRIVATE" not in repr(tls)
+
+
+def test_a_client_without_its_files_is_told_what_to_copy(tmp_path):
+    with pytest.raises(CertificateError, match=r"ca\.crt: .* copy certs/ca/ca\.crt from the cluster's folder"):
+        load_client_tls(str(tmp_path), "till", [None] * 3, None)

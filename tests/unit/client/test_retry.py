@@ -1,0 +1,170 @@
+"""What `pay` accepts, what it retries, and what it says about the money. Both clients must agree."""
+
+import inspect
+import pickle
+from decimal import Decimal, localcontext
+from types import SimpleNamespace
+
+import pytest
+
+from interbank import (
+    AsyncClient,
+    Client,
+    ClientError,
+    DataLoss,
+    DeadlineExceeded,
+    IdempotencyConflict,
+    Internal,
+    InvalidArgument,
+    NotStarted,
+    OutcomeUnknown,
+    PaymentRequest,
+    PaymentResult,
+    PermissionDenied,
+    ResourceExhausted,
+    TlsError,
+    Unauthenticated,
+    Unavailable,
+    retry,
+)
+from interbank.connection import REQUEST_BYTES_MAX
+from interbank.names import Identity, PeerKind, payment_id_from_key
+from interbank.v1 import payment_pb2 as pb
+
+TLS = SimpleNamespace(identity=Identity("test", PeerKind.CLIENT))
+ACCOUNTS = "alice@ICICI", "bob@HDFC"
+ID = payment_id_from_key("order-1")
+PAID = PaymentResult(ID, "committed", "", replayed=False)
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+def scripted(request, monkeypatch):
+    """Return a function that makes a client whose attempts get the given answers, and the last one repeatedly."""
+    monkeypatch.setattr(retry, "_BACKOFF", lambda _: 0.001)
+
+    def make(*answers, **options):
+        client, sent = request.param("nowhere:1", TLS, **options), []
+
+        def send(payment, *_, **__):
+            sent.append(payment.payment_id)
+            answer = answers[min(len(sent), len(answers)) - 1]
+            if isinstance(answer, Exception):
+                raise answer
+            return answer
+
+        async def send_async(*arguments, **_):
+            return send(*arguments)
+
+        async def pay(within_s=30):
+            try:
+                result = client.pay(*ACCOUNTS, "1", "INR", idempotency_key="order-1", timeout=within_s)
+                return await result if inspect.isawaitable(result) else result
+            except ClientError as error:
+                return error
+
+        client.send = send if request.param is Client else send_async
+        return pay, sent
+
+    return make
+
+
+def test_both_clients_have_the_same_methods():
+    def describe(kind):
+        methods = inspect.getmembers(kind, inspect.isfunction)
+        return {name: inspect.signature(each).parameters for name, each in methods if not name.startswith("_")}
+
+    assert describe(Client) == describe(AsyncClient)
+    blocking, asynchronous = (dict(inspect.signature(kind).parameters) for kind in (Client, AsyncClient))
+    del blocking["interceptors"]
+    assert blocking == asynchronous
+
+
+@pytest.mark.parametrize(
+    "error",
+    [DeadlineExceeded("x"), Unavailable("x"), NotStarted("x"), ResourceExhausted("x", 0.001), Internal("x")],
+)
+async def test_a_transient_error_is_retried_under_the_same_id_unless_retries_are_off(scripted, error):
+    pay, sent = scripted(error, error, PAID)
+    assert (await pay(), sent) == (PAID, [ID] * 3)
+    pay, sent = scripted(error, PAID, retry=False)
+    assert (type(await pay()), sent) == (type(error), [ID])
+
+
+@pytest.mark.parametrize(
+    ("error", "may_have_moved"),
+    [
+        (PermissionDenied("x"), False),
+        (IdempotencyConflict("x"), False),
+        (TlsError("x"), False),
+        (ResourceExhausted("too large"), False),
+        (ResourceExhausted("longer than the timeout", 60.0), False),
+        (DataLoss("x"), True),
+    ],
+)
+async def test_any_other_error_is_raised_at_once_and_says_whether_money_may_have_moved(
+    scripted, error, may_have_moved
+):
+    pay, sent = scripted(error, PAID)
+    raised = pickle.loads(pickle.dumps(await pay()))
+    assert (type(raised), raised.may_have_moved, raised.payment_id) == (type(error), may_have_moved, ID)
+    assert ("money may have moved" if may_have_moved else "moved no money") in str(raised)
+    assert sent == [ID]
+
+
+@pytest.mark.parametrize("later", [NotStarted("x"), PermissionDenied("x"), Unauthenticated("x"), TlsError("x")])
+async def test_after_an_unknown_outcome_no_error_claims_that_nothing_moved(scripted, later):
+    pay, _ = scripted(DeadlineExceeded("late"), later)
+    for _call in range(2):
+        error = await pay(0.05)
+        assert isinstance(error, OutcomeUnknown)
+        assert (error.may_have_moved, error.payment_id) == (True, ID)
+
+
+@pytest.mark.parametrize(
+    ("amount", "currency", "minor"),
+    [
+        ({"amount": "1,000.50"}, "INR", 100_050),
+        ({"amount": Decimal("1E+3")}, "inr", 100_000),
+        ({"amount": Decimal("2.500")}, "TND", 2500),
+        ({"amount": Decimal("1.5000")}, "INR", 150),
+        ({"amount_minor": 1050}, "JPY", 1050),
+    ],
+)
+def test_an_amount_is_a_decimal_or_text_or_explicitly_in_minor_units(amount, currency, minor):
+    assert PaymentRequest.create(*ACCOUNTS, currency=currency, **amount).amount_minor == minor
+
+
+def test_the_decimal_amount_is_exact_in_any_context():
+    with localcontext(prec=3):
+        assert str(PaymentRequest.create(*ACCOUNTS, "123456.70", "INR").amount) == "123456.70"
+
+
+@pytest.mark.parametrize(
+    ("wrong", "reason"),
+    [
+        ({"amount": 10.5}, "the float 10.5 cannot hold"),
+        ({"amount": 10}, "write '10', or amount_minor=10"),
+        ({"amount": True}, "bool"),
+        ({"amount": Decimal("NaN")}, "not an amount"),
+        ({"amount": Decimal("1.005")}, "2 decimals"),
+        ({"amount_minor": 10.0}, "not an integer"),
+        ({"amount_minor": True}, "not an integer"),
+        ({"amount": "1", "amount_minor": 100}, "either"),
+        ({}, "either"),
+        ({"amount": "1", "currency": "rupees"}, "ISO 4217"),
+        ({"amount": "1", "currency": None}, "None is not text"),
+        ({"amount": "1", "idempotency_key": ""}, "empty idempotency key"),
+    ],
+)
+def test_nothing_is_paid_on_a_guess(wrong, reason):
+    with pytest.raises(InvalidArgument, match=reason) as raised:
+        Client("nowhere:1", TLS).pay(*ACCOUNTS, **{"currency": "INR", **wrong})
+    assert not raised.value.may_have_moved
+
+
+def test_batches_fit_into_a_message_and_keep_the_order():
+    requests = [PaymentRequest.create(*ACCOUNTS, "1", "INR", memo="₹" * 140) for _ in range(600)]
+    batches = list(retry.split_batches(iter(requests)))
+    assert [request for batch in batches for request in batch] == requests
+    sizes = [pb.PayManyRequest(payments=[each.to_proto() for each in batch]).ByteSize() for batch in batches]
+    assert (len(sizes), max(sizes) <= REQUEST_BYTES_MAX) == (3, True)
