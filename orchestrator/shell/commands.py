@@ -112,6 +112,7 @@ class Interpreter:
         self._requested: set[str] = set()  # the ids of this shell's `pay` commands
         self._repeats: set[str] = set()  # those of them that an earlier shell requested first
         self._is_output_lost = False
+        self._remaining: Iterator[str] = iter(())
         session.pending.on_final = self._report_final
 
     @property
@@ -122,7 +123,8 @@ class Interpreter:
 
     def run_lines(self, lines: Iterable[str], *, keep_going: bool) -> None:
         """Run lines until `quit` or the first failure. With ``keep_going``, a failure does not stop them."""
-        for line in lines:
+        self._remaining = iter(lines)
+        for line in self._remaining:
             code = self.run_line(line)
             if self.has_quit or (code not in (OK, ALREADY_PAID) and not keep_going):
                 break
@@ -146,6 +148,9 @@ class Interpreter:
             if self._is_json:
                 self._print(rendering.render_payment(item, is_repeat=item.request.payment_id in self._repeats))
             self._acknowledge(item)
+        # A payment that stopped the script may have been paid since, but the script as a whole has not succeeded.
+        if self.exit_code in (OK, ALREADY_PAID) and not self.has_quit and any(map(str.strip, self._remaining)):
+            self._print_error(CommandError("the lines after the queued payment were not run"), FAILED)
 
     def _run(self, command: Command) -> int:
         match command:

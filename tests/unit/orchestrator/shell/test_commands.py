@@ -90,8 +90,7 @@ def test_a_payment_whose_outcome_cannot_be_printed_has_not_failed(open_shell, mo
     assert "Paid ₹1.00 to bob@HDFC" in printed
 
 
-def test_the_exit_code_counts_the_final_outcome_of_a_payment(open_shell, capsys):
-    shell = open_shell(is_json=True)
+def run_with_a_late_outcome(shell, *lines):
     shell.run("login alice")
     pay = shell.gateway.send
 
@@ -102,11 +101,22 @@ def test_the_exit_code_counts_the_final_outcome_of_a_payment(open_shell, capsys)
         raise OutcomeUnknown("no answer in time")
 
     shell.gateway.send = lose_the_answer
-    shell.run(PAY)
+    shell.run(*lines)
     shell.gateway.hold.set()
     wait_until(lambda: not shell.session.pending.items, "it is asked for again")
     shell.session.close()
     shell.interpreter.print_late_outcomes()
+
+
+def test_a_script_that_stopped_at_a_queued_payment_fails_although_that_was_paid(shell, capsys):
+    run_with_a_late_outcome(shell, PAY, "pay bob@HDFC 2 from ICICI")
+    assert shell.interpreter.exit_code == 1
+    assert "were not run" in capsys.readouterr().err
+
+
+def test_the_exit_code_counts_the_final_outcome_of_a_payment(open_shell, capsys):
+    shell = open_shell(is_json=True)
+    run_with_a_late_outcome(shell, PAY)
     assert shell.interpreter.exit_code == 0
     shown = capsys.readouterr()
     states = [json.loads(line)["payment"]["state"] for line in shown.out.splitlines()[1:]]
