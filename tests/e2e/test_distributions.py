@@ -34,8 +34,10 @@ def test_only_the_library_is_installed():
     assert nodes.OWNER == "shop" and not importlib.util.find_spec("orchestrator")
 
 
-def test_a_payment_is_committed(interbank_cluster):
-    assert interbank_cluster.client("alice").pay("alice@ICICI", "bob@HDFC", "1", "INR").outcome == "committed"
+def test_a_payment_is_committed_after_a_reconnection(interbank_cluster):
+    alice = interbank_cluster.client("alice")
+    interbank_cluster.kill("gateway")
+    assert alice.pay("alice@ICICI", "bob@HDFC", "1", "INR").outcome == "committed"
     interbank_cluster.run("chaos", "pause", "HDFC", "--hold")
 
 

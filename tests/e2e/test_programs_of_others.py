@@ -23,12 +23,10 @@ def run(folder, *command, password=""):
 
 
 def test_the_client_librarys_first_example_pays_as_written(cluster):
-    """It leaves it to the reader to define ``password`` and ``save``."""
     assert interbank.__doc__ is not None
-    _, example = interbank.__doc__.split(":\n\n", 1)
-    example = textwrap.dedent(example.partition("\n\nIdempotency")[0])
+    example = textwrap.dedent("\n".join(interbank.__doc__.split("\n\n")[1:3]))
     example = example.replace("50052", str(cluster.gateway_port))
-    program = f"password, save = 'alice123', print\n{example}\nprint(result.outcome)"
+    program = f"{example}\nprint(payment.outcome)"
     done = run(cluster.folder, sys.executable, "-c", program)
     assert done.stdout.splitlines()[-1:] == ["committed"], done.stderr
 

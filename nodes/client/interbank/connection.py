@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar, cast
 
 import grpc
 
-from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error
+from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error, is_disconnected
 from interbank.names import Identity, PeerKind, is_address
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
@@ -27,6 +27,8 @@ REQUEST_ID_KEY = "x-request-id"
 """The metadata key of a call's request id. The gateway sends it when it accepts a stream."""
 
 _CERTIFICATE_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
+_NEEDS_NEW_CHANNEL = tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 85)
+"""A blocking channel of grpcio 1.66 does not reconnect while every call fails at once. One of 1.85 does."""
 _TIMEOUT_MAX_S = 1e9
 """gRPC treats an infinite deadline, or one in 300 years, as expired."""
 _GEVENT_THREADS_MAX = 64
@@ -176,6 +178,9 @@ class Connection:
         except grpc.RpcError as error:
             failure = from_rpc_error(error, self._peer_name, self._address)
             is_reloaded = error.code() in _CERTIFICATE_FAILURES and self._reload_certificate(tls)
+            if _NEEDS_NEW_CHANNEL and is_disconnected(error) and not is_reloaded:
+                with self._exclusive("channel"):
+                    self._open()
             may_have_started = isinstance(failure, Unavailable) and not isinstance(failure, NotStarted)
             if not is_reloaded or (at_most_once and may_have_started):
                 raise failure from error

@@ -35,7 +35,7 @@ _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.
 _HANDSHAKE_REJECTED = ("ssl_error_ssl", "certificate", "hostname verification")
 _NOT_CONNECTED = "failed to connect to all addresses"
-_NOT_RESOLVED = "errors resolving "
+_NOT_RESOLVED = ("errors resolving ", "DNS resolution failed ")  # the latter in older releases
 _CONNECT_PREAMBLE = re.compile(r".*last error: (\w+: )?(ipv[46]:\S+: )?(Failed to connect to remote host: )?")
 
 
@@ -196,6 +196,11 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
         [(each.field, each.description) for each in bad_request.field_violations] if bad_request else [],
         retry_info.retry_delay.ToMilliseconds() / 1000 if retry_info else None,
     )
+
+
+def is_disconnected(error: grpc.RpcError) -> bool:
+    """Return whether a call failed because its channel could not connect."""
+    return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(_NOT_CONNECTED)
 
 
 def from_pay_error(error: pb.PayError) -> ClientError:

@@ -107,9 +107,10 @@ def test_a_gateway_that_is_unavailable_or_hangs_is_not_taken_for_one_that_does_n
     assert type(from_rpc_error(Failed(CODE.UNAVAILABLE, details))) is kind
 
 
-def test_a_host_without_an_address_is_named_and_nothing_was_started():
+@pytest.mark.parametrize("start", ["errors resolving", "DNS resolution failed for"])
+def test_a_host_without_an_address_is_named_and_nothing_was_started(start):
     """A misspelt host was reported as a gateway that is unavailable, and its payments as unknown."""
-    details = "errors resolving pay.exmaple.org:50052: [field:hostname lookup error:... Domain name not found]"
+    details = f"{start} pay.exmaple.org:50052: [field:hostname lookup error:... Domain name not found]"
     error = from_rpc_error(Failed(CODE.UNAVAILABLE, details))
     assert (type(error), str(error)) == (NotStarted, f"the gateway cannot be found: {details}")
 
