@@ -24,8 +24,8 @@ gateway:
   # rate limit is in requests per second, and each payment of a batch counts as one.
   # limits: {max_concurrent_calls: 256, rate_limit: off}
 
-# Any number of banks, each with its own database in state/. A name has 2 to 16 characters from A-Z and 0-9, and
-# starts with a letter.
+# Any number of banks, each with its own database in state/. A name has up to 32 letters and digits, with
+# single hyphens between them.
 banks:
   HDFC:
     address: localhost:60051

@@ -60,6 +60,10 @@ def _resolve(value: str) -> str:
         with suppress(OSError), path.open("rb") as file:
             if file.read(4) == b"TZif":
                 return f":{path}"
+    if re.fullmatch(r"(UTC|GMT)[+-]0?[1-9][0-9:]*", name, re.IGNORECASE):
+        raise CommandError(
+            f"TZ={value!r} is ambiguous, since + means west in POSIX; write a name such as Asia/Kolkata"
+        )
     if not name or _POSIX_ZONE.fullmatch(name):
         return name
     zones = sorted(zoneinfo.available_timezones())

@@ -7,6 +7,7 @@ paying. Notices and listings in other shells do not count: the script that runs 
 
 import json
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -111,7 +112,7 @@ class Interpreter:
         self._late_outcomes: list[OutboxItem] = []
         self._requested: set[str] = set()  # the ids of this shell's `pay` commands
         self._repeats: set[str] = set()  # those of them that an earlier shell requested first
-        self._is_output_lost = False
+        self._is_output_lost = sys.__stdout__ is None  # started with >&-
         self._remaining: Iterator[str] = iter(())
         session.pending.on_final = self._report_final
 

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 from interbank import (
     Client,
+    NotFound,
     Outbox,
     OutboxError,
     OutboxItem,
@@ -334,8 +335,8 @@ class ShellSession:
         """
         request = self._build_request(command)
         if command.key and (known := self._outbox.find(self.user, request.payment_id)):
-            if known.state is OutboxState.REJECTED:  # the key is unused, or belongs to a payment made elsewhere
-                self._outbox.discard_rejected(self.user, request.payment_id)
+            if self._is_resendable(known):
+                self._outbox.discard_unstarted(self.user, request.payment_id)
             elif known.request != request:
                 raise CommandError(describe_conflict(command.key, known))
         item = self.pending.save_current(request)
@@ -346,6 +347,16 @@ class ShellSession:
         except OutboxError as error:
             # After an error the user would pay again, although this payment is sent once the outbox works.
             return replace(item, state=OutboxState.UNKNOWN), str(error)
+
+    def _is_resendable(self, item: OutboxItem) -> bool:
+        """Return whether the gateway decides about an item's key, which may have been paid from elsewhere."""
+        if item.state is not OutboxState.CANCELLED:
+            return item.state in _NEVER_STARTED
+        try:
+            self.query(lambda client: client.payment(item.request.payment_id, payer=self.user))
+        except NotFound:
+            return False  # it stays cancelled
+        return True
 
     def resume_interrupted(self) -> OutboxItem | None:
         """Leave an interrupted payment to the worker and return it, or None if it was not saved."""

@@ -129,7 +129,7 @@ class AsyncClient:
         self._tls = load_client_tls(certs, name, (ca, certificate, key), revoked)
         self._gateway = Identity(self._tls.identity.cluster, PeerKind.GATEWAY)
         self._retry = retry
-        self._unknown: set[PaymentRequest] = set()
+        self._unknown: set[str] = set()
         self._credentials = ("", "")
         self._metadata: _Metadata = []
         self._is_closed = False
@@ -315,7 +315,7 @@ class AsyncClient:
         first = [await self._attempt(request, min(timeout, ATTEMPT_TIMEOUT_S), user)]
         if isinstance(first[0], PaymentResult):
             if self._unknown:
-                self._unknown.discard(request)
+                self._unknown.discard(request.payment_id)
             return first[0]
         attempts = Attempts([request], deadline, self._unknown)
         with suppress(ClientError):  # it is among the answers
@@ -332,7 +332,7 @@ class AsyncClient:
         except ClientError as error:
             return error
         except asyncio.CancelledError:
-            self._unknown.add(request)
+            self._unknown.add(request.payment_id)
             raise
 
     # Pending payments

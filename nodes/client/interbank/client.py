@@ -88,7 +88,7 @@ class Client(Connection):
         super().__init__(address, load_client_tls(certs, name, (ca, certificate, key), revoked), interceptors)
         self._retry = retry
         self._session = _Session()
-        self._unknown: set[PaymentRequest] = set()
+        self._unknown: set[str] = set()
 
     def _open(self) -> None:
         super()._open()
@@ -275,7 +275,7 @@ class Client(Connection):
         except ClientError:
             pass  # it is among the answers
         except BaseException:  # Ctrl-C, or a timeout of gevent
-            self._unknown.update(attempts.remaining)
+            self._unknown.update(request.payment_id for request in attempts.remaining)
             raise
         return [attempts.answers[request.payment_id] for request in requests]
 

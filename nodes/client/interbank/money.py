@@ -144,7 +144,7 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
 
 
 def _not_an_amount(text: str, number: str, currency: str) -> ValueError:
-    stray = re.search(r"[^0-9.,]", number)
+    stray = re.search(r"(?<=[0-9])[^0-9.,]", number) or re.search(r"[^0-9.,]", number)
     problem = f": it contains {describe_character(stray[0])}" if stray else ""
     example = format_amount(1000 * 10 ** EXPONENTS[currency], currency)
     return ValueError(f"{quote(text)} is not an amount{problem}; write it like 1000 or {example}")

@@ -135,7 +135,9 @@ class Outbox:
         with self._open() as connection:
             for known in _select_items(connection, _ONE, (user, request.payment_id)):
                 if known.request != request:
-                    raise IdempotencyConflict("this payment id is in the outbox for another payment; use a new id")
+                    raise IdempotencyConflict(
+                        "this payment id is in the outbox for another payment, which may be paid"
+                    )
                 return known
             failpoint("client.outbox.before-save")
             connection.execute(
@@ -199,11 +201,12 @@ class Outbox:
                 query = f"UPDATE item SET is_acknowledged = 1 {_ONE}"  # noqa: S608 - a constant
                 connection.execute(query, (item.user, item.request.payment_id))
 
-    def discard_rejected(self, user: str, payment_id: str) -> None:
-        """Remove the item if it is REJECTED. The gateway has not recorded it, so it can be saved and sent anew."""
+    def discard_unstarted(self, user: str, payment_id: str) -> None:
+        """Remove the item if it is REJECTED, EXPIRED or CANCELLED, so that it can be saved and sent anew."""
+        states = OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED
         with self._open() as connection:
-            query = f"DELETE FROM item {_ONE} AND state = ?"  # noqa: S608 - a constant
-            connection.execute(query, (user, payment_id, int(OutboxState.REJECTED)))
+            query = f"DELETE FROM item {_ONE} AND state IN (?, ?, ?)"  # noqa: S608 - a constant
+            connection.execute(query, (user, payment_id, *map(int, states)))
 
     def unacknowledged(self, user: str) -> list[OutboxItem]:
         """Return a user's items of the last 24 hours that were not acknowledged, oldest first."""

@@ -50,10 +50,10 @@ def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, A
 class Attempts:
     """The attempts at some payments with distinct ids. ``remaining`` are those that need another.
 
-    ``unknown`` holds the payments to which the client has had no response, also in earlier calls.
+    ``unknown`` holds the ids of the payments to which the client has had no response, also in earlier calls.
     """
 
-    def __init__(self, requests: Sequence[PaymentRequest], deadline: float, unknown: set[PaymentRequest]) -> None:
+    def __init__(self, requests: Sequence[PaymentRequest], deadline: float, unknown: set[str]) -> None:
         self.remaining = requests
         self.answers: dict[str, Answer] = {}
         self._deadline = deadline
@@ -77,12 +77,12 @@ class Attempts:
 
     def _qualify(self, request: PaymentRequest, answer: Answer) -> Answer:
         if isinstance(answer, PaymentResult):
-            self._unknown.discard(request)
+            self._unknown.discard(request.payment_id)
             return answer
         error = answer
         if error.may_have_moved:
-            self._unknown.add(request)
-        elif request in self._unknown:
+            self._unknown.add(request.payment_id)
+        elif request.payment_id in self._unknown:
             error = OutcomeUnknown(f"an earlier attempt got no response, and the last failed: {error.message}")
         return error.for_payment(request.payment_id)
 

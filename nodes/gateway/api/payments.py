@@ -387,7 +387,10 @@ def _rejection_error(answer: Answer) -> RpcError:
     """Return the error for a payment that the coordinator did not start."""
     match answer:
         case IdempotencyConflict(field):
-            message = f"this payment id is the idempotency key of another payment: {field} differs; use a new id"
+            message = (
+                f"this payment id is the idempotency key of another payment: {field} differs;"
+                " look that payment up before you pay under a new id"
+            )
             return FailedPrecondition(message, [(field, message)])
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"

@@ -168,3 +168,11 @@ def test_batches_fit_into_a_message_and_keep_the_order():
     assert [request for batch in batches for request in batch] == requests
     sizes = [pb.PayManyRequest(payments=[each.to_proto() for each in batch]).ByteSize() for batch in batches]
     assert (len(sizes), max(sizes) <= REQUEST_BYTES_MAX) == (3, True)
+
+
+@pytest.mark.parametrize("scripted", [Client], indirect=True)
+async def test_an_interrupted_attempt_may_have_moved_money(scripted):
+    pay, _ = scripted(TimeoutError("raised by a signal handler"), NotStarted("x"))
+    with pytest.raises(TimeoutError):
+        await pay()
+    assert (await pay(0.05)).may_have_moved

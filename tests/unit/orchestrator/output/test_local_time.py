@@ -121,3 +121,10 @@ def test_a_day_that_the_zone_skipped_is_an_error(set_zone):
 def test_logs_since_a_day_without_a_midnight_start_with_that_day(set_zone):
     set_zone("America/Sao_Paulo")
     assert parse_since("2018-11-04") == "2018-11-04T03:00:00.000Z"
+
+
+@pytest.mark.parametrize("value", ["UTC+5:30", "GMT-3", "utc+02"])
+def test_an_offset_from_utc_is_refused_because_posix_inverts_its_sign(set_zone, value):
+    set_zone(value)
+    with pytest.raises(CommandError, match="ambiguous"):
+        to_local(JULY)

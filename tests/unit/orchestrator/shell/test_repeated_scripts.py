@@ -202,3 +202,19 @@ def test_an_interactive_user_is_asked_about_an_old_outcome_that_was_never_shown(
     machine.lose_output(PAY)
     machine.outbox = Outbox(path)
     assert (machine.run(PAY, answer=answer), machine.paid) == (0, paid)
+
+
+def test_a_key_that_was_paid_elsewhere_reports_that_although_it_was_cancelled_here(machine, tmp_path):
+    assert machine.run(f"{PAY} id K") == 0
+    machine.outbox = Outbox(tmp_path / "another.db")
+    machine.gateway.is_down = True
+    machine.run(f"{PAY} id K", "outbox cancel K", keep_going=True)
+    machine.gateway.is_down = False
+    assert (machine.run(f"{PAY} id K"), machine.paid) == (0, [77])
+
+
+def test_an_outcome_is_not_shown_by_a_shell_that_started_without_stdout(machine, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.__stdout__", None)
+        machine.run(PAY)
+    assert (machine.run(PAY), machine.paid) == (5, [77])
