@@ -19,11 +19,14 @@ from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context
 from nodes.rpc.errors import Aborted
 from nodes.storage.sqlite.chain_table import ChainTable
-from nodes.storage.sqlite.database import SnapshotExpired
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, hold_to_proto, key_to_proto
 
 SNAPSHOTS_RETAINED = 3
 """The number of audits that can read at once. Each costs a copy of the accounts that change while it runs."""
+
+
+class SnapshotExpired(Exception):
+    """The node no longer retains its state as of this snapshot."""
 
 
 class SnapshotState(NamedTuple):

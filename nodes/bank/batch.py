@@ -1,34 +1,47 @@
-"""One batch of a bank: load the records, apply the rules, and commit once (group commit).
+"""One step of a bank: load the records, apply the rules, commit once (group commit), and send.
+
+The store may suspend. Meanwhile the node accepts events, and the ledger in memory is ahead of the database.
+Whatever reads either of them is therefore a `Query`, which runs between two batches.
 
 This module has no networking, so `nodes.bank.engine` and the simulator run the same code.
 """
 
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+from msgspec import Struct
 
 from interbank.v1 import bank_pb2 as pb
+from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import ChainHead
+from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.ledger import Entry, Hold, Ledger
 from nodes.core.models import Contradiction, DecisionMessage, Outcome, PaymentKey, Prepare, TransactionKey, Vote
 from nodes.core.participant import Participant
 from nodes.core.records import GATEWAY
-from nodes.core.settlement import Clearing
+from nodes.core.settlement import Clearing, clearing_of
 from nodes.core.validation import IN_DOUBT_MAX
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.snapshot import AccountsSnapshot
+from nodes.storage.interface import BankStore
 
 StreamWriter = Callable[[pb.TransactResponse], None]
 """Sends a response on the stream that a message came from. Only the engine calls it, after the commit."""
 
 
-class StreamOpened(NamedTuple):
+class BankState(Struct):
+    """A bank: its rules and ledger, the end of its hash chain, its database, and auditors' snapshots."""
+
+    participant: Participant
+    chain: HashChain
+    store: BankStore
+    snapshots: list[AccountsSnapshot] = []
+
+
+class StreamOpened(Struct):
     """The gateway opened a stream. The response lists the in-doubt transactions."""
 
     stream: StreamWriter
 
 
-class Received(NamedTuple):
+class Received(Struct):
     """Message ``number`` of the gateway's stream, or the answer to an inquiry if ``stream`` is None."""
 
     prepares: list[Prepare]
@@ -40,26 +53,31 @@ class Received(NamedTuple):
     snapshot_number: int = 0
     """If it is not 0, the message ends with the barrier of this snapshot."""
     retain_state: bool = False
-    pause_checkpoints: bool = False
     head: ChainHead | None = None
     """The gateway's chain head."""
 
 
-Event = StreamOpened | Received
+class Query(Struct):
+    """``run`` has the state to itself once all earlier events are durable. It delivers its own result."""
+
+    run: Callable[[BankState], Awaitable[None]]
 
 
-class LedgerSnapshot(NamedTuple):
+Event = StreamOpened | Received | Query
+
+
+class LedgerSnapshot(Struct):
     """The ledger at a snapshot barrier. ``accounts`` and ``holds`` are filled only for ``retain_state``."""
 
     number: int
     head: ChainHead
     clearing: dict[str, Clearing]
     in_doubt: int
-    accounts: AccountsSnapshot | None
-    holds: list[Hold]
+    accounts: AccountsSnapshot | None = None
+    holds: list[Hold] = []
 
 
-class Response(NamedTuple):
+class Response(Struct):
     """The durable response to one event. ``number`` is that of the message that it acknowledges."""
 
     stream: StreamWriter | None
@@ -70,29 +88,70 @@ class Response(NamedTuple):
     snapshot: LedgerSnapshot | None = None
 
 
-def process_batch(participant: Participant, store: BankStore, events: list[Event], now_us: int) -> list[Response]:
-    """Process ``events`` and return one response for each, which is durable and may be sent.
+async def load_state(bank: str, store: BankStore) -> BankState:
+    """Return the state in which ``bank`` starts."""
+    head, holds = await store.chain_head(), await store.holds()
+    held = await store.load_accounts(
+        {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
+    )
+    ledger = Ledger([*await store.own_accounts(), *held], holds, head.last_sequence)
+    return BankState(Participant(bank, ledger), HashChain(head), store)
 
-    After an exception the process must exit without sending anything.
-    """
-    responses: list[Response] = []
+
+async def process_batch(
+    state: BankState, events: list[Event], now_us: int, send: Callable[[Response], None]
+) -> None:
+    """Process ``events``, and ``send`` each response once durable. After an exception, exit the process."""
     for segment in _split_at_barriers(events):
-        participant.start_batch(_load(participant, store, segment), now_us)
-        responses += [_apply(participant, event) for event in segment]
-        _commit(participant, store, segment, now_us)
-        last = segment[-1]
-        if isinstance(last, Received) and last.snapshot_number:
-            responses[-1] = responses[-1]._replace(snapshot=_take_snapshot(participant, store, last))
-    return responses
+        messages = [event for event in segment if isinstance(event, Received)]
+        state.participant.start_batch(await _load(state, messages), now_us)
+        responses = [_apply(state.participant, event) for event in segment if not isinstance(event, Query)]
+        # Only the heads up to the barrier: a backup must not checkpoint an entry that its gateway's copy lacks.
+        for message in messages:
+            if message.head:
+                state.chain.add_checkpoint(GATEWAY, message.head)
+        await commit(state, now_us)
+        if messages and messages[-1].snapshot_number:
+            responses[-1].snapshot = await _take_snapshot(state, messages[-1])
+        for response in responses:
+            send(response)
+    for event in events:
+        if isinstance(event, Query):
+            await event.run(state)
 
 
-def knows_committed(ledger: Ledger, store: BankStore, transaction: TransactionKey) -> bool:
+async def commit(state: BankState, now_us: int) -> None:
+    """Write the changes of the ledger with one fsync, if there are any."""
+    changes = state.participant.ledger.take_changes()
+    if not changes:
+        return
+    if changes.entries:
+        state.chain.append(changes.entries, now_us)
+    for snapshot in state.snapshots:
+        await snapshot.preserve(account.name for account in changes.accounts)
+    state.snapshots = [snapshot for snapshot in state.snapshots if not snapshot.is_expired]
+    await state.store.commit(changes, state.chain.take_changes())
+
+
+async def open_accounts(state: BankState, opening_minor: Mapping[str, int], currency: str, now_us: int) -> int:
+    """Open those of the users' accounts that do not exist, and return their number. Call it between batches.
+
+    They form one chain entry, which startup may verify in full, so pass a few thousand at most.
+    """
+    existing = {account.name for account in await state.store.load_accounts(opening_minor)}
+    for user, amount_minor in opening_minor.items():
+        if user not in existing:
+            state.participant.ledger.open_account(user, currency, amount_minor, now_us)
+    await commit(state, now_us)
+    return len(opening_minor) - len(existing)
+
+
+async def knows_committed(state: BankState, transaction: TransactionKey) -> bool:
     """Return whether a transaction that the gateway committed is posted or held here, as it must be."""
-    key, epoch = transaction[:2], transaction[2]
-    hold = ledger.holds.get(key)
+    hold = state.participant.ledger.holds.get(transaction.key)
     if hold is not None:
-        return hold.epoch == epoch
-    entry = store.load_entries([key]).get(key)
+        return hold.epoch == transaction.epoch
+    entry = (await state.store.load_entries([transaction.key])).get(transaction.key)
     return entry is not None and entry.outcome is Outcome.COMMITTED
 
 
@@ -107,24 +166,26 @@ def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
         yield events[start:]
 
 
-def _load(participant: Participant, store: BankStore, events: list[Event]) -> dict[PaymentKey, Entry]:
-    """Return the stored journal entries for the events' payments. A decision on a held payment needs none."""
-    holds = participant.ledger.holds
-    keys: list[PaymentKey] = []
-    for event in events:
-        if isinstance(event, Received):
-            keys += [prepare[:2] for prepare in event.prepares]
-            not_held = [key for decision in event.decisions if (key := decision[:2]) not in holds]
-            if not_held:
-                failpoint("bank.decision.without-hold")
-            keys += not_held
-    recorded = store.load_entries(keys)
+async def _load(state: BankState, messages: list[Received]) -> dict[PaymentKey, Entry]:
+    """Cache the accounts that the messages need, and return the stored journal entries of their payments.
+
+    A decision on a held payment needs neither.
+    """
+    ledger = state.participant.ledger
+    payments = [prepare.payment for message in messages for prepare in message.prepares]
+    if missing := state.participant.missing_accounts(payments):
+        ledger.cache(await state.store.load_accounts(missing))
+    not_held = [key for message in messages for each in message.decisions if (key := each.key) not in ledger.holds]
+    if not_held:
+        failpoint("bank.decision.without-hold")
+    keys = [payment.key for payment in payments] + not_held
+    recorded = await state.store.load_entries(keys) if keys else {}
     if recorded:
         failpoint("bank.message.duplicate")
     return recorded
 
 
-def _apply(participant: Participant, event: Event) -> Response:
+def _apply(participant: Participant, event: StreamOpened | Received) -> Response:
     if isinstance(event, StreamOpened):
         return Response(event.stream, 0, [], [], participant.in_doubt()[:IN_DOUBT_MAX])
     # Decisions first, so that a prepare in the same message can spend the money that they bring.
@@ -139,28 +200,11 @@ def _apply(participant: Participant, event: Event) -> Response:
     return Response(event.stream, event.number, votes, contradictions, [])
 
 
-def _commit(participant: Participant, store: BankStore, events: list[Event], now_us: int) -> None:
-    """Write the changes of all events with one fsync."""
-    # Only the heads up to the barrier: a backup must not checkpoint an entry that its gateway's copy lacks.
-    for event in events:
-        if isinstance(event, Received) and event.head:
-            store.chain.add_checkpoint(GATEWAY, event.head)
-    changes = participant.ledger.take_changes()
-    if any(changes):
-        store.commit(changes, now_us)
-
-
-def _take_snapshot(participant: Participant, store: BankStore, barrier: Received) -> LedgerSnapshot:
-    holds = list(participant.ledger.holds.values())
-    accounts = store.snapshot_accounts() if barrier.retain_state else None
-    snapshot = LedgerSnapshot(
-        barrier.snapshot_number,
-        store.chain.head,
-        store.clearing(),
-        len(holds),
-        accounts,
-        holds if accounts else [],
-    )
-    if barrier.pause_checkpoints:
-        store.pause_checkpoints()
+async def _take_snapshot(state: BankState, barrier: Received) -> LedgerSnapshot:
+    holds, clearing = list(state.participant.ledger.holds.values()), clearing_of(await state.store.own_accounts())
+    snapshot = LedgerSnapshot(barrier.snapshot_number, state.chain.head, clearing, len(holds))
+    if barrier.retain_state:
+        state.store.discard_cache()
+        snapshot.accounts, snapshot.holds = AccountsSnapshot(state.store), holds
+        state.snapshots.append(snapshot.accounts)
     return snapshot

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Generic, TypeVar
 
 Item = TypeVar("Item")
+State = TypeVar("State")
+Result = TypeVar("Result")
 
 
 class BatchQueue(Generic[Item]):
@@ -53,3 +55,28 @@ class BatchQueue(Generic[Item]):
                 await commit_delay()
             yield await self.take()
             await asyncio.sleep(0)
+
+
+class Call(Generic[State, Result]):
+    """A function that an engine runs on its state between two batches, and the future of its result.
+
+    An exception goes to the caller. One of the ``fatal`` types also ends the engine.
+    """
+
+    def __init__(self, function: Callable[[State], Awaitable[Result]], fatal: tuple[type[Exception], ...]) -> None:
+        self.result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        self._function = function
+        self._fatal = fatal
+
+    async def run(self, state: State) -> None:
+        """Run the function to its end, even if the caller is cancelled: it may be writing."""
+        try:
+            result = await self._function(state)
+        except Exception as error:
+            if not self.result.done():
+                self.result.set_exception(error)
+            if isinstance(error, self._fatal):
+                raise
+        else:
+            if not self.result.done():
+                self.result.set_result(result)

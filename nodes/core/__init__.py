@@ -21,7 +21,8 @@ and the protocol is correct only if it keeps all of them:
    through their arguments.
 2. **Commit before sending.** Make the records of a batch durable in one database transaction (group
    commit) before any reply, vote or decision leaves. Only prepares may leave earlier: they depend on
-   nothing but the epoch, which is already durable.
+   nothing but the epoch, which is already durable. While the commit is in progress the rules' state is ahead of
+   the database, so no query may read it.
 3. **Stop on failure.** If the commit fails, exit without sending anything. The next start recovers
    from the database.
 4. **Process one batch at a time**, in one thread.

@@ -36,12 +36,12 @@ Sources: Mohan and Lindsay 1983, section 3 (presumed abort); Gray and Lamport 20
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
-from typing import NamedTuple
 
-from nodes.core.authorization import PayerAuthorization
+from msgspec import Struct, field
+from msgspec.structs import replace
+
 from nodes.core.heuristic import (
     RESOLVE_HINT,
     InDoubtStatus,
@@ -57,14 +57,15 @@ from nodes.core.models import (
     Decision,
     DecisionMessage,
     Outcome,
+    PayerAuthorization,
     Payment,
     PaymentKey,
     Prepare,
     Reason,
+    Record,
     TransactionKey,
     Vote,
     VoteKind,
-    make,
 )
 
 _CONTRADICTIONS_MAX = 100
@@ -85,37 +86,37 @@ _REQUEST_FIELDS = {
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
 
 
-class Decided(NamedTuple):
+class Decided(Record, frozen=True):
     """The payment has a final decision. ``replayed`` means that it was made before this request arrived."""
 
     decision: Decision
     replayed: bool
 
 
-class IdempotencyConflict(NamedTuple):
+class IdempotencyConflict(Record, frozen=True):
     """The payment id was used for a different payment. ``field`` is the first field that differs."""
 
     field: str
 
 
-class BankUnavailable(NamedTuple):
+class BankUnavailable(Record, frozen=True):
     """The payment was not started, because ``bank`` is not connected."""
 
     bank: str
 
 
-class BankUnknown(NamedTuple):
+class BankUnknown(Record, frozen=True):
     """The payment was not started, because ``bank`` has never registered. ``field`` names the account."""
 
     bank: str
     field: str
 
 
-class Overloaded(NamedTuple):
+class Overloaded(Record, frozen=True):
     """The payment was not started, because too many are in flight, in total or at one of its banks."""
 
 
-class RecordConflict(NamedTuple):
+class RecordConflict(Record, frozen=True):
     """The record that ``bank`` has of this payment contradicts the gateway's. An operator must resolve it."""
 
     bank: str
@@ -124,12 +125,23 @@ class RecordConflict(NamedTuple):
 Answer = Decided | IdempotencyConflict | BankUnavailable | BankUnknown | Overloaded | RecordConflict
 """The result of a payment request."""
 
-Reply = Callable[[Answer], None]
-"""Delivers an answer to a waiting caller. Only the engine calls it, after the commit."""
+Reply = Callable[[list[tuple["Request", Answer]]], None]
+"""Delivers the answers of one batch to a waiting caller. Only the engine calls it, after the commit."""
 
 
-@dataclass(slots=True)
-class Effects:
+class Request(Struct):
+    """A client's request for a payment. Banks vote no without ``authorization``.
+
+    All requests of one call share its ``reply``. ``label`` is for the caller to recognize the request by.
+    """
+
+    payment: Payment
+    reply: Reply
+    authorization: PayerAuthorization | None = None
+    label: str = ""
+
+
+class Effects(Struct):
     """The output of a batch. Prepares may be sent at once, other messages only after the commit.
 
     ``decisions``, ``contradictions`` and ``resolutions`` are the records to commit. ``prepares`` and
@@ -139,13 +151,12 @@ class Effects:
     prepares: defaultdict[str, list[Prepare]] = field(default_factory=partial(defaultdict, list))
     decisions: dict[PaymentKey, Decision] = field(default_factory=dict)
     decision_messages: defaultdict[str, list[DecisionMessage]] = field(default_factory=partial(defaultdict, list))
-    answers: list[tuple[Reply, Answer]] = field(default_factory=list)
+    answers: defaultdict[Reply, list[tuple[Request, Answer]]] = field(default_factory=partial(defaultdict, list))
     contradictions: list[Contradiction] = field(default_factory=list)
     resolutions: list[Resolution] = field(default_factory=list)
 
 
-@dataclass(slots=True)
-class PendingPayment:
+class PendingPayment(Struct):
     """A payment whose votes are being collected. ``waiters`` grows when a retry joins it."""
 
     key: PaymentKey
@@ -153,9 +164,11 @@ class PendingPayment:
     prepare: Prepare
     banks: tuple[str, ...]
     votes_due: int
-    waiters: list[Reply]
+    waiters: list[Request]
     created_at_us: int
     deadline_ms: int
+    payer_voted_at_us: int = 0
+    payee_voted_at_us: int = 0
 
 
 class Coordinator:
@@ -199,7 +212,7 @@ class Coordinator:
         """The payments that await each bank's vote."""
         self._abandoned: defaultdict[str, int] = defaultdict(int)
         """The number of payments abandoned because of each bank."""
-        self._reported: dict[str, set[tuple[bytes, str, int, str]]] = {}
+        self._reported: dict[str, set[tuple[TransactionKey, str]]] = {}
         """The contradictions already reported for each bank, which keeps repeating unanswered inquiries."""
         self._effects = Effects()
         self._now_ms = 0
@@ -210,9 +223,9 @@ class Coordinator:
 
         The ``received`` text of each contradiction starts with the name of the bank that has the hold.
         """
-        for payment_id, payer, epoch, received, _ in contradictions:
-            self.unresolved.add((payment_id, payer, epoch))
-            self.contradicted[payment_id, payer] = received.partition(" ")[0]
+        for contradiction in contradictions:
+            self.unresolved.add(contradiction.transaction)
+            self.contradicted[contradiction.key] = contradiction.received.partition(" ")[0]
 
     def set_clock(self, monotonic_ms: int, wall_us: int) -> None:
         """Set the time of this batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
@@ -226,60 +239,58 @@ class Coordinator:
 
     # -- events -----------------------------------------------------------------
 
-    def begin(
-        self,
-        payment: Payment,
-        reply: Reply,
-        recorded: Decision | None,
-        authorization: PayerAuthorization | None = None,
-    ) -> None:
+    def begin(self, request: Request, recorded: Mapping[PaymentKey, Decision]) -> None:
         """Handle a client's request: replay its outcome, join it in flight, reject it, or start it.
 
-        ``recorded`` is the stored decision under the payment's idempotency key, if there is one. Banks vote
-        no without ``authorization``.
+        ``recorded`` holds the stored decision under the payment's idempotency key, if there is one.
         """
-        key = payment[:2]
-        recorded = recorded or self._effects.decisions.get(key)
-        if recorded is not None:
-            self._answer(reply, _check_idempotency(recorded.payment, payment) or Decided(recorded, replayed=True))
+        payment = request.payment
+        key = payment.key
+        decision = recorded.get(key) or self._effects.decisions.get(key)
+        if decision is not None:
+            self._answer(
+                request, _check_idempotency(decision.payment, payment) or Decided(decision, replayed=True)
+            )
             return
         pending = self.in_flight.get(key)
         if pending is not None:
             conflict = _check_idempotency(pending.payment, payment)
             if conflict is None:
-                pending.waiters.append(reply)
+                pending.waiters.append(request)
             else:
-                self._answer(reply, conflict)
+                self._answer(request, conflict)
             return
         rejection = self._check_admission(payment, key)
         if rejection is not None:
-            self._answer(reply, rejection)
+            self._answer(request, rejection)
             return
         deadline_ms = self._now_ms + self._timeout_ms
-        prepare, banks = _prepare(payment, self.epoch, authorization), payment.banks
-        pending = PendingPayment(key, payment, prepare, banks, len(banks), [reply], self._now_us, deadline_ms)
+        prepare, banks = Prepare(payment, self.epoch, request.authorization), payment.banks
+        pending = PendingPayment(key, payment, prepare, banks, len(banks), [request], self._now_us, deadline_ms)
         self.in_flight[key] = pending
         for bank in banks:
             self._awaited[bank][key] = pending
             self._effects.prepares[bank].append(prepare)
 
-    def count_vote(self, bank: str, vote: Vote) -> None:
+    def count_vote(self, bank: str, vote: Vote, arrived_at_us: int) -> None:
         """Count a vote of ``bank``. Late, duplicate and unknown votes are ignored."""
-        payment_id, payer, epoch, kind, reason = vote
-        key = payment_id, payer
-        if epoch != self.epoch:
+        if vote.epoch != self.epoch:
             return
-        pending = self._awaited[bank].pop(key, None)
+        pending = self._awaited[bank].pop(vote.key, None)
         if pending is None:
             return
         pending.votes_due -= 1
-        if kind is _YES:
+        if bank == pending.payment.payer_bank:
+            pending.payer_voted_at_us = arrived_at_us
+        if bank == pending.payment.payee_bank:
+            pending.payee_voted_at_us = arrived_at_us
+        if vote.kind is _YES:
             if not pending.votes_due:
                 self._decide(pending, _COMMITTED, _NO_REASON)
-        elif kind is VoteKind.COMMITTED:
+        elif vote.kind is VoteKind.COMMITTED:
             self._abandon(pending, bank)
         else:
-            self._decide(pending, Outcome.DECLINED, reason or Reason.ABORTED_BY_BANK, declined_by=bank)
+            self._decide(pending, Outcome.DECLINED, vote.reason or Reason.ABORTED_BY_BANK, declined_by=bank)
 
     def expire(self) -> None:
         """Decline every payment in flight whose deadline has passed."""
@@ -296,16 +307,16 @@ class Coordinator:
         batch, so send it only after the commit.
         """
         answers = []
-        for payment_id, payer, epoch in transactions:
-            key = payment_id, payer
+        for transaction in transactions:
+            key, epoch = transaction.key, transaction.epoch
             decision = recorded.get(key) or self._effects.decisions.get(key)
             if decision is not None and decision.epoch == epoch:
                 if not decision.payment.may_involve(bank):
                     continue
-                answers.append(DecisionMessage(payment_id, payer, epoch, decision.is_committed))
-            elif (payment_id, payer, epoch) in self.resolved:
-                answers.append(DecisionMessage(payment_id, payer, epoch, self.resolved[payment_id, payer, epoch]))
-            elif (payment_id, payer, epoch) in self.unresolved:
+                answers.append(DecisionMessage(*key, epoch, decision.is_committed))
+            elif transaction in self.resolved:
+                answers.append(DecisionMessage(*key, epoch, self.resolved[transaction]))
+            elif transaction in self.unresolved:
                 continue
             elif epoch > self.epoch:
                 received = f"{bank} holds a transaction of epoch {epoch}"
@@ -313,7 +324,7 @@ class Coordinator:
             elif self.may_lack_records and decision is None:
                 continue
             elif epoch < self.epoch or key not in self.in_flight:
-                answers.append(DecisionMessage(payment_id, payer, epoch, commit=False))
+                answers.append(DecisionMessage(*key, epoch, commit=False))
         return answers
 
     def connect(
@@ -337,7 +348,7 @@ class Coordinator:
     def report_contradiction(self, bank: str, contradiction: Contradiction) -> None:
         """Report a contradiction with a record of ``bank``, unless it has been reported before."""
         reported = self._reported.setdefault(bank, set())
-        identity = contradiction[:4]
+        identity = contradiction.transaction, contradiction.received
         if identity not in reported and len(reported) < _CONTRADICTIONS_MAX:
             reported.add(identity)
             self._effects.contradictions.append(contradiction)
@@ -354,18 +365,18 @@ class Coordinator:
         ``banks`` holds the transaction's state at each participant. ``decision`` becomes the outcome of the
         payment, unless one is already ``recorded``.
         """
-        payment_id, payer, epoch = transaction = resolution.transaction
-        key, commit, effects = (payment_id, payer), resolution.commit, self._effects
+        transaction, key, epoch = resolution.transaction, resolution.key, resolution.epoch
+        commit, effects = resolution.commit, self._effects
         recorded = recorded or effects.decisions.get(key)
         check_resolution(commit, self.in_doubt_status(transaction, recorded), banks, recorded)
         self.resolved[transaction] = commit
         effects.resolutions.append(resolution)
         if recorded is None:
             self.last_sequence += 1
-            effects.decisions[key] = decision._replace(sequence=self.last_sequence)
+            effects.decisions[key] = replace(decision, sequence=self.last_sequence)
         for bank, state in banks.items():
             if state is TransactionState.PREPARED and self.connected.get(bank):
-                effects.decision_messages[bank].append(DecisionMessage(payment_id, payer, epoch, commit))
+                effects.decision_messages[bank].append(DecisionMessage(*key, epoch, commit))
 
     # -- queries ----------------------------------------------------------------
 
@@ -384,7 +395,7 @@ class Coordinator:
 
     def in_doubt_status(self, transaction: TransactionKey, recorded: Decision | None) -> InDoubtStatus:
         """Return what the gateway knows about a transaction that a bank has in doubt."""
-        key, epoch = transaction[:2], transaction[2]
+        key, epoch = transaction.key, transaction.epoch
         resolved = self.resolved.get(transaction)
         if transaction in self.unresolved and resolved is None:
             return InDoubtStatus(None, False, f"the gateway's records of epoch {epoch} were lost; {RESOLVE_HINT}")
@@ -426,16 +437,24 @@ class Coordinator:
         self._remove(pending)
         self.last_sequence += 1
         effects, payment = self._effects, pending.payment
-        fields = self.last_sequence, self.epoch, payment, outcome, reason, pending.created_at_us, self._now_us
-        decision = effects.decisions[pending.key] = make(Decision, fields)
-        payment_id, payer = pending.key
-        message = make(DecisionMessage, (payment_id, payer, self.epoch, outcome is _COMMITTED))
+        decision = effects.decisions[pending.key] = Decision(
+            self.last_sequence,
+            self.epoch,
+            payment,
+            outcome,
+            reason,
+            pending.created_at_us,
+            self._now_us,
+            pending.payer_voted_at_us,
+            pending.payee_voted_at_us,
+        )
+        message = DecisionMessage(payment.payment_id, payment.payer, self.epoch, outcome is _COMMITTED)
         for bank in pending.banks:
             if bank != declined_by and self.connected.get(bank):
                 effects.decision_messages[bank].append(message)
-        answer = make(Decided, (decision, False))
-        for reply in pending.waiters:
-            effects.answers.append((reply, answer))
+        answer = Decided(decision, replayed=False)
+        for request in pending.waiters:
+            self._answer(request, answer)
 
     def _abandon(self, pending: PendingPayment, bank: str) -> None:
         """End a transaction whose payment ``bank`` has already committed: the gateway's database is stale.
@@ -448,7 +467,8 @@ class Coordinator:
         self._abandoned[bank] += 1
         received = f"{bank} has recorded it as committed"
         self.report_contradiction(bank, Contradiction(*pending.key, self.epoch, received, "no decision"))
-        self._effects.answers.extend((reply, RecordConflict(bank)) for reply in pending.waiters)
+        for request in pending.waiters:
+            self._answer(request, RecordConflict(bank))
 
     def _remove(self, pending: PendingPayment) -> None:
         del self.in_flight[pending.key]
@@ -456,23 +476,17 @@ class Coordinator:
             for bank in pending.banks:
                 self._awaited[bank].pop(pending.key, None)
 
-    def _answer(self, reply: Reply, answer: Answer) -> None:
-        self._effects.answers.append((reply, answer))
+    def _answer(self, request: Request, answer: Answer) -> None:
+        self._effects.answers[request.reply].append((request, answer))
 
 
 def _check_idempotency(original: Payment, retry: Payment) -> IdempotencyConflict | None:
     """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
     if original.memo == LOST_MEMO:
-        retry = retry._replace(memo=LOST_MEMO)
+        retry = replace(retry, memo=LOST_MEMO)
     if original.payee == UNKNOWN_USER:
         return None
     if original == retry:
         return None
-    name = next(name for name in Payment._fields if getattr(original, name) != getattr(retry, name))
+    name = next(name for name in Payment.__struct_fields__ if getattr(original, name) != getattr(retry, name))
     return IdempotencyConflict(_REQUEST_FIELDS.get(name, name))
-
-
-def _prepare(payment: Payment, epoch: int, authorization: PayerAuthorization | None) -> Prepare:
-    payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = payment
-    fields = payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency, authorization
-    return make(Prepare, fields)

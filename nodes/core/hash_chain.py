@@ -10,38 +10,43 @@ chain no longer matches the checkpoints, so hiding a change requires altering ev
 Each *operator action* is a line of text with its own chain entry. One action, the recovery of the gateway's
 database (`nodes.core.records.Recovery`), skips the numbers of the lost entries.
 
-Records are hashed by column, which is five times cheaper than by row (0.2 us per payment). Newlines separate
-text values, and `nodes.core.validation` rejects text that contains one.
+The hash is SHA-256 over a canonical encoding, whose version each chain entry states. Version 1 is MessagePack,
+with each value in its shortest form, and each record as a map from field names to values, in declaration order.
+A field that has its default is omitted. A new field therefore leaves all old hashes valid, and still cannot be
+forged in an old record. Its default must be None, False, 0, empty or an enum member, because msgspec recognizes
+defaults by identity. To rename, reorder or remove a field, or to change a default, add a version.
 
 Source: Haber and Stornetta, How to Time-Stamp a Digital Document (1991).
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
-from struct import pack
-from typing import Any, NamedTuple
 
-from nodes.core.models import PAYMENT_ID_BYTES
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from nodes.core.models import Record
 
 HASH_BYTES = 32
 
-Record = tuple[Any, ...]
-"""Integers, single-line strings and payment ids. A value may be None only if its whole column is."""
+ENCODING_VERSION = 1
+
+_CHECKPOINT_INTERVAL_US = 5_000_000
+"""The minimum interval between two stored checkpoints of the same peer."""
+
+_encode = msgpack.Encoder().encode
 
 
-class ChainEncodingError(Exception):
-    """The records cannot be encoded for hashing, so they were altered after they were written."""
-
-
-class ChainHead(NamedTuple):
+class ChainHead(Record, frozen=True):
     """A chain entry, and the head of the chain up to it. ``hash`` covers all records up to ``last_sequence``."""
 
     number: int
     last_sequence: int
     hash: bytes
+    version: int = ENCODING_VERSION
 
 
-class PeerCheckpoint(NamedTuple):
+class PeerCheckpoint(Record, frozen=True, order=True):
     """The chain head that another node reported."""
 
     node: str
@@ -49,17 +54,68 @@ class PeerCheckpoint(NamedTuple):
     hash: bytes
 
 
-class EntryContent(NamedTuple):
-    """The stored data that a chain entry should cover: ``records`` rows in columns, checkpoints and actions.
+class ChainPage(Record, frozen=True):
+    """Consecutive chain entries, and their peer checkpoints, each with the number of the entry that covers it."""
+
+    entries: Sequence[ChainHead] = ()
+    checkpoints: Sequence[tuple[int, PeerCheckpoint]] = ()
+
+
+class EntryContent(Record, frozen=True):
+    """The stored data that a chain entry should cover.
 
     ``follows`` is the number of the preceding entry if a recovery skipped some, otherwise None.
     """
 
-    columns: Iterable[Sequence[Any]]
-    records: int
+    records: Sequence[Record] = ()
     checkpoints: Sequence[PeerCheckpoint] = ()
     actions: Sequence[str] = ()
     follows: int | None = None
+
+
+class HashChain:
+    """The growing end of a node's chain. Commit `take_changes` in the same transaction as the records."""
+
+    def __init__(self, head: ChainHead) -> None:
+        self.head = head
+        self.buffered: dict[str, PeerCheckpoint] = {}
+        """The newest checkpoint of each peer that no chain entry covers yet."""
+        self._stored_at_us: dict[str, int] = {}
+        self._entries: list[ChainHead] = []
+        self._checkpoints: list[tuple[int, PeerCheckpoint]] = []
+
+    def add_checkpoint(self, node: str, head: ChainHead) -> None:
+        """Buffer the chain head that a peer reported. A later `append` covers it."""
+        self.buffered[node] = PeerCheckpoint(node, head.number, head.hash)
+
+    def append(self, records: Sequence[Record], now_us: int, actions: Sequence[str] = ()) -> None:
+        """Add a chain entry for ``records`` or ``actions``, and for the buffered checkpoints that are due."""
+        due = sorted([node for node in self.buffered if self._is_due(node, now_us)])
+        self._stored_at_us |= dict.fromkeys(due, now_us)
+        checkpoints = [self.buffered.pop(node) for node in due]
+        self.head = extend_chain(self.head, EntryContent(records, checkpoints, actions))
+        self._entries.append(self.head)
+        self._checkpoints += [(self.head.number, checkpoint) for checkpoint in checkpoints]
+
+    def flush_checkpoints(self) -> None:
+        """Add a chain entry for all buffered checkpoints, if there are any. Call it before shutdown."""
+        if self.buffered:
+            self._stored_at_us.clear()
+            self.append([], 0)
+
+    def skip_to(self, number: int) -> None:
+        """Give the next chain entry this number. That entry must contain the recovery that explains the gap."""
+        self.head = replace(self.head, number=number - 1)
+
+    def take_changes(self) -> ChainPage:
+        """Return what was appended since the last call."""
+        page = ChainPage(self._entries, self._checkpoints)
+        self._entries, self._checkpoints = [], []
+        return page
+
+    def _is_due(self, node: str, now_us: int) -> bool:
+        stored_at_us = self._stored_at_us.get(node)
+        return stored_at_us is None or not 0 <= now_us - stored_at_us < _CHECKPOINT_INTERVAL_US
 
 
 def genesis_head(node: str) -> ChainHead:
@@ -67,14 +123,12 @@ def genesis_head(node: str) -> ChainHead:
     return ChainHead(0, 0, sha256(node.encode()).digest())
 
 
-def extend_chain(
-    head: ChainHead,
-    records: Sequence[Record],
-    checkpoints: Sequence[PeerCheckpoint] = (),
-    actions: Sequence[str] = (),
-) -> ChainHead:
-    """Return the head after appending one chain entry. Raises `ChainEncodingError`."""
-    return _hash_entry(head, EntryContent(zip(*records, strict=True), len(records), checkpoints, actions))
+def extend_chain(head: ChainHead, content: EntryContent) -> ChainHead:
+    """Return the chain entry that follows ``head`` and covers ``content``."""
+    number, last_sequence = head.number + 1, head.last_sequence + len(content.records)
+    covered = content.checkpoints, content.actions, content.records
+    encoded = _encode((ENCODING_VERSION, head.hash, number, last_sequence, *covered))
+    return ChainHead(number, last_sequence, sha256(encoded).digest())
 
 
 def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) -> str | None:
@@ -85,11 +139,13 @@ def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) ->
         covered = f"operator actions after record {entry.last_sequence}"
     if previous.number != (entry.number - 1 if content.follows is None else content.follows):
         return f"chain entries {previous.number + 1} to {entry.number - 1} are missing"
-    if content.records != expected:
-        return f"{covered}: {content.records} found, {expected} expected (chain entry {entry.number})"
+    if entry.version != ENCODING_VERSION:
+        return f"chain entry {entry.number} has encoding version {entry.version}, which this program does not know"
+    if len(content.records) != expected:
+        return f"{covered}: {len(content.records)} found, {expected} expected (chain entry {entry.number})"
     try:
-        is_intact = _hash_entry(previous._replace(number=entry.number - 1), content) == entry
-    except ChainEncodingError:
+        is_intact = extend_chain(replace(previous, number=entry.number - 1), content) == entry
+    except (OverflowError, TypeError, ValueError):  # A tampered record can hold any value.
         is_intact = False
     return None if is_intact else f"{covered} were altered (chain entry {entry.number})"
 
@@ -104,33 +160,3 @@ def check_checkpoint(checkpoint: PeerCheckpoint, entry: ChainHead | None, peer: 
     if entry.hash != checkpoint.hash:
         return f"its chain was rewritten: entry {checkpoint.number} does not match the checkpoint at {peer}"
     return None
-
-
-def _hash_entry(head: ChainHead, content: EntryContent) -> ChainHead:
-    columns, count, checkpoints, actions, _ = content
-    number, last_sequence = head.number + 1, head.last_sequence + count
-    digest = sha256(head.hash)
-    try:
-        digest.update(pack("<3q", number, last_sequence, len(checkpoints)))
-        for node, peer_number, peer_hash in checkpoints:
-            digest.update(f"{node}\n{peer_number}\n{peer_hash.hex()}\n".encode())
-        if actions:
-            digest.update(pack("<q", len(actions)) + "".join(f"{action}\n" for action in actions).encode())
-        for column in columns:
-            digest.update(_encode(column))
-    except Exception as error:  # A tampered row can hold values of any type.
-        raise ChainEncodingError(str(error)) from error
-    return ChainHead(number, last_sequence, digest.digest())
-
-
-def _encode(column: Sequence[Any]) -> bytes:
-    first = column[0]
-    if isinstance(first, int):
-        return pack(f"<{len(column)}q", *column)
-    if isinstance(first, str):
-        return ("\n".join(column) + "\n").encode()
-    if first is None and set(column) == {None}:
-        return b""
-    if set(map(len, column)) != {PAYMENT_ID_BYTES}:
-        raise ValueError(f"a payment id is not {PAYMENT_ID_BYTES} bytes long")
-    return b"".join(column)

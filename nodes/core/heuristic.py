@@ -13,7 +13,6 @@ Source: X/Open, The XA Specification (1991), for the term.
 import json
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import NamedTuple
 
 from interbank.sanitize import escape_unprintable
 from nodes.core.ledger import Entry, Hold, counterparty_bank
@@ -25,7 +24,8 @@ from nodes.core.models import (
     Payment,
     PaymentKey,
     Reason,
-    TransactionKey,
+    Record,
+    TransactionRecord,
 )
 
 JUSTIFICATION_MAX = 200
@@ -38,26 +38,21 @@ class ResolutionError(Exception):
     """The transaction cannot be resolved as requested. The message gives the reason."""
 
 
-class Resolution(NamedTuple):
+class Resolution(TransactionRecord, frozen=True):
     """An operator's heuristic decision on a transaction, with the ``actor`` who made it and the ``reason``."""
 
-    payment_id: bytes
-    payer: str
-    epoch: int
     commit: bool
     actor: str
     reason: str
     at_us: int
-
-    @property
-    def transaction(self) -> TransactionKey:
-        """The transaction that it resolves."""
-        return self.payment_id, self.payer, self.epoch
+    entry: int = 0
+    """The number of the entry of the gateway's hash chain that covers it, once it is stored."""
 
     @property
     def action(self) -> str:
         """The operator action that the gateway's hash chain covers, as one line of JSON."""
-        return json.dumps(["resolve", self.payment_id.hex(), *self[1:3], bool(self.commit), *self[4:]])
+        transaction = self.payment_id.hex(), self.payer, self.epoch
+        return json.dumps(["resolve", *transaction, bool(self.commit), self.actor, self.reason, self.at_us])
 
 
 class TransactionState(IntEnum):
@@ -68,7 +63,7 @@ class TransactionState(IntEnum):
     ABORTED = 3
 
 
-class InDoubtStatus(NamedTuple):
+class InDoubtStatus(Record, frozen=True):
     """What the gateway knows about an in-doubt transaction. ``commit`` is None if it has no decision to give."""
 
     commit: bool | None
@@ -132,7 +127,7 @@ def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Dec
 
     ``holds`` has what one or both banks have held or posted for exactly that transaction, by bank.
     """
-    payment = infer_payment(resolution.transaction[:2], holds)
+    payment = infer_payment(resolution.key, holds)
     outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
     created_at_us = min(resolution.at_us, *(hold.at_us for hold in holds.values()))
     return Decision(0, resolution.epoch, payment, *outcome, created_at_us, resolution.at_us)
@@ -147,4 +142,5 @@ def infer_payment(key: PaymentKey, records: Mapping[str, Entry | Hold]) -> Payme
     payer_bank = counterparty_bank(first.debit_account) or bank
     payee_bank = counterparty_bank(first.credit_account) or bank
     payee = records[payee_bank].credit_account if payee_bank in records else UNKNOWN_USER
-    return Payment(*key, payer_bank, payee, payee_bank, first.amount_minor, first.currency, LOST_MEMO)
+    amount = first.amount_minor, first.currency
+    return Payment(*key, payer_bank, payee, payee_bank, *amount, LOST_MEMO, first.kind, first.reference)

@@ -20,30 +20,32 @@ Holds are sums, not locks: any number of transactions can hold money of one acco
 Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from interbank.money import format_amount
-from nodes.core.models import Outcome, PaymentKey, Reason
+from nodes.core.models import Kind, Outcome, PaymentKey, Reason, Record, TransactionRecord
 
 BALANCE_MAX = 2**63 - 1
 """The largest balance that a database can store, in minor units."""
 
 
-class Account:
+class Account(Struct, gc=False):
     """One account's sums, in minor units. A customer's account cannot be overdrawn."""
 
-    __slots__ = ("currency", "held", "incoming", "is_customer", "name", "posted")
+    name: str
+    currency: str
+    posted: int = 0
+    held: int = 0
+    incoming: int = 0
 
-    def __init__(self, name: str, currency: str, posted: int = 0, held: int = 0, incoming: int = 0) -> None:
-        self.name = name
-        self.currency = currency
-        self.posted = posted
-        self.held = held
-        self.incoming = incoming
-        self.is_customer = not name.startswith("@")
+    @property
+    def is_customer(self) -> bool:
+        """Whether it belongs to a user, and not to the bank itself."""
+        return self.name[:1] != "@"
 
     @property
     def available(self) -> int:
@@ -51,91 +53,96 @@ class Account:
         return self.posted - self.held
 
 
-class Hold(NamedTuple):
+class Hold(TransactionRecord, frozen=True):
     """An amount reserved for a transfer between two accounts until the transaction is decided."""
 
-    payment_id: bytes
-    payer: str
-    epoch: int
     debit_account: str
     credit_account: str
     amount_minor: int
     currency: str
     at_us: int
-
-    @property
-    def key(self) -> PaymentKey:
-        """The payment that it belongs to."""
-        return self.payment_id, self.payer
+    kind: Kind = Kind.PAYMENT
+    reference: PaymentKey | None = None
 
 
-class Entry(NamedTuple):
+class Entry(TransactionRecord, frozen=True):
     """A journal entry: the outcome of a transaction at this bank, written once.
 
     A committed entry moves the amount. A declined entry moves nothing, and has a ``reason`` if this bank
-    voted no.
+    voted no. An opening balance has an empty payment id, the account's owner as its payer, and epoch 0.
+    ``sequence`` increases without gaps. Times are in microseconds since 1970, by the bank's clock.
     """
 
-    payment_id: bytes
-    payer: str
-    epoch: int
+    sequence: int
     outcome: Outcome
     reason: Reason
-    debit_account: str
-    credit_account: str
-    amount_minor: int
-    currency: str
     at_us: int
+    debit_account: str = ""
+    credit_account: str = ""
+    amount_minor: int = 0
+    currency: str = ""
+    held_at_us: int = 0
+    """When the hold that it posts was placed."""
+    kind: Kind = Kind.PAYMENT
+    reference: PaymentKey | None = None
 
 
-class LedgerChanges(NamedTuple):
-    """The changes of one batch, to be committed in one database transaction."""
+class LedgerChanges(Record, frozen=True):
+    """The changes of one batch, to be committed in one database transaction. It is false if there are none."""
 
-    accounts: list[Account]
-    holds: list[Hold]
-    released: list[PaymentKey]
-    entries: list[Entry]
+    accounts: Collection[Account] = ()
+    holds: Collection[Hold] = ()
+    released: Collection[PaymentKey] = ()
+    """The stored holds that have ended. A new hold of the same payment may be among ``holds``."""
+    entries: Sequence[Entry] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.accounts or self.holds or self.released or self.entries)
 
 
 class Ledger:
     """The in-memory part of a ledger: all holds, a cache of accounts, and the changes of the current batch.
 
-    On a cache miss, ``load_account`` returns the stored account, or None if it does not exist.
+    ``accounts`` must start with the bank's own accounts and those that ``holds`` name, which stay cached.
+    Before each batch, `cache` the stored accounts that it needs: an account that is not cached does not exist.
+    ``last_sequence`` is that of the newest journal entry.
     """
 
     _CACHED_ACCOUNTS_MAX = 100_000
 
-    def __init__(self, load_account: Callable[[str], Account | None], holds: Iterable[Hold] = ()) -> None:
+    def __init__(
+        self, accounts: Iterable[Account] = (), holds: Iterable[Hold] = (), last_sequence: int = 0
+    ) -> None:
+        self.accounts = {account.name: account for account in accounts}
         self.holds: dict[PaymentKey, Hold] = {hold.key: hold for hold in holds}
-        self._load_account = load_account
-        self._accounts: dict[str, Account] = {}
+        self.last_sequence = last_sequence
         self._changed: dict[str, Account] = {}
         self._placed: dict[PaymentKey, Hold] = {}
         self._released: list[PaymentKey] = []
         self._entries: list[Entry] = []
 
-    def account(self, name: str) -> Account | None:
-        """Return the account, or None if it does not exist."""
-        account = self._accounts.get(name) or self._changed.get(name)
-        if account is None:
-            account = self._load_account(name)
-            if account is not None:
-                self._accounts[name] = account
-        return account
+    def cache(self, accounts: Iterable[Account]) -> None:
+        """Add stored accounts that are not in the cache."""
+        self.accounts |= {account.name: account for account in accounts}
 
-    def payment_account(self, name: str, currency: str) -> Account | None:
-        """Return an account for a new hold. A missing clearing account is created by its first hold."""
-        account = self._accounts.get(name) or self.account(name)
-        return Account(name, currency) if account is None and name.startswith("@") else account
+    def open_account(self, user: str, currency: str, opening_minor: int, now_us: int) -> None:
+        """Open an account that does not exist. Its opening balance is debited to the paid-in account."""
+        self.accounts[user] = self._changed[user] = Account(user, currency, opening_minor)
+        if opening_minor:
+            name = paid_in_account(currency)
+            paid_in = self.accounts.get(name) or Account(name, currency)
+            paid_in.posted -= opening_minor
+            self.accounts[name] = self._changed[name] = paid_in
+            committed = self.last_sequence + 1, Outcome.COMMITTED, Reason.NONE, now_us
+            self.record(Entry(b"", user, 0, *committed, name, user, opening_minor, currency))
 
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
         """Reserve the amount. The caller has checked the limits of both accounts."""
-        payment_id, payer, _, debit_name, credit_name, amount_minor, _, _ = hold
-        debit.held += amount_minor
-        credit.incoming += amount_minor
-        self._changed[debit_name] = debit
-        self._changed[credit_name] = credit
-        key = payment_id, payer
+        debit.held += hold.amount_minor
+        credit.incoming += hold.amount_minor
+        self.accounts[debit.name] = self._changed[debit.name] = debit
+        self.accounts[credit.name] = self._changed[credit.name] = credit
+        key = hold.key
         self.holds[key] = self._placed[key] = hold
 
     def release(self, hold: Hold) -> None:
@@ -147,38 +154,33 @@ class Ledger:
         self._end_hold(hold, hold.amount_minor)
 
     def record(self, entry: Entry) -> None:
-        """Append an entry to the journal."""
+        """Append the entry with the next sequence to the journal."""
+        self.last_sequence = entry.sequence
         self._entries.append(entry)
 
     def take_changes(self) -> LedgerChanges:
-        """End the batch and return its changes. Commit them before sending any message that depends on them."""
+        """End the batch and return its changes. Commit them before the next batch, and before any send."""
         accounts, holds = list(self._changed.values()), list(self._placed.values())
         changes = LedgerChanges(accounts, holds, self._released, self._entries)
-        self._accounts |= self._changed
         self._changed, self._placed, self._released, self._entries = {}, {}, [], []
-        if len(self._accounts) > self._CACHED_ACCOUNTS_MAX:
-            self._accounts = {}
+        if len(self.accounts) > self._CACHED_ACCOUNTS_MAX + 2 * len(self.holds):
+            kept = (each for each in self.accounts.values() if each.held or each.incoming or not each.is_customer)
+            self.accounts = {account.name: account for account in kept}
         return changes
 
     def _end_hold(self, hold: Hold, posted_minor: int) -> None:
-        payment_id, payer, _, debit_name, credit_name, amount_minor, _, _ = hold
-        debit, credit = self._require_account(debit_name), self._require_account(credit_name)
-        debit.held -= amount_minor
+        debit, credit = self.accounts[hold.debit_account], self.accounts[hold.credit_account]
+        debit.held -= hold.amount_minor
         debit.posted -= posted_minor
-        credit.incoming -= amount_minor
+        credit.incoming -= hold.amount_minor
         credit.posted += posted_minor
-        self._changed[debit_name] = debit
-        self._changed[credit_name] = credit
-        key = payment_id, payer
+        self._changed[debit.name] = debit
+        self._changed[credit.name] = credit
+        key = hold.key
         del self.holds[key]
         # A hold that was placed in this batch never reaches the database.
         if self._placed.pop(key, None) is None:
             self._released.append(key)
-
-    def _require_account(self, name: str) -> Account:
-        account = self._accounts.get(name) or self.account(name)
-        assert account is not None, f"a hold names the account {name}, which does not exist"
-        return account
 
 
 @lru_cache(maxsize=4096)

@@ -3,24 +3,18 @@
 A *payment* is what a client requested. A *transaction* is one attempt of the gateway to execute it,
 identified by (payment id, payer, epoch). The payment id is the client's idempotency key. It is unique
 only per user, so the payer is part of every key.
+
+To add a field to a payment, follow docs/adding-a-field.md.
 """
 
-from collections.abc import Iterable
 from enum import IntEnum
-from itertools import repeat
-from typing import Any, NamedTuple, TypeVar
 
-from nodes.core.authorization import PayerAuthorization, PaymentFields
-
-RecordType = TypeVar("RecordType", bound=tuple[Any, ...])
+from msgspec import Struct
 
 PAYMENT_ID_BYTES = 16
 
 PaymentKey = tuple[bytes, str]
 """(payment id, payer)."""
-
-TransactionKey = tuple[bytes, str, int]
-"""(payment id, payer, epoch of the gateway that made the attempt)."""
 
 LOST_MEMO = "\x7f"
 """The memo of a payment recovered from the banks' ledgers, which store no memos. It is not a valid memo."""
@@ -28,13 +22,19 @@ LOST_MEMO = "\x7f"
 UNKNOWN_USER = "?"
 """The payee of a recovered decline whose payee no ledger names. It is not a valid user name."""
 
-make = tuple.__new__
-"""``make(Record, fields)`` builds a named tuple at half the cost of its constructor, for the payment path."""
+
+class Record(Struct, frozen=True, gc=False, omit_defaults=True):
+    """An immutable value with named fields. Copy one with `msgspec.structs.replace`.
+
+    A record cannot be part of a reference cycle, so the garbage collector need not track it. Its encoding omits
+    fields that have their default, which is how a new field leaves old hashes valid (`nodes.core.hash_chain`).
+    """
 
 
-def make_all(kind: type[RecordType], *columns: Iterable[Any]) -> list[RecordType]:
-    """Build one ``kind`` for each row of ``columns``. Raises ValueError if the columns differ in length."""
-    return list(map(make, repeat(kind), zip(*columns, strict=True)))
+class Kind(IntEnum):
+    """What a transaction is for. The values are those of interbank.v1.TransactionKind."""
+
+    PAYMENT = 1
 
 
 class Outcome(IntEnum):
@@ -68,7 +68,7 @@ class VoteKind(IntEnum):
     ABORTED = 4
 
 
-class Payment(NamedTuple):
+class Payment(Record, frozen=True):
     """A validated payment request. A retry is the same payment only if all fields are equal."""
 
     payment_id: bytes
@@ -79,6 +79,9 @@ class Payment(NamedTuple):
     amount_minor: int
     currency: str
     memo: str
+    kind: Kind = Kind.PAYMENT
+    reference: PaymentKey | None = None
+    """The earlier transaction that this one refers to."""
 
     @property
     def key(self) -> PaymentKey:
@@ -97,8 +100,11 @@ class Payment(NamedTuple):
         return bank in self.banks or self.payee == UNKNOWN_USER
 
 
-class Decision(NamedTuple):
-    """The gateway's record of a payment's outcome, written once. ``sequence`` increases without gaps."""
+class Decision(Record, frozen=True):
+    """The gateway's record of a payment's outcome, written once.
+
+    ``sequence`` increases without gaps. Times are in microseconds since 1970, by the gateway's clock.
+    """
 
     sequence: int
     epoch: int
@@ -107,6 +113,10 @@ class Decision(NamedTuple):
     reason: Reason
     created_at_us: int
     decided_at_us: int
+    payer_voted_at_us: int = 0
+    """When the vote of the payer's bank arrived, or 0 if it had not arrived by the decision."""
+    payee_voted_at_us: int = 0
+    """The same for the payee's bank."""
 
     @property
     def is_committed(self) -> bool:
@@ -114,50 +124,62 @@ class Decision(NamedTuple):
         return self.outcome is Outcome.COMMITTED
 
 
-class Prepare(NamedTuple):
-    """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``authorization`` is missing."""
+class PayerAuthorization(Record, frozen=True):
+    """The evidence for a prepare (`nodes.core.authorization`). The time is in microseconds since 1970."""
 
-    payment_id: bytes
-    payer: str
+    token: str
+    fingerprint: int
+    accepted_at_us: int
+
+
+class Prepare(Record, frozen=True):
+    """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``authorization`` is missing.
+
+    The memo is not sent, so at a bank it is empty.
+    """
+
+    payment: Payment
     epoch: int
-    payer_bank: str
-    payee: str
-    payee_bank: str
-    amount_minor: int
-    currency: str
     authorization: PayerAuthorization | None = None
 
-    @property
-    def payment_fields(self) -> PaymentFields:
-        """The fields that the payer's authorization must cover."""
-        payment_id, payer, _, payer_bank, payee, payee_bank, amount_minor, currency, _ = self
-        return payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency
 
-
-class Vote(NamedTuple):
-    """Bank to gateway: the durable response to a prepare."""
+class TransactionRecord(Record, frozen=True):
+    """The base of the records about one transaction."""
 
     payment_id: bytes
     payer: str
     epoch: int
+
+    @property
+    def key(self) -> PaymentKey:
+        """The payment that the transaction attempts."""
+        return self.payment_id, self.payer
+
+    @property
+    def transaction(self) -> "TransactionKey":
+        """The transaction that this record is about."""
+        return TransactionKey(self.payment_id, self.payer, self.epoch)
+
+
+class TransactionKey(TransactionRecord, frozen=True, order=True):
+    """Identifies a transaction: the attempt of the gateway, in ``epoch``, to execute a payment."""
+
+
+class Vote(TransactionRecord, frozen=True):
+    """Bank to gateway: the durable response to a prepare."""
+
     kind: VoteKind
     reason: Reason
 
 
-class DecisionMessage(NamedTuple):
+class DecisionMessage(TransactionRecord, frozen=True):
     """Phase two, gateway to bank: commit or abort the transaction."""
 
-    payment_id: bytes
-    payer: str
-    epoch: int
     commit: bool
 
 
-class Contradiction(NamedTuple):
+class Contradiction(TransactionRecord, frozen=True):
     """A warning for the operator: what was ``received`` from a peer conflicts with what is ``recorded``."""
 
-    payment_id: bytes
-    payer: str
-    epoch: int
     received: str
     recorded: str

@@ -27,20 +27,23 @@ contradiction changes nothing and is reported.
 tests/unit/core/test_participant.py tests the table row by row.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
 
 from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, Ledger, clearing_account
 from nodes.core.models import (
     Contradiction,
     DecisionMessage,
     Outcome,
+    Payment,
     PaymentKey,
     Prepare,
     Reason,
     TransactionKey,
+    TransactionRecord,
     Vote,
     VoteKind,
-    make,
 )
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
@@ -50,8 +53,8 @@ _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
 class Participant:
     """Votes on prepares and applies decisions to one bank's `Ledger`.
 
-    For each batch, call `start_batch`, then pass in the messages in order of arrival, then call
-    ``ledger.take_changes``. Handle the result as `nodes.core` describes.
+    For each batch, cache the `missing_accounts` in the ledger and call `start_batch`. Then pass in the messages in
+    order of arrival, and call ``ledger.take_changes``. Handle the result as `nodes.core` describes.
     """
 
     def __init__(self, bank: str, ledger: Ledger) -> None:
@@ -60,6 +63,13 @@ class Participant:
         self._recorded: dict[PaymentKey, Entry] = {}
         self._now_us = 0
 
+    def missing_accounts(self, payments: Collection[Payment]) -> set[str]:
+        """Return the names of this bank's accounts that the payments need and the ledger has not cached."""
+        bank = self.bank
+        names = {payment.payer for payment in payments if payment.payer_bank == bank}
+        names |= {payment.payee for payment in payments if payment.payee_bank == bank}
+        return names.difference(self.ledger.accounts)
+
     def start_batch(self, recorded: Mapping[PaymentKey, Entry], now_us: int) -> None:
         """Set the newest stored journal entry for each key in the batch, and the wall-clock time."""
         self._recorded = dict(recorded)
@@ -67,14 +77,14 @@ class Participant:
 
     def in_doubt(self) -> list[TransactionKey]:
         """Return the prepared transactions whose decision has not arrived, oldest first."""
-        return [(hold.payment_id, hold.payer, hold.epoch) for hold in self.ledger.holds.values()]
+        return [hold.transaction for hold in self.ledger.holds.values()]
 
     def prepare(self, prepare: Prepare, *, is_authorized: bool) -> Vote | Contradiction | None:
         """Vote on a prepare. Return None if a newer epoch already has a hold for the payment.
 
         ``is_authorized`` is the result of `nodes.bank.authorization`. Without it, no hold is placed.
         """
-        key = prepare[:2]
+        key = prepare.payment.key
         hold = self.ledger.holds.get(key)
         if hold is not None:
             if hold.epoch > prepare.epoch:
@@ -92,7 +102,7 @@ class Participant:
 
     def decide(self, message: DecisionMessage) -> Contradiction | None:
         """Apply a decision, or return the contradiction that prevents it. A duplicate is ignored."""
-        key = message[:2]
+        key = message.key
         hold = self.ledger.holds.get(key)
         if hold is not None:
             return self._decide_held(message, hold)
@@ -107,7 +117,7 @@ class Participant:
     # -- phase one --------------------------------------------------------------
 
     def _vote_again(self, prepare: Prepare, hold: Hold) -> Vote | Contradiction:
-        if self._hold_for(prepare)._replace(at_us=hold.at_us) != hold:
+        if replace(self._hold_for(prepare), at_us=hold.at_us) != hold:
             return Contradiction(*hold.key, hold.epoch, "prepare with different fields", "held")
         return _vote(prepare, VoteKind.YES)
 
@@ -115,27 +125,39 @@ class Participant:
         # Check this first, so that an unauthorized caller learns nothing about the accounts.
         if not is_authorized:
             return self._vote_no(prepare, Reason.NOT_AUTHORIZED)
-        hold = self._hold_for(prepare)
-        payment_id, payer, epoch, debit_name, credit_name, amount_minor, currency, _ = hold
-        ledger = self.ledger
-        debit, credit = ledger.payment_account(debit_name, currency), ledger.payment_account(credit_name, currency)
-        reason = _decline_reason(debit, credit, amount_minor, currency)
+        payment, hold, ledger = prepare.payment, self._hold_for(prepare), self.ledger
+        debit, credit = ledger.accounts.get(hold.debit_account), ledger.accounts.get(hold.credit_account)
+        # A clearing account is created by its first hold.
+        if debit is None and payment.payer_bank != self.bank:
+            debit = Account(hold.debit_account, hold.currency)
+        if credit is None and payment.payee_bank != self.bank:
+            credit = Account(hold.credit_account, hold.currency)
+        reason = _decline_reason(debit, credit, hold.amount_minor, hold.currency)
         if reason or debit is None or credit is None:
             return self._vote_no(prepare, reason)
         ledger.place_hold(hold, debit, credit)
-        return make(Vote, (payment_id, payer, epoch, _YES, _NO_REASON))
+        return Vote(hold.payment_id, hold.payer, hold.epoch, _YES, _NO_REASON)
 
     def _vote_no(self, prepare: Prepare, reason: Reason) -> Vote:
-        payment_id, payer, epoch, *_ = prepare
-        self._record(Entry(payment_id, payer, epoch, Outcome.DECLINED, reason, "", "", 0, "", self._now_us))
-        return Vote(payment_id, payer, epoch, VoteKind.NO, reason)
+        vote = _vote(prepare, VoteKind.NO, reason)
+        self._record_decline(vote, reason)
+        return vote
 
     def _hold_for(self, prepare: Prepare) -> Hold:
-        payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency, _ = prepare
-        bank = self.bank
-        debit = payer if payer_bank == bank else clearing_account(payer_bank, currency)
-        credit = payee if payee_bank == bank else clearing_account(payee_bank, currency)
-        return make(Hold, (payment_id, payer, epoch, debit, credit, amount_minor, currency, self._now_us))
+        payment, bank = prepare.payment, self.bank
+        currency = payment.currency
+        return Hold(
+            payment.payment_id,
+            payment.payer,
+            prepare.epoch,
+            payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency),
+            payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency),
+            payment.amount_minor,
+            currency,
+            self._now_us,
+            payment.kind,
+            payment.reference,
+        )
 
     # -- phase two --------------------------------------------------------------
 
@@ -144,7 +166,7 @@ class Participant:
             if message.epoch != hold.epoch:
                 return _contradiction(message, f"held by epoch {hold.epoch}")
             self.ledger.post(hold)
-            self._record(_posted_entry(hold, self._now_us))
+            self._record(_posted_entry(hold, self.ledger.last_sequence + 1, self._now_us))
         elif message.epoch >= hold.epoch:
             self.ledger.release(hold)
             self._record_abort(message)
@@ -165,10 +187,14 @@ class Participant:
 
     def _record_abort(self, message: DecisionMessage) -> None:
         """Write a tombstone, so that a late prepare is answered with the abort."""
-        self._record(Entry(*message[:3], Outcome.DECLINED, Reason.NONE, "", "", 0, "", self._now_us))
+        self._record_decline(message, Reason.NONE)
+
+    def _record_decline(self, about: TransactionRecord, reason: Reason) -> None:
+        sequence = self.ledger.last_sequence + 1
+        self._record(Entry(*about.key, about.epoch, sequence, Outcome.DECLINED, reason, self._now_us))
 
     def _record(self, entry: Entry) -> None:
-        self._recorded[entry[:2]] = entry
+        self._recorded[entry.key] = entry
         self.ledger.record(entry)
 
 
@@ -191,14 +217,27 @@ def _decline_reason(debit: Account | None, credit: Account | None, amount_minor:
     return _NO_REASON
 
 
-def _posted_entry(hold: Hold, now_us: int) -> Entry:
-    payment_id, payer, epoch, debit, credit, amount_minor, currency, _ = hold
-    fields = payment_id, payer, epoch, _COMMITTED, _NO_REASON, debit, credit, amount_minor, currency, now_us
-    return make(Entry, fields)
+def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
+    return Entry(
+        hold.payment_id,
+        hold.payer,
+        hold.epoch,
+        sequence,
+        _COMMITTED,
+        _NO_REASON,
+        now_us,
+        hold.debit_account,
+        hold.credit_account,
+        hold.amount_minor,
+        hold.currency,
+        hold.at_us,
+        hold.kind,
+        hold.reference,
+    )
 
 
 def _vote(prepare: Prepare, kind: VoteKind, reason: Reason = Reason.NONE) -> Vote:
-    return Vote(prepare.payment_id, prepare.payer, prepare.epoch, kind, reason)
+    return Vote(*prepare.payment.key, prepare.epoch, kind, reason)
 
 
 def _contradiction(message: DecisionMessage, recorded: str) -> Contradiction:

@@ -1,20 +1,21 @@
 """A node's records in the form that audit and recovery use, whether read from a file or over the network.
 
-Records are read several times, so each stream is a function that starts again when called. It yields pages
-of columns: a node has millions of records, and comparing and hashing columns costs a fraction of what rows
-cost. Tampered records can hold any value, so numbers are not converted to enums.
+A node has millions of records, and they are read several times, so each stream is a function that starts again
+when called, and yields pages. A tampered record can hold any value, such as a plain number in place of an enum.
 """
 
 import json
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from types import MappingProxyType
-from typing import Any, NamedTuple, Self
+from typing import Self, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
-from nodes.core.models import Contradiction, Decision, Outcome, Payment, PaymentKey
+from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, Record
 
 GATEWAY = "gateway"
 """The node name of the gateway. It is not a valid bank name."""
@@ -25,20 +26,16 @@ RECORDS_LOST = "nothing: the gateway's records of it were lost"
 RECORDS_PAGE = 4000
 """The number of records that an auditor requests, and a node returns, at a time."""
 
-Row = tuple[Any, ...]
-"""A record as stored in the node's table, starting with its sequence."""
+Item = TypeVar("Item", Decision, Entry)
 
-Page = Sequence[Sequence[Any]]
-"""The columns of one to a few thousand records, ordered by sequence."""
-
-Pages = Callable[[], Iterator[Page]]
-"""Yields all records, from the beginning on each call."""
+Pages = Callable[[], Iterator[Sequence[Item]]]
+"""Yields all records in order of sequence, one to a few thousand at a time, from the beginning on each call."""
 
 
 # -- recovery -------------------------------------------------------------------
 
 
-class Recovery(NamedTuple):
+class Recovery(Record, frozen=True):
     """The operator action that lets ``node`` serve again after its database was rebuilt (`nodes.recovery`).
 
     It is number ``entry`` of the gateway's hash chain, and follows number ``follows``. It supersedes the peer
@@ -59,7 +56,9 @@ class Recovery(NamedTuple):
     @property
     def action(self) -> str:
         """The operator action that the gateway's hash chain covers, as one line of JSON."""
-        return json.dumps(["recover", *self])
+        return json.dumps(
+            ["recover", self.entry, self.follows, self.actor, self.reason, self.at_us, self.heads, self.node]
+        )
 
     @property
     def summary(self) -> str:
@@ -84,7 +83,7 @@ class Recovery(NamedTuple):
         )
 
 
-class RebuiltRecords(NamedTuple):
+class RebuiltRecords(Struct, frozen=True):
     """The gateway's lost records, as reconstructed from the banks' ledgers."""
 
     decisions: Iterable[Decision]
@@ -104,59 +103,67 @@ def last_gateway_recovery(recoveries: Sequence[Recovery]) -> Recovery | None:
 
 def encode_checkpoints(checkpoints: Iterable[PeerCheckpoint]) -> str:
     """Encode checkpoints as one line of JSON, for `Recovery.heads`."""
-    return json.dumps([[node, number, hash_.hex()] for node, number, hash_ in sorted(checkpoints)])
+    return json.dumps([[each.node, each.number, each.hash.hex()] for each in sorted(checkpoints)])
 
 
 # -- the records of each node ---------------------------------------------------
 
 
-class Chain(NamedTuple):
+class Chain(Struct, frozen=True):
     """A node's hash chain, oldest entry first. Each checkpoint and action comes with its entry's number."""
 
     entries: Callable[[], Iterator[ChainHead]]
     checkpoints: Callable[[], Iterator[tuple[int, PeerCheckpoint]]]
     """A stream, because a node stores one for each peer every five seconds."""
     actions: Sequence[tuple[int, str]] = ()
-    jumps: Mapping[int, int] = MappingProxyType({})
+    jumps: Mapping[int, int] = {}
     """For the chain entry of each recovery, the number of the entry that it follows."""
 
     def newest(self) -> ChainHead | None:
         """Return the chain head, or None if the chain is empty. This reads the whole chain."""
         return next(iter(deque(self.entries(), maxlen=1)), None)
 
-    def with_actions(self, resolutions: Sequence[tuple[int, Resolution]], recoveries: Sequence[Recovery]) -> Self:
+    def with_actions(self, resolutions: Sequence[Resolution], recoveries: Sequence[Recovery]) -> Self:
         """Return the chain with the gateway's operator actions added."""
-        actions = [(entry, resolution.action) for entry, resolution in resolutions]
+        actions = [(resolution.entry, resolution.action) for resolution in resolutions]
         actions += [(recovery.entry, recovery.action) for recovery in recoveries]
-        return self._replace(actions=actions, jumps={recovery.entry: recovery.follows for recovery in recoveries})
+        return replace(self, actions=actions, jumps={recovery.entry: recovery.follows for recovery in recoveries})
 
 
-class GatewayRecords(NamedTuple):
-    """The contents of the gateway's database. `decision_from_row` parses the rows of ``decisions``."""
+class PasswordOverride(Record, frozen=True):
+    """A password that a user chose. It applies only while users.json still has ``replaced_hash``."""
+
+    password_hash: str
+    replaced_hash: str
+
+
+class GatewayRecords(Struct, frozen=True):
+    """The contents of the gateway's database."""
 
     epoch: int
-    decisions: Pages
+    decisions: Pages[Decision]
     contradictions: Sequence[Contradiction]
     resolutions: Sequence[Resolution]
     chain: Chain
     recoveries: Sequence[Recovery] = ()
+    password_overrides: Mapping[str, PasswordOverride] = {}
     file_errors: Sequence[str] = ()
     """Damage found in the file that the records were read from."""
 
 
-class BankRecords(NamedTuple):
-    """The contents of a bank's ledger. `entry_from_row` parses the rows of ``entries``."""
+class BankRecords(Struct, frozen=True):
+    """The contents of a bank's ledger."""
 
     name: str
     accounts: Sequence[Account]
     holds: Sequence[Hold]
-    entries: Pages
+    entries: Pages[Entry]
     chain: Chain
     file_errors: Sequence[str] = ()
     """Damage found in the file that the records were read from."""
 
 
-class ClientReceipt(NamedTuple):
+class ClientReceipt(Record, frozen=True):
     """The outcome that a client received. It is None if the payment was never sent or never accepted."""
 
     key: PaymentKey
@@ -165,19 +172,3 @@ class ClientReceipt(NamedTuple):
     amount_minor: int
     currency: str
     outcome: Outcome | None
-
-
-def decision_from_row(row: Row) -> Decision:
-    """Parse a row of the gateway's decision table."""
-    sequence, epoch, *payment, outcome, reason, created_at_us, decided_at_us = row
-    return Decision(sequence, epoch, Payment(*payment), outcome, reason, created_at_us, decided_at_us)
-
-
-def entry_from_row(row: Row) -> Entry:
-    """Parse a row of a bank's journal."""
-    return Entry(*row[1:])
-
-
-def payment_entries(page: Page) -> list[Entry]:
-    """Parse a page of a bank's journal, skipping opening balances."""
-    return [entry_from_row(row) for row in zip(*page, strict=True) if row[1] is not None]

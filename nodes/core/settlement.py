@@ -5,8 +5,10 @@ so the positions sum to zero. Otherwise a payment was posted at only one of its 
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
+
+from nodes.core.ledger import Account, counterparty_bank, paid_in_account
 
 
 class Clearing(NamedTuple):
@@ -18,6 +20,19 @@ class Clearing(NamedTuple):
 
 Positions = Mapping[str, Mapping[str, Clearing]]
 """By bank, then by currency."""
+
+
+def clearing_of(accounts: Iterable[Account]) -> dict[str, Clearing]:
+    """Return a bank's position in each currency, given its clearing and paid-in accounts."""
+    positions: dict[str, Clearing] = {}
+    for account in accounts:
+        paid_in, due_to = positions.get(account.currency) or Clearing(0, {})
+        if account.name == paid_in_account(account.currency):
+            paid_in -= account.posted
+        else:
+            due_to = {**due_to, counterparty_bank(account.name): account.posted}
+        positions[account.currency] = Clearing(paid_in, due_to)
+    return positions
 
 
 def check_positions(positions: Positions) -> list[str]:

@@ -6,7 +6,6 @@ and never sanitized, so rejected text is never stored.
 
 from binascii import unhexlify
 from collections.abc import Iterable, Sequence
-from operator import eq
 
 from interbank.money import AMOUNT_MAX, EXPONENTS, PAYMENT_MAX
 from interbank.names import (
@@ -19,7 +18,7 @@ from interbank.names import (
     split_account,
 )
 from interbank.sanitize import validate_memo
-from nodes.core.models import PAYMENT_ID_BYTES, DecisionMessage, Payment, Prepare, TransactionKey, make
+from nodes.core.models import PAYMENT_ID_BYTES, Payment, Prepare, TransactionRecord
 
 EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
@@ -74,8 +73,9 @@ def parse_payment(
     )
     if payer is None or payee is None or not is_valid:
         raise ValidationError(_check_payment(payment_id, accounts, amount_minor, currency, memo))
+    (payer_name, payer_bank), (payee_name, payee_bank) = payer, payee
     packed_id = unhexlify(payment_id.replace("-", ""))
-    return make(Payment, (packed_id, payer[0], payer[1], payee[0], payee[1], amount_minor, currency, memo))
+    return Payment(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
 
 
 def parse_payment_id(text: str) -> bytes:
@@ -126,25 +126,28 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
     """Raise `ProtocolError` unless every prepare is well-formed and involves ``bank``."""
     if not prepares:
         return
-    ids, payers, epochs, payer_banks, payees, payee_banks, amounts_minor, currencies, _ = zip(
-        *prepares, strict=True
-    )
-    _validate_key_columns(ids, payers, epochs)
-    _validate_users("payee", payees)
-    _validate_banks(bank, set(zip(payer_banks, payee_banks, strict=True)))
+    payments = [prepare.payment for prepare in prepares]
+    ids, payers = [each.payment_id for each in payments], [each.payer for each in payments]
+    _validate_key_columns(ids, payers, [prepare.epoch for prepare in prepares])
+    _validate_users("payee", [each.payee for each in payments])
+    _validate_banks(bank, {(each.payer_bank, each.payee_bank) for each in payments})
+    amounts_minor = [each.amount_minor for each in payments]
     if min(amounts_minor) <= 0 or max(amounts_minor) > AMOUNT_MAX:
         raise ProtocolError(f"amount_minor: must be more than 0 and at most {AMOUNT_MAX}")
-    if not EXPONENTS.keys() >= set(currencies):
+    if not EXPONENTS.keys() >= {each.currency for each in payments}:
         raise ProtocolError("currency: must be an ISO 4217 code in upper case")
-    if any(map(eq, zip(payers, payer_banks, strict=True), zip(payees, payee_banks, strict=True))):
+    if [each for each in payments if each.payer == each.payee and each.payer_bank == each.payee_bank]:
         raise ProtocolError("payee: must not be the payer's account")
+    for payment_id, payer in [each.reference for each in payments if each.reference]:
+        if len(payment_id) != PAYMENT_ID_BYTES or not is_user_name(payer):
+            raise ProtocolError("references: must each have a valid payment id and payer")
 
 
-def validate_keys(keys: Sequence[TransactionKey] | Sequence[DecisionMessage]) -> None:
-    """Raise `ProtocolError` unless every item is, or starts with, a valid transaction key."""
-    if keys:
-        ids, payers, epochs, *_ = zip(*keys, strict=True)
-        _validate_key_columns(ids, payers, epochs)
+def validate_keys(records: Sequence[TransactionRecord]) -> None:
+    """Raise `ProtocolError` unless every record has a valid transaction key."""
+    if records:
+        ids, payers = [each.payment_id for each in records], [each.payer for each in records]
+        _validate_key_columns(ids, payers, [each.epoch for each in records])
 
 
 def _validate_key_columns(ids: Iterable[bytes], payers: Iterable[str], epochs: Iterable[int]) -> None:

@@ -1,49 +1,61 @@
-"""One batch of the gateway: load the records, apply the rules, and commit once (group commit).
+"""One step of the gateway: load the records, apply the rules, commit once (group commit), and send.
+
+The store may suspend. Meanwhile the node keeps accepting events, and the coordinator is ahead of the database.
+Whatever reads either of them is therefore a `Query`, which runs between two batches.
 
 This module has no networking, so `nodes.gateway.engine` and the simulator run the same code.
 """
 
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Mapping
 
-from nodes.core.authorization import PayerAuthorization
-from nodes.core.coordinator import Coordinator, Effects, Reply
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nodes.core.coordinator import Coordinator, Effects, Request
+from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
-from nodes.core.models import Contradiction, Decision, DecisionMessage, Payment, PaymentKey, TransactionKey, Vote
+from nodes.core.models import Contradiction, Decision, DecisionMessage, PaymentKey, TransactionKey, Vote
 from nodes.core.records import RECORDS_LOST
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import GatewayChanges, GatewayStore
 
 
-class Begin(NamedTuple):
-    """A client requests a payment."""
+class GatewayState(Struct):
+    """The gateway in one epoch: its rules, the end of its hash chain, and its database."""
 
-    payment: Payment
-    reply: Reply
-    authorization: PayerAuthorization | None = None
+    coordinator: Coordinator
+    chain: HashChain
+    store: GatewayStore
 
 
-class Voted(NamedTuple):
+class Begin(Struct):
+    """A client requests payments."""
+
+    requests: list[Request]
+
+
+class Voted(Struct):
     """A bank sent its votes, and any contradictions with its ledger."""
 
     bank: str
     votes: list[Vote]
     contradictions: list[Contradiction]
+    arrived_at_us: int
 
 
-class Connected(NamedTuple):
+class Connected(Struct):
     """A stream to a bank opened, and the bank listed its in-doubt transactions."""
 
     bank: str
     in_doubt: list[TransactionKey]
 
 
-class Disconnected(NamedTuple):
+class Disconnected(Struct):
     """The stream to a bank closed."""
 
     bank: str
 
 
-class Inquiry(NamedTuple):
+class Inquiry(Struct):
     """A bank asks for the decisions on its in-doubt transactions."""
 
     bank: str
@@ -51,7 +63,7 @@ class Inquiry(NamedTuple):
     reply: Callable[[list[DecisionMessage]], None]
 
 
-class Resolve(NamedTuple):
+class Resolve(Struct):
     """An operator makes a heuristic decision. The fields are the arguments of `Coordinator.resolve`."""
 
     resolution: Resolution
@@ -60,21 +72,27 @@ class Resolve(NamedTuple):
     reply: Callable[[ResolutionError | None], None]
 
 
-class Tick(NamedTuple):
-    """Forces a batch: for a deadline, a snapshot barrier, or a caller that waits for all earlier events."""
+class Query(Struct):
+    """``run`` has the state to itself once all earlier events are durable. It delivers its own result."""
+
+    run: Callable[[GatewayState], Awaitable[None]]
 
 
-Event = Begin | Voted | Connected | Disconnected | Inquiry | Resolve | Tick
+class Tick(Struct):
+    """Forces a batch, for a deadline or a snapshot barrier."""
 
 
-class Now(NamedTuple):
+Event = Begin | Voted | Connected | Disconnected | Inquiry | Resolve | Query | Tick
+
+
+class Now(Struct):
     """The time of a batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
 
     monotonic_ms: int
     wall_us: int
 
 
-class BatchResult(NamedTuple):
+class BatchResult(Struct):
     """Everything that a batch has to send. A resolution's error is None if it was accepted."""
 
     effects: Effects
@@ -82,74 +100,88 @@ class BatchResult(NamedTuple):
     resolutions: list[tuple[Resolve, ResolutionError | None]]
 
 
-def restore_resolutions(coordinator: Coordinator, store: GatewayStore) -> None:
-    """Load the heuristic decisions, and the transactions that still need one. Call it before the first batch."""
-    coordinator.resolved.update((each.transaction, each.commit) for _, each in store.resolutions())
-    coordinator.restore_unresolved(each for each in store.contradictions() if each.recorded == RECORDS_LOST)
+async def begin_epoch(store: GatewayStore, **options: int) -> GatewayState:
+    """Increment the epoch durably, and return its initial state. ``options`` are those of `Coordinator`."""
+    epoch, head = await store.begin_epoch(), await store.chain_head()
+    coordinator = Coordinator(epoch=epoch, last_sequence=head.last_sequence, **options)
+    coordinator.resolved |= {each.transaction: each.commit for each in await store.resolutions()}
+    coordinator.restore_unresolved(
+        [each for each in await store.contradictions() if each.recorded == RECORDS_LOST]
+    )
+    return GatewayState(coordinator, HashChain(head), store)
 
 
-def process_batch(coordinator: Coordinator, store: GatewayStore, events: list[Event], now: Now) -> BatchResult:
-    """Process ``events`` and return the result, which is durable and may be sent.
+async def process_batch(
+    state: GatewayState, events: list[Event], now: Now, send: Callable[[BatchResult], None]
+) -> None:
+    """Process ``events``, and ``send`` the result once it is durable. After an exception the process must exit."""
+    recorded = await _load(state.store, events)
+    result = _apply(state.coordinator, events, recorded, now)
+    await _commit(state, result.effects, now)
+    send(result)
+    for event in events:
+        if isinstance(event, Query):
+            await event.run(state)
 
-    After an exception the process must exit without sending anything.
-    """
-    recorded = _load(store, events)
-    result = _apply(coordinator, events, recorded, now)
-    _commit(store, result.effects, now)
-    return result
 
-
-def _load(store: GatewayStore, events: list[Event]) -> dict[PaymentKey, Decision]:
+async def _load(store: GatewayStore, events: list[Event]) -> dict[PaymentKey, Decision]:
     """Return the stored decisions on the payments that the events refer to."""
     keys: list[PaymentKey] = []
     for event in events:
         if isinstance(event, Begin):
-            keys.append(event.payment[:2])
-            continue
-        match event:
-            case Inquiry(_, transactions) | Connected(_, transactions):
-                keys += [(payment_id, payer) for payment_id, payer, _ in transactions]
-            case Resolve(resolution):
-                keys.append(resolution.transaction[:2])
-    return store.load_decisions(keys)
+            keys += [request.payment.key for request in event.requests]
+        elif isinstance(event, Inquiry):
+            keys += [transaction.key for transaction in event.transactions]
+        elif isinstance(event, Connected):
+            keys += [transaction.key for transaction in event.in_doubt]
+        elif isinstance(event, Resolve):
+            keys.append(event.resolution.key)
+    return await store.load_decisions(keys) if keys else {}
 
 
 def _apply(
     coordinator: Coordinator, events: list[Event], recorded: Mapping[PaymentKey, Decision], now: Now
 ) -> BatchResult:
-    coordinator.set_clock(*now)
+    coordinator.set_clock(now.monotonic_ms, now.wall_us)
     inquiries: list[tuple[Inquiry, list[DecisionMessage]]] = []
     resolutions: list[tuple[Resolve, ResolutionError | None]] = []
     for event in events:
-        # Nearly every event is a Begin, and matching a pattern takes ten times as long as isinstance.
         if isinstance(event, Begin):
-            payment, reply, authorization = event
-            coordinator.begin(payment, reply, recorded.get(payment[:2]) if recorded else None, authorization)
-            continue
-        match event:
-            case Voted(bank, votes, contradictions):
-                for contradiction in contradictions:
-                    coordinator.report_contradiction(bank, contradiction)
-                for vote in votes:
-                    coordinator.count_vote(bank, vote)
-            case Inquiry(bank, transactions):
-                inquiries.append((event, coordinator.answer_inquiry(bank, transactions, recorded)))
-            case Connected(bank, in_doubt):
-                coordinator.connect(bank, in_doubt, recorded)
-            case Disconnected(bank):
-                coordinator.disconnect(bank)
-            case Resolve(resolution, decision, banks):
-                try:
-                    coordinator.resolve(resolution, decision, banks, recorded.get(resolution.transaction[:2]))
-                except ResolutionError as error:
-                    resolutions.append((event, error))
-                else:
-                    resolutions.append((event, None))
+            for request in event.requests:
+                coordinator.begin(request, recorded)
+        elif isinstance(event, Voted):
+            for contradiction in event.contradictions:
+                coordinator.report_contradiction(event.bank, contradiction)
+            for vote in event.votes:
+                coordinator.count_vote(event.bank, vote, event.arrived_at_us)
+        elif isinstance(event, Inquiry):
+            inquiries.append((event, coordinator.answer_inquiry(event.bank, event.transactions, recorded)))
+        elif isinstance(event, Connected):
+            coordinator.connect(event.bank, event.in_doubt, recorded)
+        elif isinstance(event, Disconnected):
+            coordinator.disconnect(event.bank)
+        elif isinstance(event, Resolve):
+            try:
+                coordinator.resolve(
+                    event.resolution, event.decision, event.banks, recorded.get(event.resolution.key)
+                )
+            except ResolutionError as error:
+                resolutions.append((event, error))
+            else:
+                resolutions.append((event, None))
     coordinator.expire()
     return BatchResult(coordinator.take_effects(), inquiries, resolutions)
 
 
-def _commit(store: GatewayStore, effects: Effects, now: Now) -> None:
+async def _commit(state: GatewayState, effects: Effects, now: Now) -> None:
     """Write the records of the whole batch with one fsync. Its payments are committed when this returns."""
-    if effects.decisions or effects.contradictions or effects.resolutions:
-        store.commit(effects.decisions.values(), effects.contradictions, now.wall_us, effects.resolutions)
+    chain, decisions, resolutions = state.chain, list(effects.decisions.values()), []
+    for resolution in effects.resolutions:
+        chain.append([], resolution.at_us, [resolution.action])
+        resolutions.append(replace(resolution, entry=chain.head.number))
+    if decisions:
+        chain.append(decisions, now.wall_us)
+    if decisions or effects.contradictions or resolutions:
+        await state.store.commit(
+            GatewayChanges(decisions, effects.contradictions, resolutions, chain=chain.take_changes())
+        )

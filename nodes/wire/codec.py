@@ -1,67 +1,181 @@
-"""Converts between protobuf messages and the records that several nodes exchange."""
+"""Converts between the records of `nodes.core` and the protobuf messages that the gateway and a bank exchange.
+
+Prepares, votes and decisions travel in columns, which costs a fifth as much as one message for each.
+"""
 
 from collections.abc import Iterable, Sequence
-from functools import cache
-from typing import Any, TypeVar
-
-from google.protobuf.descriptor import Descriptor
-from google.protobuf.message import Message
+from itertools import repeat
+from typing import Any
 
 from interbank.v1 import bank_pb2 as pb
+from interbank.v1 import payment_pb2
 from nodes.core.hash_chain import HASH_BYTES, ChainHead
-from nodes.core.ledger import Hold
-from nodes.core.models import Contradiction, TransactionKey
+from nodes.core.ledger import Entry, Hold
+from nodes.core.models import (
+    Contradiction,
+    DecisionMessage,
+    Kind,
+    Outcome,
+    PayerAuthorization,
+    Payment,
+    PaymentKey,
+    Prepare,
+    Reason,
+    TransactionKey,
+    TransactionRecord,
+    Vote,
+    VoteKind,
+)
 from nodes.core.settlement import Clearing
 from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 
-ColumnMessage = TypeVar("ColumnMessage", bound=Message)
+# A dict finds an enum member ten times as fast as a call of the enum.
+_KINDS = {kind.value: kind for kind in Kind}
+_VOTE_KINDS = {kind.value: kind for kind in VoteKind}
+_REASONS = {reason.value: reason for reason in Reason}
+_NO_AUTHORIZATION = PayerAuthorization("", 0, 0)
 
 
-def rows_to_proto(message_type: type[ColumnMessage], rows: Sequence[tuple[Any, ...]]) -> ColumnMessage:
-    """Encode rows as a message that has one repeated field per column, in the same order.
-
-    Encoding and decoding such a message costs a fifth as much as one message per row.
-    """
-    if not rows:
-        return message_type()
-    columns = zip(*rows, strict=True)
-    return message_type(**dict(zip(_field_names(message_type.DESCRIPTOR), columns, strict=True)))
+# -- two-phase commit -----------------------------------------------------------
 
 
-def columns_from_proto(message: Message) -> list[list[Any]]:
-    """Return the columns of a message; raises `ProtocolError`, before copying any, if their lengths differ."""
-    columns = [getattr(message, name) for name in _field_names(message.DESCRIPTOR)]
+def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
+    """Encode prepares, without epoch and memo. A missing authorization becomes empty, and banks reject it."""
+    payments = [prepare.payment for prepare in prepares]
+    authorizations = [prepare.authorization or _NO_AUTHORIZATION for prepare in prepares]
+    token_indexes = {token: index for index, token in enumerate({each.token: None for each in authorizations})}
+    kinds: list[Any] = [each.kind for each in payments]
+    return pb.Prepares(
+        payment_ids=[each.payment_id for each in payments],
+        payers=[each.payer for each in payments],
+        payer_banks=[each.payer_bank for each in payments],
+        payees=[each.payee for each in payments],
+        payee_banks=[each.payee_bank for each in payments],
+        amounts_minor=[each.amount_minor for each in payments],
+        currencies=[each.currency for each in payments],
+        kinds=kinds,
+        references={
+            index: _reference_to_proto(each.reference) for index, each in enumerate(payments) if each.reference
+        },
+        tokens=token_indexes.keys(),
+        token_indexes=[token_indexes[each.token] for each in authorizations],
+        fingerprints=[each.fingerprint for each in authorizations],
+        accepted_at_us=[each.accepted_at_us for each in authorizations],
+    )
+
+
+def prepares_from_proto(message: pb.Prepares, epoch: int) -> list[Prepare]:
+    """Decode prepares, which `nodes.core.validation.validate_prepares` must then check. Raises `ProtocolError`."""
+    ids, payers, payer_banks, payees, payee_banks, amounts, currencies, kinds, indexes, fingerprints, times = (
+        _columns(
+            message.payment_ids,
+            message.payers,
+            message.payer_banks,
+            message.payees,
+            message.payee_banks,
+            message.amounts_minor,
+            message.currencies,
+            message.kinds,
+            message.token_indexes,
+            message.fingerprints,
+            message.accepted_at_us,
+        )
+    )
+    tokens = message.tokens[:]
+    if indexes and max(indexes) >= len(tokens):
+        raise ProtocolError("token_indexes: must each refer to a token in the message")
+    if not _KINDS.keys() >= set(kinds):
+        raise ProtocolError("kinds: must each be a known kind of transaction")
+    references = {index: (each.payment_id, each.payer) for index, each in message.references.items()}
+    payments = map(
+        Payment,
+        ids,
+        payers,
+        payer_banks,
+        payees,
+        payee_banks,
+        amounts,
+        currencies,
+        repeat(""),
+        map(_KINDS.__getitem__, kinds),
+        map(references.get, range(len(ids))),
+    )
+    authorizations = map(PayerAuthorization, map(tokens.__getitem__, indexes), fingerprints, times)
+    return list(map(Prepare, payments, repeat(epoch), authorizations))
+
+
+def votes_to_proto(votes: Sequence[Vote]) -> pb.Votes:
+    """Encode votes."""
+    kinds: list[Any] = [vote.kind for vote in votes]
+    reasons: list[Any] = [vote.reason for vote in votes]
+    return pb.Votes(
+        payment_ids=[vote.payment_id for vote in votes],
+        payers=[vote.payer for vote in votes],
+        epochs=[vote.epoch for vote in votes],
+        kinds=kinds,
+        reasons=reasons,
+    )
+
+
+def votes_from_proto(message: pb.Votes) -> list[Vote]:
+    """Decode votes. An unknown kind counts as no. Raises `ProtocolError`."""
+    ids, payers, epochs, kinds, reasons = _columns(
+        message.payment_ids, message.payers, message.epochs, message.kinds, message.reasons
+    )
+    known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
+    known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
+    return list(map(Vote, ids, payers, epochs, known_kinds, known_reasons))
+
+
+def decisions_to_proto(decisions: Sequence[DecisionMessage]) -> pb.Decisions:
+    """Encode decisions."""
+    return pb.Decisions(
+        payment_ids=[decision.payment_id for decision in decisions],
+        payers=[decision.payer for decision in decisions],
+        epochs=[decision.epoch for decision in decisions],
+        commits=[decision.commit for decision in decisions],
+    )
+
+
+def decisions_from_proto(message: pb.Decisions) -> list[DecisionMessage]:
+    """Decode and validate decisions. Raises `ProtocolError`."""
+    decisions = list(
+        map(DecisionMessage, *_columns(message.payment_ids, message.payers, message.epochs, message.commits))
+    )
+    validate_keys(decisions)
+    return decisions
+
+
+def _columns(*columns: Sequence[Any]) -> list[Sequence[Any]]:
+    """Copy repeated fields, because protobuf creates a new object on every access. They must be equally long."""
     if len(set(map(len, columns))) > 1:
-        raise ProtocolError(f"the columns of {message.DESCRIPTOR.name} differ in length")
+        raise ProtocolError("the columns of a message differ in length")
     return [column[:] for column in columns]
 
 
-@cache
-def _field_names(message: Descriptor) -> list[str]:
-    return [field.name for field in message.fields]
+# -- single records -------------------------------------------------------------
 
 
 def head_to_proto(head: ChainHead) -> pb.ChainHead:
     """Encode a chain head."""
-    return pb.ChainHead(number=head.number, last_sequence=head.last_sequence, hash=head.hash)
+    return pb.ChainHead(number=head.number, last_sequence=head.last_sequence, hash=head.hash, version=head.version)
 
 
 def head_from_proto(head: pb.ChainHead) -> ChainHead:
     """Decode and validate a chain head; raises `ProtocolError`."""
     if len(head.hash) != HASH_BYTES or max(head.number, head.last_sequence) > EPOCH_MAX:
         raise ProtocolError(f"head: must have a hash of {HASH_BYTES} bytes, and numbers up to {EPOCH_MAX}")
-    return ChainHead(head.number, head.last_sequence, head.hash)
+    return ChainHead(head.number, head.last_sequence, head.hash, head.version)
 
 
-def key_to_proto(key: TransactionKey) -> pb.TransactionKey:
-    """Encode a transaction key."""
-    payment_id, payer, epoch = key
-    return pb.TransactionKey(payment_id=payment_id, payer=payer, epoch=epoch)
+def key_to_proto(record: TransactionRecord) -> pb.TransactionKey:
+    """Encode the transaction key of a record."""
+    return pb.TransactionKey(payment_id=record.payment_id, payer=record.payer, epoch=record.epoch)
 
 
 def key_from_proto(key: pb.TransactionKey) -> TransactionKey:
     """Decode a transaction key without validating it."""
-    return key.payment_id, key.payer, key.epoch
+    return TransactionKey(key.payment_id, key.payer, key.epoch)
 
 
 def keys_from_proto(keys: Iterable[pb.TransactionKey]) -> list[TransactionKey]:
@@ -71,29 +185,57 @@ def keys_from_proto(keys: Iterable[pb.TransactionKey]) -> list[TransactionKey]:
     return decoded
 
 
-def hold_to_proto(hold: Hold) -> pb.HoldRecord:
-    """Encode a hold."""
-    return pb.HoldRecord(
-        key=key_to_proto(hold[:3]),
-        debit_account=hold.debit_account,
-        credit_account=hold.credit_account,
-        amount_minor=hold.amount_minor,
-        currency=hold.currency,
-        at_us=hold.at_us,
+def transaction_to_proto(record: Hold | Entry) -> pb.BankTransaction:
+    """Encode a hold as a prepared transaction, or a journal entry as a committed or aborted one."""
+    message = pb.BankTransaction(
+        key=key_to_proto(record),
+        state=pb.TRANSACTION_STATE_PREPARED,
+        at_us=record.at_us,
+        held_at_us=record.at_us,
+        debit_account=record.debit_account,
+        credit_account=record.credit_account,
+        amount_minor=record.amount_minor,
+        currency=record.currency,
+        kind=pb.TransactionKind.ValueType(record.kind),
+        reference=_reference_to_proto(record.reference) if record.reference else None,
+    )
+    if isinstance(record, Entry):
+        is_committed = record.outcome is Outcome.COMMITTED
+        message.state = pb.TRANSACTION_STATE_COMMITTED if is_committed else pb.TRANSACTION_STATE_ABORTED
+        message.reason = payment_pb2.DeclineReason.ValueType(record.reason)
+        message.held_at_us = record.held_at_us
+    return message
+
+
+def hold_from_proto(message: pb.BankTransaction) -> Hold:
+    """Decode the hold of a prepared or committed transaction. Raises `ProtocolError` if its kind is unknown."""
+    if message.kind not in _KINDS:
+        raise ProtocolError("kind: must be a known kind of transaction")
+    return Hold(
+        payment_id=message.key.payment_id,
+        payer=message.key.payer,
+        epoch=message.key.epoch,
+        debit_account=message.debit_account,
+        credit_account=message.credit_account,
+        amount_minor=message.amount_minor,
+        currency=message.currency,
+        at_us=message.held_at_us,
+        kind=_KINDS[message.kind],
+        reference=(message.reference.payment_id, message.reference.payer)
+        if message.HasField("reference")
+        else None,
     )
 
 
-def hold_from_proto(record: pb.HoldRecord | pb.BankTransaction) -> Hold:
-    """Decode the accounts and the amount of a prepared or committed transaction."""
-    payment_id, payer, epoch = key_from_proto(record.key)
-    transfer = record.debit_account, record.credit_account, record.amount_minor, record.currency
-    return Hold(payment_id, payer, epoch, *transfer, record.at_us)
+def _reference_to_proto(reference: PaymentKey) -> pb.PaymentKey:
+    payment_id, payer = reference
+    return pb.PaymentKey(payment_id=payment_id, payer=payer)
 
 
 def contradiction_to_proto(contradiction: Contradiction) -> pb.Contradiction:
     """Encode a contradiction."""
     return pb.Contradiction(
-        transaction=key_to_proto(contradiction[:3]),
+        transaction=key_to_proto(contradiction),
         received=contradiction.received,
         recorded=contradiction.recorded,
     )

@@ -1,1 +1,5 @@
-"""The SQLite stores of the gateway and of a bank."""
+"""The stores on SQLite."""
+
+from nodes.storage.sqlite.database import DISK_FAILURES as STORE_FAILURES
+
+SqliteDatabase = None

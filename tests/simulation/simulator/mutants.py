@@ -13,6 +13,8 @@ ends with its connection); FoundationDB's record layer (an unknown commit is app
 
 from typing import Any, NamedTuple
 
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
+
 from interbank import Outbox, OutboxSender, PaymentView, outbox_sender
 from nodes.bank import batch as bank_batch
 from nodes.core import authorization, coordinator, hash_chain, heuristic, participant, settlement
@@ -27,7 +29,6 @@ from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.history_index import HistoryIndex
-from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
 
 class Mutant(NamedTuple):

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
+
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
 from nodes.core import settlement
@@ -15,7 +17,6 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, PaymentKey
 from nodes.core.settlement import Clearing
-from nodes.storage.sqlite.snapshot import AccountsSnapshot
 from nodes.wire.codec import clearing_from_proto
 from tests.simulation.simulator.network import BANKS
 from tests.simulation.simulator.oracle import (

@@ -1,11 +1,11 @@
 """A snapshot shows all accounts as they were, while payments continue to change them."""
 
 import pytest
+from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
 from nodes.core.ledger import Account, LedgerChanges
 from nodes.storage.sqlite import snapshot as snapshot_module
 from nodes.storage.sqlite.database import SnapshotExpired
-from nodes.storage.sqlite.snapshot import AccountsSnapshot
 from tests.support.databases import make_bank_store
 
 USERS = [f"user{number}" for number in range(10)]

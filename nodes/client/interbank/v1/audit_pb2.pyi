@@ -56,7 +56,7 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AccountRecord]: ...
     @property
-    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.HoldRecord]: ...
+    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.BankTransaction]: ...
     @property
     def contradictions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.Contradiction]:
         """Gateway only."""
@@ -73,7 +73,7 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
         self,
         *,
         accounts: collections.abc.Iterable[Global___AccountRecord] | None = ...,
-        holds: collections.abc.Iterable[interbank.v1.bank_pb2.HoldRecord] | None = ...,
+        holds: collections.abc.Iterable[interbank.v1.bank_pb2.BankTransaction] | None = ...,
         contradictions: collections.abc.Iterable[interbank.v1.bank_pb2.Contradiction] | None = ...,
         next_start: builtins.int = ...,
         resolutions: collections.abc.Iterable[Global___ResolutionRecord] | None = ...,

@@ -20,6 +20,22 @@ else:
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
+class _TransactionKind:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _TransactionKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    TRANSACTION_KIND_UNSPECIFIED: _TransactionKind.ValueType  # 0
+    TRANSACTION_KIND_PAYMENT: _TransactionKind.ValueType  # 1
+
+class TransactionKind(_TransactionKind, metaclass=_TransactionKindEnumTypeWrapper):
+    """What a transaction is for."""
+
+TRANSACTION_KIND_UNSPECIFIED: TransactionKind.ValueType  # 0
+TRANSACTION_KIND_PAYMENT: TransactionKind.ValueType  # 1
+Global___TransactionKind: typing_extensions.TypeAlias = TransactionKind
+
 class _VoteKind:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -99,7 +115,6 @@ class TransactRequest(google.protobuf.message.Message):
     SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
     RETAIN_STATE_FIELD_NUMBER: builtins.int
     TOKEN_KEYS_FIELD_NUMBER: builtins.int
-    PAUSE_CHECKPOINTS_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's epoch, which applies to every prepare in this message."""
     number: builtins.int
@@ -110,8 +125,6 @@ class TransactRequest(google.protobuf.message.Message):
     """
     retain_state: builtins.bool
     """Retain the snapshot's accounts and holds for `AuditService.ReadSnapshot`."""
-    pause_checkpoints: builtins.bool
-    """Pause WAL checkpoints at the snapshot, for a backup, until `AuditService.ResumeCheckpoints`."""
     @property
     def prepares(self) -> Global___Prepares: ...
     @property
@@ -139,10 +152,9 @@ class TransactRequest(google.protobuf.message.Message):
         snapshot_number: builtins.int = ...,
         retain_state: builtins.bool = ...,
         token_keys: collections.abc.Iterable[builtins.str] | None = ...,
-        pause_checkpoints: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decisions", b"decisions", "head", b"head", "prepares", b"prepares"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "pause_checkpoints", b"pause_checkpoints", "prepares", b"prepares", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "prepares", b"prepares", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]) -> None: ...
 
 Global___TransactRequest: typing_extensions.TypeAlias = TransactRequest
 
@@ -155,28 +167,50 @@ class ChainHead(google.protobuf.message.Message):
     NUMBER_FIELD_NUMBER: builtins.int
     LAST_SEQUENCE_FIELD_NUMBER: builtins.int
     HASH_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
     number: builtins.int
     last_sequence: builtins.int
     """The sequence number of the last record that the entry covers."""
     hash: builtins.bytes
+    version: builtins.int
+    """The version of the encoding that was hashed."""
     def __init__(
         self,
         *,
         number: builtins.int = ...,
         last_sequence: builtins.int = ...,
         hash: builtins.bytes = ...,
+        version: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hash", b"hash", "last_sequence", b"last_sequence", "number", b"number"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hash", b"hash", "last_sequence", b"last_sequence", "number", b"number", "version", b"version"]) -> None: ...
 
 Global___ChainHead: typing_extensions.TypeAlias = ChainHead
 
 @typing.final
 class Prepares(google.protobuf.message.Message):
-    """Prepare requests, in columns: the n-th values of all fields except `tokens` form one request.
+    """Prepare requests, in columns: the n-th values of all lists except `tokens` form one request.
     One list per field is much cheaper to encode than one message per payment.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class ReferencesEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        @property
+        def value(self) -> Global___PaymentKey: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: Global___PaymentKey | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
     PAYMENT_IDS_FIELD_NUMBER: builtins.int
     PAYERS_FIELD_NUMBER: builtins.int
@@ -189,6 +223,8 @@ class Prepares(google.protobuf.message.Message):
     TOKEN_INDEXES_FIELD_NUMBER: builtins.int
     FINGERPRINTS_FIELD_NUMBER: builtins.int
     ACCEPTED_AT_US_FIELD_NUMBER: builtins.int
+    KINDS_FIELD_NUMBER: builtins.int
+    REFERENCES_FIELD_NUMBER: builtins.int
     @property
     def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """16 bytes each."""
@@ -225,6 +261,14 @@ class Prepares(google.protobuf.message.Message):
     def accepted_at_us(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """When the gateway accepted the request, as Unix time in microseconds."""
 
+    @property
+    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___TransactionKind.ValueType]:
+        """A bank rejects a message with a kind that it does not know."""
+
+    @property
+    def references(self) -> google.protobuf.internal.containers.MessageMap[builtins.int, Global___PaymentKey]:
+        """The earlier transaction that a request refers to, by the request's index. Most have none."""
+
     def __init__(
         self,
         *,
@@ -239,10 +283,33 @@ class Prepares(google.protobuf.message.Message):
         token_indexes: collections.abc.Iterable[builtins.int] | None = ...,
         fingerprints: collections.abc.Iterable[builtins.int] | None = ...,
         accepted_at_us: collections.abc.Iterable[builtins.int] | None = ...,
+        kinds: collections.abc.Iterable[Global___TransactionKind.ValueType] | None = ...,
+        references: collections.abc.Mapping[builtins.int, Global___PaymentKey] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "token_indexes", b"token_indexes", "tokens", b"tokens"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "kinds", b"kinds", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "references", b"references", "token_indexes", b"token_indexes", "tokens", b"tokens"]) -> None: ...
 
 Global___Prepares: typing_extensions.TypeAlias = Prepares
+
+@typing.final
+class PaymentKey(google.protobuf.message.Message):
+    """Identifies a payment, whose id is unique only for its payer."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYER_FIELD_NUMBER: builtins.int
+    payment_id: builtins.bytes
+    """16 bytes."""
+    payer: builtins.str
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.bytes = ...,
+        payer: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payer", b"payer", "payment_id", b"payment_id"]) -> None: ...
+
+Global___PaymentKey: typing_extensions.TypeAlias = PaymentKey
 
 @typing.final
 class Decisions(google.protobuf.message.Message):
@@ -586,6 +653,9 @@ class BankTransaction(google.protobuf.message.Message):
     CREDIT_ACCOUNT_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    HELD_AT_US_FIELD_NUMBER: builtins.int
     state: Global___TransactionState.ValueType
     reason: interbank.v1.payment_pb2.DeclineReason.ValueType
     at_us: builtins.int
@@ -595,8 +665,13 @@ class BankTransaction(google.protobuf.message.Message):
     credit_account: builtins.str
     amount_minor: builtins.int
     currency: builtins.str
+    kind: Global___TransactionKind.ValueType
+    held_at_us: builtins.int
+    """When the hold was placed, if the transaction is prepared or committed."""
     @property
     def key(self) -> Global___TransactionKey: ...
+    @property
+    def reference(self) -> Global___PaymentKey: ...
     def __init__(
         self,
         *,
@@ -608,45 +683,14 @@ class BankTransaction(google.protobuf.message.Message):
         credit_account: builtins.str = ...,
         amount_minor: builtins.int = ...,
         currency: builtins.str = ...,
+        kind: Global___TransactionKind.ValueType = ...,
+        reference: Global___PaymentKey | None = ...,
+        held_at_us: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "key", b"key", "reason", b"reason", "state", b"state"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["key", b"key", "reference", b"reference"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "reason", b"reason", "reference", b"reference", "state", b"state"]) -> None: ...
 
 Global___BankTransaction: typing_extensions.TypeAlias = BankTransaction
-
-@typing.final
-class HoldRecord(google.protobuf.message.Message):
-    """Funds reserved for a prepared transaction."""
-
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: builtins.int
-    DEBIT_ACCOUNT_FIELD_NUMBER: builtins.int
-    CREDIT_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    AT_US_FIELD_NUMBER: builtins.int
-    debit_account: builtins.str
-    credit_account: builtins.str
-    amount_minor: builtins.int
-    currency: builtins.str
-    at_us: builtins.int
-    @property
-    def key(self) -> Global___TransactionKey: ...
-    def __init__(
-        self,
-        *,
-        key: Global___TransactionKey | None = ...,
-        debit_account: builtins.str = ...,
-        credit_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        at_us: builtins.int = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "key", b"key"]) -> None: ...
-
-Global___HoldRecord: typing_extensions.TypeAlias = HoldRecord
 
 @typing.final
 class ListInDoubtRequest(google.protobuf.message.Message):
@@ -664,11 +708,11 @@ class ListInDoubtResponse(google.protobuf.message.Message):
 
     HOLDS_FIELD_NUMBER: builtins.int
     @property
-    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___HoldRecord]: ...
+    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransaction]: ...
     def __init__(
         self,
         *,
-        holds: collections.abc.Iterable[Global___HoldRecord] | None = ...,
+        holds: collections.abc.Iterable[Global___BankTransaction] | None = ...,
     ) -> None: ...
     def ClearField(self, field_name: typing.Literal["holds", b"holds"]) -> None: ...
 

@@ -6,12 +6,10 @@ its first change after the snapshot, and pages show the saved version.
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
-import apsw
-
+from nodes.audit.service import SnapshotExpired
 from nodes.core.ledger import Account
-from nodes.storage.sqlite.database import SnapshotExpired, select_in
+from nodes.storage.interface import BankStore
 
 _IDLE_TIMEOUT_S = 600.0
 """How long a snapshot waits for the next page to be read. An audit of dozens of banks reads some of them late."""
@@ -22,8 +20,8 @@ _LINGER_S = 30.0
 class AccountsSnapshot:
     """The accounts of one database at the time of creation. Call `preserve` before changing any account."""
 
-    def __init__(self, connection: apsw.Connection, clock: Callable[[], float] = time.monotonic) -> None:
-        self._connection = connection
+    def __init__(self, store: BankStore, clock: Callable[[], float] = time.monotonic) -> None:
+        self._store = store
         self._clock = clock
         self._expires_at_s = clock() + _IDLE_TIMEOUT_S
         self._preserved: dict[str, Account | None] = {}
@@ -36,17 +34,16 @@ class AccountsSnapshot:
         """Whether the snapshot can no longer be read."""
         return not self._cursors
 
-    def preserve(self, names: Iterable[str]) -> None:
+    async def preserve(self, names: Iterable[str]) -> None:
         """Save the current version of these accounts, unless an earlier one is already saved."""
         if self._clock() > self._expires_at_s:
             self._cursors, self._preserved = {}, {}
             return
         new = [name for name in names if name not in self._preserved]
         self._preserved |= dict.fromkeys(new)
-        rows = select_in(self._connection, "SELECT * FROM account WHERE name IN", new)
-        self._preserved |= {row[0]: Account(*row) for row in rows}
+        self._preserved |= {account.name: account for account in await self._store.load_accounts(new)}
 
-    def page(self, start: int, size: int) -> tuple[Sequence[Account], bool]:
+    async def page(self, start: int, size: int) -> tuple[Sequence[Account], bool]:
         """Return up to ``size`` accounts from offset ``start``, and whether more follow.
 
         Raises `SnapshotExpired` after expiry, or if the preceding page has not been read.
@@ -55,13 +52,12 @@ class AccountsSnapshot:
             raise SnapshotExpired
         after, page = self._cursors[start], list[Account]()
         while len(page) <= size:
-            query = "SELECT * FROM account WHERE name > ? ORDER BY name LIMIT ?"
-            rows: Any = self._connection.execute(query, (after, size + 1)).fetchall()
-            if not rows:
+            stored = await self._store.read_accounts(after, size + 1)
+            if not stored:
                 self._expires_at_s = self._clock() + _LINGER_S
                 return page, False
-            after = rows[-1][0]
-            accounts = (self._preserved.get(row[0], Account(*row)) for row in rows)
+            after = stored[-1].name
+            accounts = (self._preserved.get(account.name, account) for account in stored)
             page += [account for account in accounts if account is not None]
         self._expires_at_s = self._clock() + _IDLE_TIMEOUT_S
         self._cursors[start + size] = page[size - 1].name

@@ -1,0 +1,49 @@
+"""Writes a node's records into an empty store of any kind, for backup, restore and recovery.
+
+The hash chain is copied, not recomputed, so the copy passes an audit only if the original does.
+It is complete only when the function returns. Sessions and the banks' addresses are not copied: users log in
+again, and banks register again.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import TypeVar
+
+from nodes.core.hash_chain import ChainPage
+from nodes.core.ledger import LedgerChanges
+from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.storage.interface import BankStore, GatewayChanges, GatewayStore, SessionChanges
+
+Item = TypeVar("Item")
+
+
+async def copy_gateway(records: GatewayRecords, store: GatewayStore) -> None:
+    """Write the gateway's records."""
+    if records.epoch:
+        await store.begin_epoch(at_least=records.epoch)
+    for decisions in records.decisions():
+        await store.commit(GatewayChanges(decisions))
+    for page in _chain_pages(records.chain):
+        await store.commit(GatewayChanges(chain=page))
+    await store.commit(GatewayChanges((), records.contradictions, records.resolutions, records.recoveries))
+    await store.commit_sessions(SessionChanges(overrides=records.password_overrides))
+
+
+async def copy_bank(records: BankRecords, store: BankStore) -> None:
+    """Write a bank's records."""
+    for entries in records.entries():
+        await store.commit(LedgerChanges(entries=entries), ChainPage())
+    for page in _chain_pages(records.chain):
+        await store.commit(LedgerChanges(), page)
+    await store.commit(LedgerChanges(records.accounts, records.holds), ChainPage())
+
+
+def _chain_pages(chain: Chain) -> Iterator[ChainPage]:
+    yield from (ChainPage(entries=entries) for entries in _pages(chain.entries()))
+    yield from (ChainPage(checkpoints=checkpoints) for checkpoints in _pages(chain.checkpoints()))
+
+
+def _pages(items: Iterable[Item]) -> Iterator[list[Item]]:
+    remaining = iter(items)
+    while page := list(islice(remaining, RECORDS_PAGE)):
+        yield page

@@ -1,0 +1,276 @@
+"""What a node requires of its database. tests/unit/storage/test_contract.py tests every implementation.
+
+A store takes and returns whole batches of records, and chooses the shape of its tables. It knows no rule of the
+protocol, but its constraints reject what the rules must never produce.
+
+Every method of a store may suspend for any length of time. Its caller makes one call at a time: in a running node
+that is the engine. A write is atomic, and durable when it returns. If it raises, its outcome is unknown, and the
+store must not be used again.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Self
+
+from nodes.common.errors import ConfigError, TransientError
+from nodes.common.file_watch import FileWatch
+from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.heuristic import Resolution
+from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
+from nodes.core.models import Contradiction, Decision, PaymentKey, Record, TransactionKey
+from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery
+
+
+class DatabaseError(ConfigError):
+    """A database cannot be used. The message gives the database, the cause and the remedy."""
+
+
+class DatabaseInUse(DatabaseError, TransientError):
+    """Another process has the database open, possibly only briefly."""
+
+
+class SchemaVersionError(DatabaseError):
+    """The database was written by a version of this program whose schema cannot be migrated to this one's."""
+
+
+class Session(Record, frozen=True):
+    """A session that has not been ended, although it may have expired. Times are in seconds since 1970."""
+
+    token_id: str
+    user: str
+    credential_digest: str
+    """A digest of the user's role and password hash. The session ends when it changes."""
+    certificate: str
+    """The identity of the client certificate, such as ``client/shell``."""
+    thumbprint: str
+    created_at: float
+    expires_at: float
+
+
+class SessionChanges(Record, frozen=True):
+    """Changes to sessions and passwords, to be committed in one database transaction."""
+
+    ended: Collection[str] = ()
+    """Token ids."""
+    created: Collection[Session] = ()
+    overrides: Mapping[str, PasswordOverride | None] = {}
+    """By user. None deletes the override."""
+
+
+class GatewayChanges(Record, frozen=True):
+    """The records of one batch of the gateway, to be committed in one database transaction."""
+
+    decisions: Sequence[Decision] = ()
+    contradictions: Sequence[Contradiction] = ()
+    """One with the transaction and the ``received`` text of a stored one is ignored."""
+    resolutions: Sequence[Resolution] = ()
+    recoveries: Sequence[Recovery] = ()
+    chain: ChainPage = ChainPage()
+
+
+class Counters(Record, frozen=True):
+    """The number of decisions by outcome."""
+
+    committed: int
+    declined: int
+
+
+class Store(ABC):
+    """What the stores of the gateway and of a bank have in common: a hash chain."""
+
+    commits: int
+    """The number of transactions committed since the store was opened."""
+
+    @abstractmethod
+    async def chain_head(self) -> ChainHead:
+        """Return the newest chain entry, or the genesis head if there is none."""
+
+    @abstractmethod
+    async def chain_entry(self, number: int) -> ChainHead | None:
+        """Return the chain entry with this number, the genesis head for 0, or None if it does not exist."""
+
+    @abstractmethod
+    async def read_chain(self, after: int, until: int) -> ChainPage:
+        """Return the chain entries with numbers in (after, until], and their checkpoints by entry and node."""
+
+    @abstractmethod
+    async def newest_checkpoint(self, node: str) -> PeerCheckpoint | None:
+        """Return the checkpoint of a peer that was stored last, or None if there is none."""
+
+    @abstractmethod
+    def discard_cache(self) -> None:
+        """Forget what was read from the disk, so that an audit sees any tampering since."""
+
+    @abstractmethod
+    def guard(self, watch: FileWatch) -> None:
+        """Make ``watch`` stop the process if the database is removed or replaced while it is open."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Release the database."""
+
+
+class GatewayStore(Store):
+    """The gateway's database."""
+
+    # -- writes -----------------------------------------------------------------
+
+    @abstractmethod
+    async def begin_epoch(self, at_least: int = 0) -> int:
+        """Increment the epoch, or raise it to ``at_least`` if that is more, and return it."""
+
+    @abstractmethod
+    async def commit(self, changes: GatewayChanges) -> None:
+        """Write a batch (group commit). A second decision on a payment, or under a sequence, fails it."""
+
+    @abstractmethod
+    async def commit_sessions(self, changes: SessionChanges) -> None:
+        """End and create sessions, and change passwords."""
+
+    @abstractmethod
+    async def save_bank(self, name: str, address: str) -> None:
+        """Store a bank's address."""
+
+    @abstractmethod
+    async def forget_banks(self, known: Collection[str]) -> list[str]:
+        """Delete the banks that are not in ``known`` and have no committed payment, and return their names."""
+
+    # -- reads ------------------------------------------------------------------
+
+    @abstractmethod
+    async def load_decisions(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
+        """Return the decisions under those of the idempotency keys that have one."""
+
+    @abstractmethod
+    async def decisions_of(self, payment_id: bytes) -> list[Decision]:
+        """Return the decisions under a payment id, one for each payer who used it."""
+
+    @abstractmethod
+    async def read_decisions(self, after: int, until: int) -> list[Decision]:
+        """Return the decisions with sequences in (after, until], oldest first."""
+
+    @abstractmethod
+    async def history(self, user: str, before: int, limit: int) -> list[Decision]:
+        """Return up to ``limit`` decisions from the history of ``user`` below sequence ``before``, newest first.
+
+        A history has all of the user's own payments, and the incoming payments that committed.
+        """
+
+    @abstractmethod
+    async def newest_committed(self, bank: str) -> TransactionKey | None:
+        """Return a bank's newest committed transaction, or None if the last 10,000 decisions have none."""
+
+    @abstractmethod
+    async def counters(self) -> Counters:
+        """Return the number of decisions, without counting them."""
+
+    @abstractmethod
+    async def contradictions(self) -> list[Contradiction]:
+        """Return all contradictions, oldest first."""
+
+    @abstractmethod
+    async def resolutions(self) -> list[Resolution]:
+        """Return all heuristic decisions, oldest first."""
+
+    @abstractmethod
+    async def recoveries(self) -> list[Recovery]:
+        """Return the recoveries of this database and of the banks' ledgers, oldest first."""
+
+    @abstractmethod
+    async def banks(self) -> dict[str, str]:
+        """Return the address of each registered bank, ordered by name."""
+
+    @abstractmethod
+    async def sessions(self) -> list[Session]:
+        """Return all sessions, oldest first."""
+
+    @abstractmethod
+    async def password_overrides(self) -> dict[str, PasswordOverride]:
+        """Return the passwords that users have changed, by user."""
+
+
+class BankStore(Store):
+    """A bank's ledger. The accounts that it returns are new objects, which the caller may change."""
+
+    @abstractmethod
+    async def commit(self, changes: LedgerChanges, chain: ChainPage) -> None:
+        """Write a batch (group commit).
+
+        An overdrawn customer fails it, and so does a second hold of a payment or a second entry of a transaction.
+        """
+
+    @abstractmethod
+    async def load_accounts(self, names: Collection[str]) -> list[Account]:
+        """Return those of the accounts that exist, in any order."""
+
+    @abstractmethod
+    async def load_entries(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Entry]:
+        """Return the journal entry of the newest epoch for each key that has one."""
+
+    @abstractmethod
+    async def holds(self) -> list[Hold]:
+        """Return all holds, oldest first."""
+
+    @abstractmethod
+    async def own_accounts(self) -> list[Account]:
+        """Return the clearing and paid-in accounts, without reading the customers'."""
+
+    @abstractmethod
+    async def read_accounts(self, after: str, limit: int) -> list[Account]:
+        """Return up to ``limit`` accounts whose names follow ``after``, in order of their code points."""
+
+    @abstractmethod
+    async def count_customers(self) -> int:
+        """Return how many customers have an account."""
+
+    @abstractmethod
+    async def entries_of(self, payment_id: bytes) -> list[Entry]:
+        """Return every journal entry of a payment id, by payer and epoch."""
+
+    @abstractmethod
+    async def read_entries(self, after: int, until: int) -> list[Entry]:
+        """Return the journal entries with sequences in (after, until], oldest first."""
+
+    @abstractmethod
+    async def read_openings(self, after: str, limit: int) -> list[Entry]:
+        """Return the opening balances of up to ``limit`` users whose names follow ``after``, ordered by name."""
+
+    @abstractmethod
+    async def newest_posted(self) -> TransactionKey | None:
+        """Return the newest transaction that moved money, or None if the last 10,000 entries have none."""
+
+
+class Database(ABC):
+    """The place where one node keeps its data. ``str`` gives its name for messages.
+
+    All methods raise `DatabaseError`, also if the database is in use or has an unknown schema.
+    """
+
+    @abstractmethod
+    def exists(self) -> bool:
+        """Return whether a node has created it."""
+
+    @abstractmethod
+    async def open_gateway(self) -> GatewayStore:
+        """Open it as its only writer. This creates or migrates it, and refuses it if it shows tampering."""
+
+    @abstractmethod
+    async def open_bank(self, bank: str) -> BankStore:
+        """Like `open_gateway`, for the ledger of ``bank``. It refuses the ledger of another bank."""
+
+    @abstractmethod
+    def read_gateway(self) -> AbstractContextManager[GatewayRecords]:
+        """Read it without changing it. Damage is reported with the records, which last until the block ends."""
+
+    @abstractmethod
+    def read_bank(self, bank: str) -> AbstractContextManager[BankRecords]:
+        """Like `read_gateway`, for the ledger of ``bank``."""
+
+    @abstractmethod
+    def staging(self) -> AbstractContextManager[Self]:
+        """Provide an empty database in which to build a replacement. It is removed when the block ends."""
+
+    @abstractmethod
+    def replace_with(self, staged: Self) -> str | None:
+        """Replace the contents atomically with those of `staging`. Return where the old ones are kept, if any."""
