@@ -1,7 +1,7 @@
 """The audit: reconciles the gateway's decisions, every bank's ledger, and the outcomes that clients received.
 
 `checks.audit` is the entry point. It takes the records of one instant in the shape of `nodes.core.records`, from
-either of two readers: `nodes.storage.sqlite.reader` for the files of stopped nodes, and `remote` for a consistent
+either of two readers: `nodes.storage.interface.Database` for stopped nodes, and `remote` for a consistent
 snapshot of running ones, which `service` serves. It trusts no record. Each finding names one of these checks:
 
     file          the database is intact below its records: indexes, constraints, counters (stopped nodes only)

@@ -7,19 +7,16 @@ Only the payments that do not match, are held, or have a client receipt are then
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import merge
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from interbank.money import format_money
-from nodes.audit.matching import DecisionColumns, JournalColumns, Matcher, duplicate_decisions
+from nodes.audit.matching import Matcher
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, check_accounts, paid_in_account
 from nodes.core.models import Outcome
-from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Page, Recovery, entry_from_row
-
-_KEYS_PER_PARTITION = 1_000_000
-"""Bounds the memory of the search for duplicate decisions."""
+from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Recovery
 
 
 class MoneyTotals(NamedTuple):
@@ -75,7 +72,7 @@ def audit(
         findings += journal.finish()
     findings += check_peer_checkpoints(gateway, banks)
 
-    keys = matcher.unmatched() | duplicate_decisions(gateway.decisions, 1 + chain.records // _KEYS_PER_PARTITION)
+    keys = matcher.unmatched() | matcher.duplicates(gateway.decisions)
     receipt_of = {receipt.key: receipt for receipt in receipts}
     keys.update(receipt_of, (hold.key for bank in banks for hold in bank.holds))
     reconciliation = Reconciliation(gateway, keys)
@@ -84,11 +81,11 @@ def audit(
             reconciliation.check_bank(bank)
     reconciliation.check_receipts(receipt_of)
     resolved = {each.transaction for each in gateway.resolutions}
-    resolved_payments = {(each.payment_id, each.payer) for each in gateway.resolutions}
+    resolved_payments = {each.key for each in gateway.resolutions}
     warnings = [
-        Finding("warning", GATEWAY, f"{each.received}; on record: {each.recorded}", (each.payment_id, each.payer))
+        Finding("warning", GATEWAY, f"{each.received}; on record: {each.recorded}", each.key)
         for each in gateway.contradictions
-        if (each.payment_id, each.payer, each.epoch) not in resolved
+        if each.transaction not in resolved
     ]
     for finding in reconciliation.findings:
         # A heuristic decision is irreversible. As a finding, the overruled receipt would block all later backups.
@@ -108,13 +105,15 @@ def audit(
     )
 
 
-def _pages_by_time(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Iterator[tuple[int, str, Page]]:
+def _pages_by_time(
+    gateway: GatewayRecords, banks: Sequence[BankRecords]
+) -> Iterator[tuple[int, str, Sequence[Any]]]:
     """Yield (time, node, page) of all nodes in time order, so that the `Matcher` keeps little in memory."""
 
-    def entries(bank: BankRecords) -> Iterator[tuple[int, str, Page]]:
-        return ((JournalColumns(*page).at_us[0], bank.name, page) for page in bank.entries())
+    def entries(bank: BankRecords) -> Iterator[tuple[int, str, Sequence[Any]]]:
+        return ((page[0].at_us, bank.name, page) for page in bank.entries())
 
-    decisions = ((DecisionColumns(*page).decided_at_us[0], GATEWAY, page) for page in gateway.decisions())
+    decisions = ((page[0].decided_at_us, GATEWAY, page) for page in gateway.decisions())
     return merge(decisions, *map(entries, banks))
 
 
@@ -133,33 +132,29 @@ class _JournalChecker:
     """Verifies a journal's hash chain page by page, and sums its entries into balances."""
 
     def __init__(self, bank: BankRecords) -> None:
-        self.chain = ChainVerifier(bank.name, bank.chain, first_column=1)
+        self.chain = ChainVerifier(bank.name, bank.chain)
         self._bank = bank
         self._balances: dict[str, int] = defaultdict(int)
         self._opened: set[str] = set()
 
-    def feed(self, page: Page) -> Iterator[Finding]:
+    def feed(self, page: Sequence[Entry]) -> Iterator[Finding]:
         """Check the next page."""
         yield from self.chain.feed(page)
-        columns, balances = JournalColumns(*page), self._balances
-        for outcome, debit_account, credit_account, amount_minor in zip(
-            columns.outcomes, columns.debit_accounts, columns.credit_accounts, columns.amounts_minor, strict=True
-        ):
-            if outcome == Outcome.COMMITTED:
-                balances[debit_account] -= amount_minor
-                balances[credit_account] += amount_minor
-        if None in columns.payment_ids:
-            for sequence, payment_id, *rest in zip(*page, strict=True):
-                if payment_id is None:
-                    yield from self._check_opening(sequence, entry_from_row((sequence, payment_id, *rest)))
+        balances, committed = self._balances, Outcome.COMMITTED
+        for entry in page:
+            if entry.outcome == committed:
+                balances[entry.debit_account] -= entry.amount_minor
+                balances[entry.credit_account] += entry.amount_minor
+            if not entry.payment_id:
+                yield from self._check_opening(entry)
 
-    def _check_opening(self, sequence: int, entry: Entry) -> Iterator[Finding]:
+    def _check_opening(self, entry: Entry) -> Iterator[Finding]:
         """Require that an entry without a payment is the one opening balance of an account."""
         user = entry.payer
         if (entry.debit_account, entry.credit_account) != (paid_in_account(entry.currency), user):
-            yield self._finding(f"entry {sequence} belongs to no payment and opens no account")
+            yield self._finding(f"entry {entry.sequence} belongs to no payment and opens no account")
         elif user in self._opened:
-            yield self._finding(f"entry {sequence} opens the account of {user} again")
+            yield self._finding(f"entry {entry.sequence} opens the account of {user} again")
         else:
             self._opened.add(user)
 

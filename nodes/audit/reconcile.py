@@ -1,24 +1,16 @@
 """Reconciles individual payments: the gateway's decision against journal entries, holds and client receipts."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import compress
+from collections.abc import Collection, Mapping, Sequence
+from enum import IntEnum
 from typing import NamedTuple
 
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
-from nodes.audit.matching import DecisionColumns, JournalColumns
-from nodes.core.ledger import Entry, Hold, clearing_account
-from nodes.core.models import UNKNOWN_USER, Decision, Outcome, Payment, PaymentKey, TransactionKey
-from nodes.core.records import (
-    GATEWAY,
-    BankRecords,
-    ClientReceipt,
-    GatewayRecords,
-    decision_from_row,
-    entry_from_row,
-    last_gateway_recovery,
-)
+from nodes.audit.matching import Posting, actual_posting, expected_posting
+from nodes.core.ledger import Entry, Hold
+from nodes.core.models import UNKNOWN_USER, Decision, Kind, Outcome, Payment, PaymentKey, TransactionKey
+from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 
 _FINDINGS_SHOWN = 5
@@ -45,20 +37,6 @@ def summarize_findings(findings: Sequence[Finding]) -> str:
     return "; ".join(map(str, findings[:_FINDINGS_SHOWN])) + more
 
 
-class _Posting(NamedTuple):
-    """What a payment moves within one bank."""
-
-    debit_account: str
-    credit_account: str
-    amount_minor: int
-    currency: str
-
-    def __str__(self) -> str:
-        return (
-            f"{format_money(self.amount_minor, self.currency)} from {self.debit_account} to {self.credit_account}"
-        )
-
-
 class Reconciliation:
     """Reconciles the payments in ``keys``. Call `check_bank` for every bank, and `check_receipts`.
 
@@ -74,8 +52,7 @@ class Reconciliation:
         self._heuristic_commit = {each.transaction: each.commit for each in gateway.resolutions}
         self._decisions: dict[PaymentKey, Decision] = {}
         for page in gateway.decisions() if keys else ():
-            wanted = map(keys.__contains__, DecisionColumns(*page).payment_keys())
-            for decision in map(decision_from_row, compress(zip(*page, strict=True), wanted)):
+            for decision in [each for each in page if each.payment.key in keys]:
                 key = decision.payment.key
                 if key in self._decisions:
                     self._report(
@@ -87,9 +64,9 @@ class Reconciliation:
         """Compare a bank's journal and holds with the decisions."""
         posted: set[PaymentKey] = set()
         ended: set[TransactionKey] = set()
-        for entry in self._entries(bank):
-            key = entry.payment_id, entry.payer
-            ended.add((*key, entry.epoch))
+        for entry in (each for page in bank.entries() for each in page if each.key in self._keys):
+            key = entry.key
+            ended.add(entry.transaction)
             if entry.outcome == Outcome.COMMITTED:
                 if key in posted:
                     self._report("exactly once", bank.name, key, "posted more than once")
@@ -103,7 +80,7 @@ class Reconciliation:
             if key in posted:
                 self._report("holds", bank.name, key, "held here, although it is posted")
                 continue
-            if (*key, hold.epoch) in ended:
+            if hold.transaction in ended:
                 self._report("holds", bank.name, key, "held here, although it was aborted")
             self._check_hold(bank.name, hold)
         for key, decision in self._decisions.items():
@@ -116,11 +93,6 @@ class Reconciliation:
             if message := self._check_receipt(receipt, self._decisions.get(key)):
                 self._report("receipt", "client", key, message)
 
-    def _entries(self, bank: BankRecords) -> Iterator[Entry]:
-        for page in bank.entries():
-            wanted = map(self._keys.__contains__, JournalColumns(*page).payment_keys())
-            yield from map(entry_from_row, compress(zip(*page, strict=True), wanted))
-
     def _commit_of(self, key: PaymentKey, epoch: int) -> Decision | None:
         """Return the decision that committed exactly this transaction, if any."""
         decision = self._decisions.get(key)
@@ -128,27 +100,29 @@ class Reconciliation:
 
     def _check_posted(self, bank: str, key: PaymentKey, entry: Entry) -> None:
         if commit := self._commit_of(key, entry.epoch):
-            actual, expected = _actual_posting(entry), _expected_posting(bank, commit.payment)
+            actual, expected = actual_posting(entry), expected_posting(bank, commit.payment)
             if actual != expected:
-                self._report("atomicity", bank, key, f"posted as {actual}; the decision was {expected}")
-        elif self._heuristic_commit.get((*key, entry.epoch)):
+                message = f"posted as {_describe(actual)}; the decision was {_describe(expected)}"
+                self._report("atomicity", bank, key, message)
+        elif self._heuristic_commit.get(entry.transaction):
             # There is no decision to compare with. The money is in transit until the other bank posts it too.
             sign = entry.credit_account.startswith("@") - entry.debit_account.startswith("@")
             self.in_transit[entry.currency] += sign * entry.amount_minor
         elif decision := self._decisions.get(key):
-            decided = f"{_outcome_name(decision.outcome)} in epoch {decision.epoch}"
+            decided = f"{_name(Outcome, decision.outcome)} in epoch {decision.epoch}"
             message = f"posted here for epoch {entry.epoch}; the gateway's decision is: {decided}"
             self._report("atomicity", bank, key, message)
         else:
             self._report("atomicity", bank, key, "posted here, but the gateway has no decision on it")
 
     def _check_hold(self, bank: str, hold: Hold) -> None:
-        if hold.epoch > self._epoch and (*hold.key, hold.epoch) not in self._heuristic_commit:
+        if hold.epoch > self._epoch and hold.transaction not in self._heuristic_commit:
             self._report("holds", bank, hold.key, f"held here for epoch {hold.epoch}, which has not started")
         elif commit := self._commit_of(hold.key, hold.epoch):
-            actual, expected = _actual_posting(hold), _expected_posting(bank, commit.payment)
+            actual, expected = actual_posting(hold), expected_posting(bank, commit.payment)
             if actual != expected:
-                self._report("holds", bank, hold.key, f"held as {actual}; the decision was {expected}")
+                message = f"held as {_describe(actual)}; the decision was {_describe(expected)}"
+                self._report("holds", bank, hold.key, message)
 
     def _check_unposted(self, bank: str, commit: Decision, hold: Hold | None) -> None:
         payment = commit.payment
@@ -169,7 +143,7 @@ class Reconciliation:
             # A recovery finds no trace of a decline that reached no bank. No money has moved.
             is_lost_decline = receipt.outcome is Outcome.DECLINED and self._was_recovered
             return None if is_lost_decline else f"{received}; on record: no decision"
-        mismatch = f"{received}; on record: {_outcome_name(decision.outcome)}"
+        mismatch = f"{received}; on record: {_name(Outcome, decision.outcome)}"
         if decision.outcome != receipt.outcome:
             return mismatch
         if not _is_same_payment(decision.payment, receipt):
@@ -180,8 +154,9 @@ class Reconciliation:
         self.findings.append(Finding(check, node, message, key))
 
 
-def _outcome_name(outcome: int) -> str:
-    return Outcome(outcome).name.lower() if outcome in set(Outcome) else f"outcome {outcome}"
+def _name(enum: type[IntEnum], value: int) -> str:
+    """Name a value, which in a tampered record may be no member of ``enum``."""
+    return enum(value).name.lower() if value in list(enum) else f"{enum.__name__.lower()} {value}"
 
 
 def _is_same_payment(payment: Payment, receipt: ClientReceipt) -> bool:
@@ -193,12 +168,12 @@ def _is_same_payment(payment: Payment, receipt: ClientReceipt) -> bool:
     )
 
 
-def _actual_posting(record: Entry | Hold) -> _Posting:
-    return _Posting(record.debit_account, record.credit_account, record.amount_minor, record.currency)
-
-
-def _expected_posting(bank: str, payment: Payment) -> _Posting:
-    currency = payment.currency
-    debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
-    credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
-    return _Posting(debit, credit, payment.amount_minor, currency)
+def _describe(posting: Posting) -> str:
+    debit_account, credit_account, amount_minor, currency, kind, reference = posting
+    text = f"{format_money(amount_minor, currency)} from {debit_account} to {credit_account}"
+    if kind != Kind.PAYMENT:
+        text += f" ({_name(Kind, kind)})"
+    if reference:
+        payment_id, payer = reference
+        text += f" with a reference to {format_payment_id(payment_id)} of {payer}"
+    return text

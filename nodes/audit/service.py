@@ -1,44 +1,57 @@
-"""The gRPC service through which an auditor reads a running node's records, one page per call.
+"""The gRPC service through which an audit or a backup reads a running node's records, one page per call.
 
 Records and chain entries are immutable, so a page read after a snapshot still matches it. Accounts and holds
-change, so a bank retains them as of its newest snapshots. A page takes about 10 ms of the node's event loop.
+change, so a bank retains them as of its newest snapshots. A page delays the node's next batch by about 10 ms.
+
+Records travel in the encoding that the hash chain covers, so a new field needs no change here.
 """
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from cachetools import FIFOCache
+from msgspec.msgpack import encode
 
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
-from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE, Recovery
+from nodes.core.models import Contradiction, Record
+from nodes.core.records import RECORDS_PAGE, PasswordOverride, Recovery
 from nodes.core.validation import EPOCH_MAX
-from nodes.rpc.context import Context
+from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted
-from nodes.storage.sqlite.chain_table import ChainTable
-from nodes.wire.codec import contradiction_to_proto, head_to_proto, hold_to_proto, key_to_proto
+from nodes.storage.interface import BankStore, GatewayStore, Store
+from nodes.telemetry.audit_log import AuditLog
 
 SNAPSHOTS_RETAINED = 3
 """The number of audits that can read at once. Each costs a copy of the accounts that change while it runs."""
 
+Result = TypeVar("Result")
+Store_co = TypeVar("Store_co", bound=Store, covariant=True)
+
+
+class StatePage(Record, frozen=True):
+    """A page of what a node stores besides its decisions or journal entries, and its hash chain."""
+
+    accounts: Sequence[Account] = ()
+    holds: Sequence[Hold] = ()
+    contradictions: Sequence[Contradiction] = ()
+    resolutions: Sequence[Resolution] = ()
+    recoveries: Sequence[Recovery] = ()
+    password_overrides: Mapping[str, PasswordOverride] = {}
+
 
 class SnapshotExpired(Exception):
-    """The node no longer retains its state as of this snapshot."""
+    """The bank no longer retains the snapshot."""
 
 
 class SnapshotState(NamedTuple):
-    """The mutable part of a node's database, as of a snapshot."""
+    """The mutable part of a bank's ledger, as of a snapshot."""
 
-    read_accounts: Callable[[int, int], tuple[Sequence[Account], bool]] | None = None
+    read_accounts: Callable[[int, int], Awaitable[tuple[Sequence[Account], bool]]]
     """Takes (offset, limit), and returns those accounts and whether more follow. Raises `SnapshotExpired`."""
-    holds: Sequence[Hold] = ()
-    contradictions: Sequence[Contradiction] = ()
-    resolutions: Sequence[tuple[int, Resolution]] = ()
-    """Each with the number of the chain entry that covers it."""
-    recoveries: Sequence[Recovery] = ()
+    holds: Sequence[Hold]
 
 
 class SnapshotCache:
@@ -59,102 +72,88 @@ class SnapshotCache:
         return self._states[number]
 
 
-class AuditService(audit_pb2_grpc.AuditServiceServicer):
-    """Implements ``interbank.v1.AuditService`` for the gateway and for banks.
+class _NodeState(Protocol[Store_co]):
+    @property
+    def store(self) -> Store_co: ...
 
-    ``snapshot_state`` takes a snapshot number, and raises `SnapshotExpired`. ``read_records`` takes a range of
-    sequences (after, until].
-    """
 
-    def __init__(
-        self,
-        chain: ChainTable,
-        snapshot_state: Callable[[int], SnapshotState],
-        read_records: Callable[[int, int], pb.ReadRecordsResponse],
-        resume_checkpoints: Callable[[], None],
-    ) -> None:
-        self._chain = chain
-        self._snapshot_state = snapshot_state
-        self._read_records = read_records
-        self._resume_checkpoints = resume_checkpoints
+class _Query(Protocol[Store_co]):
+    """The ``query`` method of a node's engine."""
 
-    async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
-        """Return a page of accounts and holds as of a snapshot. The first page has the rest of the state."""
-        start, end = request.start, request.start + RECORDS_PAGE
-        try:
-            state = self._snapshot_state(request.snapshot_number)
-            accounts, has_more = state.read_accounts(start, RECORDS_PAGE) if state.read_accounts else ((), False)
-        except SnapshotExpired:
-            message = f"snapshot {request.snapshot_number} has expired; take another one"
-            raise Aborted(message) from None
-        response = pb.ReadSnapshotResponse(
-            accounts=map(_account_to_proto, accounts),
-            holds=map(hold_to_proto, state.holds[start:end]),
-            next_start=end if has_more or len(state.holds) > end else 0,
-        )
-        if start == 0:
-            response.contradictions.extend(map(contradiction_to_proto, state.contradictions))
-            response.resolutions.extend(_resolution_to_proto(*each) for each in state.resolutions)
-            response.recoveries.extend(map(_recovery_to_proto, state.recoveries))
-        return response
+    def __call__(self, function: Callable[[_NodeState[Store_co]], Awaitable[Result]], /) -> Awaitable[Result]: ...
 
-    async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
-        """Return a page of decisions or journal entries."""
-        return self._read_records(*_page_range(request))
+
+class _AuditService(audit_pb2_grpc.AuditServiceServicer, Generic[Store_co]):
+    def __init__(self, query: _Query[Store_co]) -> None:
+        self._query = query
 
     async def ReadChain(self, request: pb.ReadChainRequest, context: Context) -> pb.ReadChainResponse:
         """Return a page of chain entries, with the peer checkpoints that they cover."""
-        after, until = _page_range(request)
-        return pb.ReadChainResponse(
-            entries=map(head_to_proto, self._chain.entries(after, until)),
-            peer_checkpoints=(
-                pb.PeerCheckpoint(chain_entry=entry, node=each.node, number=each.number, hash=each.hash)
-                for entry, each in self._chain.checkpoints_between(after, until)
-            ),
+        page = await self._query(lambda state: state.store.read_chain(*_page_range(request)))
+        return pb.ReadChainResponse(page=encode(page))
+
+
+class GatewayAuditService(_AuditService[GatewayStore]):
+    """Implements ``interbank.v1.AuditService`` for the gateway. ``query`` is that of its engine."""
+
+    def __init__(self, query: _Query[GatewayStore], audit_log: AuditLog) -> None:
+        super().__init__(query)
+        self._audit_log = audit_log
+
+    async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
+        """Return a page of the records other than decisions. They are current, not as of the snapshot."""
+        rows = slice(request.start, request.start + RECORDS_PAGE)
+
+        async def read(state: _NodeState[GatewayStore]) -> StatePage:
+            store = state.store
+            store.discard_cache()
+            overrides = await store.password_overrides() if request.include_passwords else {}
+            return StatePage(
+                contradictions=(await store.contradictions())[rows],
+                resolutions=(await store.resolutions())[rows],
+                recoveries=(await store.recoveries())[rows],
+                password_overrides={user: overrides[user] for user in sorted(overrides)[rows]},
+            )
+
+        if request.include_passwords:
+            self._audit_log.record(current_caller(), "read-password-hashes")
+        page = await self._query(read)
+        longest = max(map(len, (page.contradictions, page.resolutions, page.recoveries, page.password_overrides)))
+        return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if longest == RECORDS_PAGE else 0)
+
+    async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
+        """Return a page of decisions."""
+        page = await self._query(lambda state: state.store.read_decisions(*_page_range(request)))
+        return pb.ReadRecordsResponse(page=encode(page))
+
+
+class BankAuditService(_AuditService[BankStore]):
+    """Implements ``interbank.v1.AuditService`` for a bank. ``query`` is that of its engine."""
+
+    def __init__(self, query: _Query[BankStore], snapshots: SnapshotCache) -> None:
+        super().__init__(query)
+        self._snapshots = snapshots
+
+    async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
+        """Return a page of accounts and holds as of a snapshot."""
+        start, end = request.start, request.start + RECORDS_PAGE
+        try:
+            snapshot = self._snapshots.get(request.snapshot_number)
+            accounts, has_more = await self._query(lambda _: snapshot.read_accounts(start, RECORDS_PAGE))
+        except SnapshotExpired:
+            raise Aborted(f"snapshot {request.snapshot_number} has expired; take another one") from None
+        return pb.ReadSnapshotResponse(
+            page=encode(StatePage(accounts, snapshot.holds[start:end])),
+            next_start=end if has_more or len(snapshot.holds) > end else 0,
         )
 
-    async def ResumeCheckpoints(
-        self, request: pb.ResumeCheckpointsRequest, context: Context
-    ) -> pb.ResumeCheckpointsResponse:
-        """Resume the WAL checkpoints that a snapshot paused."""
-        self._resume_checkpoints()
-        return pb.ResumeCheckpointsResponse()
+    async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
+        """Return a page of journal entries."""
+        page = await self._query(lambda state: state.store.read_entries(*_page_range(request)))
+        return pb.ReadRecordsResponse(page=encode(page))
 
 
 def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest) -> tuple[int, int]:
-    """Clamp a requested range (after, until] to one page, and to SQLite's signed integers."""
+    """Clamp a requested range (after, until] to one page, and to signed 64-bit integers."""
     after = min(request.after, EPOCH_MAX)
     return after, min(request.until, after + RECORDS_PAGE, EPOCH_MAX)
-
-
-def _account_to_proto(account: Account) -> pb.AccountRecord:
-    return pb.AccountRecord(
-        name=account.name,
-        currency=account.currency,
-        posted_minor=account.posted,
-        held_minor=account.held,
-        incoming_minor=account.incoming,
-    )
-
-
-def _resolution_to_proto(entry: int, resolution: Resolution) -> pb.ResolutionRecord:
-    return pb.ResolutionRecord(
-        key=key_to_proto(resolution.transaction),
-        commit=resolution.commit,
-        actor=resolution.actor,
-        reason=resolution.reason,
-        at_us=resolution.at_us,
-        chain_entry=entry,
-    )
-
-
-def _recovery_to_proto(recovery: Recovery) -> pb.RecoveryRecord:
-    return pb.RecoveryRecord(
-        chain_entry=recovery.entry,
-        previous_entry=recovery.follows,
-        actor=recovery.actor,
-        reason=recovery.reason,
-        at_us=recovery.at_us,
-        peer_checkpoints=recovery.heads,
-        node=recovery.node,
-    )

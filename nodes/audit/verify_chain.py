@@ -3,8 +3,9 @@
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from heapq import merge
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 from nodes.audit.reconcile import Finding
 from nodes.core.hash_chain import (
@@ -15,19 +16,20 @@ from nodes.core.hash_chain import (
     check_entry,
     genesis_head,
 )
-from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, Page, last_gateway_recovery
+from nodes.core.ledger import Entry
+from nodes.core.models import Decision
+from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, last_gateway_recovery
 
 
 class ChainVerifier:
     """Recomputes one node's hash chain. Pass its pages to `feed` in order, then call `finish`.
 
-    The hashes cover the columns from ``first_column`` on. ``records`` counts the rows that were fed.
+    ``records`` counts the records that were fed.
     """
 
-    def __init__(self, node: str, chain: Chain, *, first_column: int = 0) -> None:
+    def __init__(self, node: str, chain: Chain) -> None:
         self.records = 0
         self._node = node
-        self._first_column = first_column
         self._previous = genesis_head(node)
         self._entries = chain.entries()
         self._next_entry = next(self._entries, None)
@@ -37,23 +39,21 @@ class ChainVerifier:
         self._actions: dict[int, list[str]] = {}
         for number, action in sorted(chain.actions):
             self._actions.setdefault(number, []).append(action)
-        self._pending: Page = ()
+        self._pending: list[Decision | Entry] = []
         """The records after the last verified chain entry. One chain entry can span several pages."""
         self._verified_sequence = 0
 
-    def feed(self, page: Page) -> Iterator[Finding]:
+    def feed(self, page: Sequence[Decision | Entry]) -> Iterator[Finding]:
         """Verify every chain entry whose records are now complete."""
-        self.records += len(page[0])
-        if self._pending:
-            page = [[*old, *new] for old, new in zip(self._pending, page, strict=True)]
-        self._pending = page
-        yield from self._verify(until_sequence=page[0][-1])
+        self.records += len(page)
+        self._pending += page
+        yield from self._verify(until_sequence=page[-1].sequence)
 
     def finish(self) -> Iterator[Finding]:
         """Verify the remaining chain entries, and report whatever no chain entry covers."""
         yield from self._verify(until_sequence=None)
-        if self._pending and self._pending[0]:
-            yield self._uncovered(f"{len(self._pending[0])} records after {self._verified_sequence}")
+        if self._pending:
+            yield self._uncovered(f"{len(self._pending)} records after {self._verified_sequence}")
         if self._next_checkpoint is not None:
             yield self._uncovered(f"peer checkpoints after chain entry {self._previous.number}")
         if self._actions:
@@ -63,14 +63,11 @@ class ChainVerifier:
         return Finding("chain", self._node, f"{what} are not covered by the hash chain")
 
     def _verify(self, until_sequence: int | None) -> Iterator[Finding]:
-        sequences: Sequence[int] = self._pending[0] if self._pending else ()
         end = 0
         while (entry := self._next_entry) and (until_sequence is None or entry.last_sequence <= until_sequence):
-            start = bisect_right(sequences, self._previous.last_sequence, end)
-            end = bisect_right(sequences, entry.last_sequence, start)
+            start, end = end, bisect_right(self._pending, entry.last_sequence, end, key=attrgetter("sequence"))
             content = EntryContent(
-                [column[start:end] for column in self._pending[self._first_column :]] if start < end else (),
-                end - start,
+                self._pending[start:end],
                 self._pop_checkpoints(entry.number),
                 self._actions.pop(entry.number, ()),
                 self._jumps.get(entry.number),
@@ -79,8 +76,8 @@ class ChainVerifier:
                 yield Finding("chain", self._node, error)
             self._previous, self._next_entry = entry, next(self._entries, None)
         if end:
-            self._verified_sequence = sequences[end - 1]
-            self._pending = [column[end:] for column in self._pending]
+            self._verified_sequence = self._pending[end - 1].sequence
+            del self._pending[:end]
 
     def _pop_checkpoints(self, entry_number: int) -> list[PeerCheckpoint]:
         checkpoints = []
@@ -126,8 +123,10 @@ def _unmatched_checkpoints(
         if cursor and entry_number >= recovered_at.get(checkpoint.node, 0) and not cursor.matches(checkpoint):
             unmatched[checkpoint.node, GATEWAY].append(checkpoint)
 
-    recovery = last_gateway_recovery(gateway.recoveries)
-    superseded = recovery.superseded() if recovery else {}
+    superseded: dict[str, PeerCheckpoint] = {}
+    if recovery := last_gateway_recovery(gateway.recoveries):
+        with suppress(TypeError, ValueError):  # A tampered recovery supersedes nothing.
+            superseded = recovery.superseded()
     gateway_cursor = _ChainCursor(GATEWAY, gateway.chain)
     for number, bank, checkpoint in merge(*map(_checkpoints_of_gateway, banks), key=itemgetter(0)):
         is_superseded = bank in superseded and number <= superseded[bank].number

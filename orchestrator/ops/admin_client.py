@@ -46,9 +46,8 @@ class AdminClient(Connection):
         """Return the node's health and counters."""
         return self._call(lambda: self._node.GetStatus, operator_pb2.GetStatusRequest())
 
-    def read_state(self, snapshot: int, start: int) -> audit_pb2.ReadSnapshotResponse:
+    def read_state(self, request: audit_pb2.ReadSnapshotRequest) -> audit_pb2.ReadSnapshotResponse:
         """Return one page of the node's mutable state as of a snapshot."""
-        request = audit_pb2.ReadSnapshotRequest(snapshot_number=snapshot, start=start)
         return self._call(lambda: self._audit.ReadSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
 
     def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
@@ -61,23 +60,14 @@ class AdminClient(Connection):
         request = audit_pb2.ReadChainRequest(after=after, until=until)
         return self._call(lambda: self._audit.ReadChain, request, timeout=_SLOW_CALL_TIMEOUT_S)
 
-    def resume_checkpoints(self) -> None:
-        """Resume the WAL checkpoints that `take_snapshot` paused."""
-        self._call(lambda: self._audit.ResumeCheckpoints, audit_pb2.ResumeCheckpointsRequest())
-
     # -- the gateway ------------------------------------------------------------
 
-    def take_snapshot(
-        self, *, retain_state: bool = False, pause_checkpoints: bool = False
-    ) -> operator_pb2.CreateSnapshotResponse:
+    def take_snapshot(self, *, retain_state: bool = False) -> operator_pb2.CreateSnapshotResponse:
         """Take a consistent snapshot of all nodes. Raises `interbank.Unavailable` while a bank is unavailable.
 
-        With ``retain_state``, banks keep their accounts and holds for `read_state`. With ``pause_checkpoints``,
-        each node's database file stays as of the snapshot until `resume_checkpoints` is called on it.
+        With ``retain_state``, banks keep their accounts and holds for `read_state`.
         """
-        request = operator_pb2.CreateSnapshotRequest(
-            retain_state=retain_state, pause_checkpoints=pause_checkpoints
-        )
+        request = operator_pb2.CreateSnapshotRequest(retain_state=retain_state)
         return self._call(lambda: self._operator.CreateSnapshot, request, timeout=_SLOW_CALL_TIMEOUT_S)
 
     def collect_totals(self) -> operator_pb2.CollectTotalsResponse:

@@ -23,54 +23,39 @@ _sym_db = _symbol_database.Default()
 
 
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
-from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18interbank/v1/audit.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\"=\n\x13ReadSnapshotRequest\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x04\"\xa3\x02\n\x14ReadSnapshotResponse\x12-\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.AccountRecord\x12,\n\x05holds\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\x33\n\x0e\x63ontradictions\x18\x03 \x03(\x0b\x32\x1b.interbank.v1.Contradiction\x12\x12\n\nnext_start\x18\x04 \x01(\x04\x12\x33\n\x0bresolutions\x18\x05 \x03(\x0b\x32\x1e.interbank.v1.ResolutionRecord\x12\x30\n\nrecoveries\x18\x06 \x03(\x0b\x32\x1c.interbank.v1.RecoveryRecord\"q\n\rAccountRecord\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x14\n\x0cposted_minor\x18\x03 \x01(\x03\x12\x12\n\nheld_minor\x18\x04 \x01(\x03\x12\x16\n\x0eincoming_minor\x18\x05 \x01(\x03\"\x90\x01\n\x10ResolutionRecord\x12)\n\x03key\x18\x01 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x02 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x61t_us\x18\x05 \x01(\x03\x12\x13\n\x0b\x63hain_entry\x18\x06 \x01(\x04\"\x93\x01\n\x0eRecoveryRecord\x12\x13\n\x0b\x63hain_entry\x18\x01 \x01(\x04\x12\x16\n\x0eprevious_entry\x18\x02 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x61t_us\x18\x05 \x01(\x03\x12\x18\n\x10peer_checkpoints\x18\x06 \x01(\t\x12\x0c\n\x04node\x18\x07 \x01(\t\"2\n\x12ReadRecordsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"t\n\x13ReadRecordsResponse\x12+\n\x07\x65ntries\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.EntryRecords\x12\x30\n\tdecisions\x18\x02 \x01(\x0b\x32\x1d.interbank.v1.DecisionRecords\"\xe4\x01\n\x0c\x45ntryRecords\x12\x11\n\tsequences\x18\x01 \x03(\x03\x12\x13\n\x0bpayment_ids\x18\x02 \x03(\x0c\x12\x0e\n\x06payers\x18\x03 \x03(\t\x12\x0e\n\x06\x65pochs\x18\x04 \x03(\x03\x12\x10\n\x08outcomes\x18\x05 \x03(\x03\x12\x0f\n\x07reasons\x18\x06 \x03(\x03\x12\x16\n\x0e\x64\x65\x62it_accounts\x18\x07 \x03(\t\x12\x17\n\x0f\x63redit_accounts\x18\x08 \x03(\t\x12\x15\n\ramounts_minor\x18\t \x03(\x03\x12\x12\n\ncurrencies\x18\n \x03(\t\x12\r\n\x05\x61t_us\x18\x0b \x03(\x03\"\xa4\x02\n\x0f\x44\x65\x63isionRecords\x12\x11\n\tsequences\x18\x01 \x03(\x03\x12\x0e\n\x06\x65pochs\x18\x02 \x03(\x03\x12\x13\n\x0bpayment_ids\x18\x03 \x03(\x0c\x12\x0e\n\x06payers\x18\x04 \x03(\t\x12\x13\n\x0bpayer_banks\x18\x05 \x03(\t\x12\x0e\n\x06payees\x18\x06 \x03(\t\x12\x13\n\x0bpayee_banks\x18\x07 \x03(\t\x12\x15\n\ramounts_minor\x18\x08 \x03(\x03\x12\x12\n\ncurrencies\x18\t \x03(\t\x12\x13\n\x05memos\x18\n \x03(\tB\x04\xb0\xbb\x18\x01\x12\x10\n\x08outcomes\x18\x0b \x03(\x03\x12\x0f\n\x07reasons\x18\x0c \x03(\x03\x12\x15\n\rcreated_at_us\x18\r \x03(\x03\x12\x15\n\rdecided_at_us\x18\x0e \x03(\x03\"0\n\x10ReadChainRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"u\n\x11ReadChainResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.interbank.v1.ChainHead\x12\x36\n\x10peer_checkpoints\x18\x02 \x03(\x0b\x32\x1c.interbank.v1.PeerCheckpoint\"Q\n\x0ePeerCheckpoint\x12\x13\n\x0b\x63hain_entry\x18\x01 \x01(\x04\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0c\n\x04hash\x18\x04 \x01(\x0c\"\x1a\n\x18ResumeCheckpointsRequest\"\x1b\n\x19ResumeCheckpointsResponse2\x91\x03\n\x0c\x41uditService\x12^\n\x0cReadSnapshot\x12!.interbank.v1.ReadSnapshotRequest\x1a\".interbank.v1.ReadSnapshotResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12[\n\x0bReadRecords\x12 .interbank.v1.ReadRecordsRequest\x1a!.interbank.v1.ReadRecordsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12U\n\tReadChain\x12\x1e.interbank.v1.ReadChainRequest\x1a\x1f.interbank.v1.ReadChainResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12m\n\x11ResumeCheckpoints\x12&.interbank.v1.ResumeCheckpointsRequest\x1a\'.interbank.v1.ResumeCheckpointsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18interbank/v1/audit.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"X\n\x13ReadSnapshotRequest\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x04\x12\x19\n\x11include_passwords\x18\x03 \x01(\x08\">\n\x14ReadSnapshotResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x12\x12\n\nnext_start\x18\x02 \x01(\x04\"2\n\x12ReadRecordsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\")\n\x13ReadRecordsResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"0\n\x10ReadChainRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"\'\n\x11ReadChainResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x32\xa2\x02\n\x0c\x41uditService\x12^\n\x0cReadSnapshot\x12!.interbank.v1.ReadSnapshotRequest\x1a\".interbank.v1.ReadSnapshotResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12[\n\x0bReadRecords\x12 .interbank.v1.ReadRecordsRequest\x1a!.interbank.v1.ReadRecordsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12U\n\tReadChain\x12\x1e.interbank.v1.ReadChainRequest\x1a\x1f.interbank.v1.ReadChainResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.audit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DECISIONRECORDS'].fields_by_name['memos']._loaded_options = None
-  _globals['_DECISIONRECORDS'].fields_by_name['memos']._serialized_options = b'\260\273\030\001'
+  _globals['_READSNAPSHOTRESPONSE'].fields_by_name['page']._loaded_options = None
+  _globals['_READSNAPSHOTRESPONSE'].fields_by_name['page']._serialized_options = b'\260\273\030\001'
+  _globals['_READRECORDSRESPONSE'].fields_by_name['page']._loaded_options = None
+  _globals['_READRECORDSRESPONSE'].fields_by_name['page']._serialized_options = b'\260\273\030\001'
+  _globals['_READCHAINRESPONSE'].fields_by_name['page']._loaded_options = None
+  _globals['_READCHAINRESPONSE'].fields_by_name['page']._serialized_options = b'\260\273\030\001'
   _globals['_AUDITSERVICE'].methods_by_name['ReadSnapshot']._loaded_options = None
   _globals['_AUDITSERVICE'].methods_by_name['ReadSnapshot']._serialized_options = b'\252\273\030\003\n\001\002'
   _globals['_AUDITSERVICE'].methods_by_name['ReadRecords']._loaded_options = None
   _globals['_AUDITSERVICE'].methods_by_name['ReadRecords']._serialized_options = b'\252\273\030\003\n\001\002'
   _globals['_AUDITSERVICE'].methods_by_name['ReadChain']._loaded_options = None
   _globals['_AUDITSERVICE'].methods_by_name['ReadChain']._serialized_options = b'\252\273\030\003\n\001\002'
-  _globals['_AUDITSERVICE'].methods_by_name['ResumeCheckpoints']._loaded_options = None
-  _globals['_AUDITSERVICE'].methods_by_name['ResumeCheckpoints']._serialized_options = b'\252\273\030\003\n\001\002'
-  _globals['_READSNAPSHOTREQUEST']._serialized_start=94
-  _globals['_READSNAPSHOTREQUEST']._serialized_end=155
-  _globals['_READSNAPSHOTRESPONSE']._serialized_start=158
-  _globals['_READSNAPSHOTRESPONSE']._serialized_end=449
-  _globals['_ACCOUNTRECORD']._serialized_start=451
-  _globals['_ACCOUNTRECORD']._serialized_end=564
-  _globals['_RESOLUTIONRECORD']._serialized_start=567
-  _globals['_RESOLUTIONRECORD']._serialized_end=711
-  _globals['_RECOVERYRECORD']._serialized_start=714
-  _globals['_RECOVERYRECORD']._serialized_end=861
-  _globals['_READRECORDSREQUEST']._serialized_start=863
-  _globals['_READRECORDSREQUEST']._serialized_end=913
-  _globals['_READRECORDSRESPONSE']._serialized_start=915
-  _globals['_READRECORDSRESPONSE']._serialized_end=1031
-  _globals['_ENTRYRECORDS']._serialized_start=1034
-  _globals['_ENTRYRECORDS']._serialized_end=1262
-  _globals['_DECISIONRECORDS']._serialized_start=1265
-  _globals['_DECISIONRECORDS']._serialized_end=1557
-  _globals['_READCHAINREQUEST']._serialized_start=1559
-  _globals['_READCHAINREQUEST']._serialized_end=1607
-  _globals['_READCHAINRESPONSE']._serialized_start=1609
-  _globals['_READCHAINRESPONSE']._serialized_end=1726
-  _globals['_PEERCHECKPOINT']._serialized_start=1728
-  _globals['_PEERCHECKPOINT']._serialized_end=1809
-  _globals['_RESUMECHECKPOINTSREQUEST']._serialized_start=1811
-  _globals['_RESUMECHECKPOINTSREQUEST']._serialized_end=1837
-  _globals['_RESUMECHECKPOINTSRESPONSE']._serialized_start=1839
-  _globals['_RESUMECHECKPOINTSRESPONSE']._serialized_end=1866
-  _globals['_AUDITSERVICE']._serialized_start=1869
-  _globals['_AUDITSERVICE']._serialized_end=2270
+  _globals['_READSNAPSHOTREQUEST']._serialized_start=69
+  _globals['_READSNAPSHOTREQUEST']._serialized_end=157
+  _globals['_READSNAPSHOTRESPONSE']._serialized_start=159
+  _globals['_READSNAPSHOTRESPONSE']._serialized_end=221
+  _globals['_READRECORDSREQUEST']._serialized_start=223
+  _globals['_READRECORDSREQUEST']._serialized_end=273
+  _globals['_READRECORDSRESPONSE']._serialized_start=275
+  _globals['_READRECORDSRESPONSE']._serialized_end=316
+  _globals['_READCHAINREQUEST']._serialized_start=318
+  _globals['_READCHAINREQUEST']._serialized_end=366
+  _globals['_READCHAINRESPONSE']._serialized_start=368
+  _globals['_READCHAINRESPONSE']._serialized_end=407
+  _globals['_AUDITSERVICE']._serialized_start=410
+  _globals['_AUDITSERVICE']._serialized_end=700
 # @@protoc_insertion_point(module_scope)

@@ -49,11 +49,6 @@ class AuditServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_audit__pb2.ReadChainRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_audit__pb2.ReadChainResponse.FromString,
                 _registered_method=True)
-        self.ResumeCheckpoints = channel.unary_unary(
-                '/interbank.v1.AuditService/ResumeCheckpoints',
-                request_serializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsRequest.SerializeToString,
-                response_deserializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsResponse.FromString,
-                _registered_method=True)
 
 
 class AuditServiceServicer(object):
@@ -81,13 +76,6 @@ class AuditServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ResumeCheckpoints(self, request, context):
-        """Resumes the WAL checkpoints that a snapshot paused for a backup.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_AuditServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -105,11 +93,6 @@ def add_AuditServiceServicer_to_server(servicer, server):
                     servicer.ReadChain,
                     request_deserializer=interbank_dot_v1_dot_audit__pb2.ReadChainRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_audit__pb2.ReadChainResponse.SerializeToString,
-            ),
-            'ResumeCheckpoints': grpc.unary_unary_rpc_method_handler(
-                    servicer.ResumeCheckpoints,
-                    request_deserializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsRequest.FromString,
-                    response_serializer=interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -193,33 +176,6 @@ class AuditService(object):
             '/interbank.v1.AuditService/ReadChain',
             interbank_dot_v1_dot_audit__pb2.ReadChainRequest.SerializeToString,
             interbank_dot_v1_dot_audit__pb2.ReadChainResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ResumeCheckpoints(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/interbank.v1.AuditService/ResumeCheckpoints',
-            interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsRequest.SerializeToString,
-            interbank_dot_v1_dot_audit__pb2.ResumeCheckpointsResponse.FromString,
             options,
             channel_credentials,
             insecure,
