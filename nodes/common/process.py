@@ -30,6 +30,7 @@ from typing import NoReturn, TypeVar
 
 import apsw
 import click
+import uvloop
 
 from interbank.names import is_address
 from interbank.tls import TlsFiles
@@ -153,7 +154,7 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
-        asyncio.run(_serve_until_signal(serve))
+        uvloop.run(_serve_until_signal(serve))
     except Exception as error:
         if isinstance(error, TransientError) or is_disk_failure(error):
             print_error(f"error: {error}")

@@ -22,9 +22,10 @@ class PaymentAuditLog(AuditLog):
         prefix = f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"pay"'
         # Faster than json.dumps. Validated names and currencies need no escaping.
         self._put(
-            f'{prefix},"payment_id":"{format_payment_id(payment_id)}","payer":"{payer}@{payer_bank}",'
-            f'"payee":"{payee}@{payee_bank}","amount_minor":{amount_minor},"currency":"{currency}"}}\n'
-            for payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ in payments
+            f'{prefix},"payment_id":"{format_payment_id(payment.payment_id)}",'
+            f'"payer":"{payment.payer}@{payment.payer_bank}","payee":"{payment.payee}@{payment.payee_bank}",'
+            f'"amount_minor":{payment.amount_minor},"currency":"{payment.currency}"}}\n'
+            for payment in payments
         )
 
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:

@@ -5,6 +5,10 @@ clients are active, the engine therefore waits until they have all called again,
 arrives. Votes from many banks are collected in the same way: a payment needs two, so the first few decide
 little. With few clients, or with clients that use PayMany, there is no delay.
 
+The delay is measured in idle time. Time in which the gateway accepts further calls is not lost, so a saturated
+gateway forms large batches. A longer delay on the wall clock would feed itself under moderate load: it keeps more
+calls in flight, and they lengthen the next delay.
+
 Source: PostgreSQL's commit_delay and commit_siblings.
 """
 
@@ -14,10 +18,10 @@ from collections.abc import Callable, Sized
 
 _SIBLINGS_MIN = 6
 """With fewer concurrent calls, or fewer banks about to vote, waiting gains nothing."""
-_DELAY_PER_SIBLING_S = 0.0002
-_DELAY_MAX_S = 0.015
-_QUIET_S = 0.001
-"""The wait ends when nothing has arrived for this long."""
+_IDLE_PER_SIBLING_S = 0.0001
+_DELAY_MAX_S = 0.04
+_QUIET_S = 0.002
+"""The wait ends when nothing has arrived for this long. The event loop's timers may fire up to 1 ms early."""
 _WINDOW_S = 0.125
 
 
@@ -25,11 +29,16 @@ class CommitDelay:
     """Decides how long the events in ``queue`` wait. ``count_awaited_banks`` counts the banks about to vote."""
 
     def __init__(
-        self, queue: Sized, count_awaited_banks: Callable[[], int], clock: Callable[[], float] = time.monotonic
+        self,
+        queue: Sized,
+        count_awaited_banks: Callable[[], int],
+        clock: Callable[[], float] = time.monotonic,
+        cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
         self._queue = queue
         self._count_awaited_banks = count_awaited_banks
         self._clock = clock
+        self._cpu_clock = cpu_clock
         self._calls = 0
         """Unary Pay calls in flight."""
         self._peak = _SustainedPeak()
@@ -49,7 +58,7 @@ class CommitDelay:
         self._calls -= 1
 
     async def wait(self) -> None:
-        """Return when the queued events should be processed, after at most about 15 ms."""
+        """Return when the queued events should be processed, after at most about 40 ms."""
         started_s = self._clock()
         # Busy clients call again as soon as they have their answers, so the recent peak predicts their number.
         regulars = self._peak.value(started_s)
@@ -57,10 +66,11 @@ class CommitDelay:
         siblings = max(regulars, self._calls, banks)
         if siblings < _SIBLINGS_MIN:
             return
-        deadline_s, queued = started_s + min(_DELAY_MAX_S, _DELAY_PER_SIBLING_S * siblings), 0
+        cpu_started_s, queued = self._cpu_clock(), 0
         self._expected_calls = regulars if banks < _SIBLINGS_MIN else 0
-        while queued < len(self._queue) and self._clock() < deadline_s:
-            if 0 < self._expected_calls <= self._calls:
+        while queued < len(self._queue) and not 0 < self._expected_calls <= self._calls:
+            waited_s, busy_s = self._clock() - started_s, self._cpu_clock() - cpu_started_s
+            if waited_s >= _DELAY_MAX_S or waited_s - busy_s >= _IDLE_PER_SIBLING_S * siblings:
                 break
             queued = len(self._queue)
             await self._sleep()

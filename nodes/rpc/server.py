@@ -66,6 +66,7 @@ class NodeServer:
         self._log = log
         self._authenticate = authenticate
         self._denied = denied
+        self._logging = LoggingInterceptor(log, _MONITORING_METHODS)
         self._limits = LimitsInterceptor(limits or Limits())
         self._max_message_bytes = max_message_bytes
         self._services = ServiceRegistry()
@@ -85,7 +86,7 @@ class NodeServer:
         require_free_address(self._listen)
         self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate)
         interceptors = [
-            LoggingInterceptor(self._log, _MONITORING_METHODS),
+            self._logging,
             ErrorInterceptor(self._log, self._denied),
             self._authentication,
             AuthorizationInterceptor(rules),
@@ -109,6 +110,7 @@ class NodeServer:
         self._health.shut_down()
         if self._server is not None:
             await self._server.stop(grace_s)
+        self._logging.close()
 
     def set_ready(self, is_ready: bool) -> None:
         """Answer health checks with SERVING or NOT_SERVING."""

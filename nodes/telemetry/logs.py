@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeAlias, cast
 from uuid import UUID
 
-import orjson
+import msgspec
 import structlog
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -34,6 +34,7 @@ EventLog: TypeAlias = FilteringBoundLogger
 _MASK = "***"
 _UUID_BYTES = 16
 _TEXT_MAX = 256
+_ENCODER = msgspec.json.Encoder(enc_hook=str)
 
 
 def open_event_log(path: Path, node: str) -> EventLog:
@@ -46,8 +47,7 @@ def event_log(file: BinaryIO) -> EventLog:
     processors: list[Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
-        _add_timestamp,
-        structlog.processors.JSONRenderer(_to_ascii_json, default=str),
+        _render,
     ]
     logger = structlog.wrap_logger(
         structlog.BytesLogger(file), processors, structlog.make_filtering_bound_logger(logging.INFO)
@@ -55,18 +55,15 @@ def event_log(file: BinaryIO) -> EventLog:
     return cast(EventLog, logger.bind())
 
 
-def _add_timestamp(_logger: object, _level: str, event: EventDict) -> EventDict:
+def _render(_logger: object, _level: str, event: EventDict) -> bytes:
     # structlog's TimeStamper omits the fraction of a whole second, so its timestamps do not sort as text.
-    event["ts"] = format_time(time.time_ns() // 1000)
-    return event
-
-
-def _to_ascii_json(event: object, default: Callable[[object], object]) -> bytes:
-    with suppress(TypeError):  # orjson rejects invalid Unicode, which file names may contain
-        encoded = orjson.dumps(event, default=default)
+    if "ts" not in event:
+        event["ts"] = format_time(time.time_ns() // 1000)
+    with suppress(TypeError, UnicodeError):  # msgspec rejects invalid Unicode, which file names may contain
+        encoded = _ENCODER.encode(event)
         if encoded.isascii():
             return encoded
-    return json.dumps(event, default=default, separators=(",", ":")).encode()
+    return json.dumps(event, default=str, separators=(",", ":")).encode()
 
 
 @lru_cache(maxsize=64)  # all decisions of a batch have the same time

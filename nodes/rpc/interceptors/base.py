@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, cast
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from interbank.connection import REQUEST_ID_KEY
 from nodes.common.process import collect_call_garbage
 from nodes.rpc.context import Caller, Context, Metadata, set_caller
 from nodes.rpc.errors import RpcError
@@ -36,8 +37,8 @@ class Call:
     """The request of a method that takes exactly one; None if it cannot be decoded."""
     requests: AsyncIterator[bytes] | None
     """The encoded requests of a method that takes a stream."""
-    initial_metadata: Metadata = ()
-    """Sent as soon as a stream of requests is admitted."""
+    request_id: str = ""
+    """Set by the logging interceptor, and sent to the caller as soon as a stream of requests is admitted."""
     caller: Caller | None = None
     """Set by the authentication interceptor."""
     error: RpcError | None = None
@@ -128,7 +129,7 @@ async def _call_method(handler: MethodHandler, call: Call) -> Message | None:
     if call.requests is None:
         result = method(_require_decoded(call.request), call.context)
     else:
-        await call.context.send_initial_metadata(tuple(call.initial_metadata))
+        await call.context.send_initial_metadata(((REQUEST_ID_KEY, call.request_id),))
         decode = cast(Callable[[bytes], Message], handler.request_deserializer)
         result = method(_read_requests(call, call.requests, decode), call.context)
     if not inspect.isasyncgen(result):

@@ -3,13 +3,18 @@
 A unary call has one line, ``rpc``, written when it ends, with its request, response, status and duration. A stream
 has ``stream_opened`` and ``stream_closed``, and a ``stream_request`` or ``stream_response`` line with the item
 counts of each message that has items. Sensitive fields are masked (`nodes.telemetry.logs.describe`).
+
+Lines are formatted and written every 20 ms, so that no caller waits for them. A process that crashes or is killed
+loses the lines of that time. ``ts`` is the time of the event, so a line may follow a younger one of another kind.
 """
 
+import asyncio
 import os
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -19,10 +24,14 @@ from interbank.connection import REQUEST_ID_KEY
 from nodes.rpc.context import Metadata
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.security.tls import Peer
-from nodes.telemetry.logs import EventLog, count_items, describe, truncate
+from nodes.telemetry.logs import EventLog, count_items, describe, format_time, truncate
 
+_FLUSH_INTERVAL_S = 0.02
 _REQUEST_ID = re.compile("[ -~]{1,64}")
 """A server can receive other characters, but gRPC fails any call that forwards them."""
+
+_Format = Callable[[], dict[str, Any]]
+"""Returns the fields of a line, or none if there is nothing to log."""
 
 
 class LoggingInterceptor(Interceptor):
@@ -32,17 +41,19 @@ class LoggingInterceptor(Interceptor):
         super().__init__()
         self._log = log
         self._quiet_methods = quiet_methods
+        self._pending: list[tuple[int, Call, _Format]] = []
+        self._is_closed = False
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Give the call a request id, and log it when it ends."""
         started_s = time.perf_counter()
-        request_id = _request_id(call.metadata)
-        bind_contextvars(request_id=request_id)
-        call.initial_metadata = ((REQUEST_ID_KEY, request_id),)
+        call.request_id = _request_id(call.metadata)
+        bind_contextvars(request_id=call.request_id)
         is_quiet = call.method in self._quiet_methods
-        line: dict[str, object] = {"rpc": call.method, "peer": caller_name(call.peer)}
         if call.is_streaming and not is_quiet:
-            self._log_stream(call, self._log.bind(**line))
+            self._defer(call, lambda: {"event": "stream_opened"})
+            call.for_each_request(partial(self._log_message, call, "stream_request"))
+            call.response_hooks.append(partial(self._log_message, call, "stream_response"))
         response, code = None, grpc.StatusCode.CANCELLED
         try:
             response = await proceed(call)
@@ -50,25 +61,47 @@ class LoggingInterceptor(Interceptor):
             return response
         finally:
             if not (is_quiet and code is grpc.StatusCode.OK):
-                if call.request is not None:
-                    line["request"] = describe(call.request)
-                if response is not None:
-                    line["response"] = describe(response)
-                if call.error is not None:
-                    code, line["details"] = call.error.code, truncate(call.error.message)
-                duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
-                event = "stream_closed" if call.is_streaming else "rpc"
-                self._log.info(event, **line, code=code.name, duration_ms=duration_ms)
+                self._defer(call, partial(_format_end, call, response, code, time.perf_counter() - started_s))
 
-    @staticmethod
-    def _log_stream(call: Call, log: EventLog) -> None:
-        def log_message(event: str, message: Message) -> None:
-            if counts := count_items(message):
-                log.info(event, **counts)
+    def close(self) -> None:
+        """Write the pending lines, and any later ones at once, because the event loop is about to end."""
+        self._is_closed = True
+        self._flush()
 
-        log.info("stream_opened")
-        call.for_each_request(partial(log_message, "stream_request"))
-        call.response_hooks.append(partial(log_message, "stream_response"))
+    def _log_message(self, call: Call, event: str, message: Message) -> None:
+        self._defer(call, partial(_format_message, event, message))
+
+    def _defer(self, call: Call, format_line: _Format) -> None:
+        self._pending.append((time.time_ns() // 1000, call, format_line))
+        if self._is_closed:
+            self._flush()
+        elif len(self._pending) == 1:
+            asyncio.get_running_loop().call_later(_FLUSH_INTERVAL_S, self._flush)
+
+    def _flush(self) -> None:
+        pending, self._pending = self._pending, []
+        for at_us, call, format_line in pending:
+            if line := format_line():
+                peer = caller_name(call.peer)
+                self._log.info(
+                    **line, rpc=call.method, peer=peer, request_id=call.request_id, ts=format_time(at_us)
+                )
+
+
+def _format_message(event: str, message: Message) -> dict[str, Any]:
+    counts = count_items(message)
+    return {"event": event, **counts} if counts else {}
+
+
+def _format_end(call: Call, response: Message | None, code: grpc.StatusCode, duration_s: float) -> dict[str, Any]:
+    line: dict[str, Any] = {"event": "stream_closed" if call.is_streaming else "rpc"}
+    if call.request is not None:
+        line["request"] = describe(call.request)
+    if response is not None:
+        line["response"] = describe(response)
+    if call.error is not None:
+        code, line["details"] = call.error.code, truncate(call.error.message)
+    return line | {"code": code.name, "duration_ms": round(duration_s * 1000, 3)}
 
 
 def caller_name(peer: Peer) -> str:

@@ -17,8 +17,9 @@ class Engine:
     def __init__(self):
         self.queue = []
         self.now_s = 100.0
+        self.cpu_s = 0.0
         self.awaited_banks = 0
-        self.delay = CommitDelay(self.queue, lambda: self.awaited_banks, lambda: self.now_s)
+        self.delay = CommitDelay(self.queue, lambda: self.awaited_banks, lambda: self.now_s, lambda: self.cpu_s)
 
     def call(self, count):
         for _ in range(count):
@@ -105,11 +106,16 @@ async def test_the_wait_ends_when_nothing_more_arrives():
     await engine.delay.wait()
 
 
-async def test_the_wait_is_bounded_however_many_payments_arrive():
-    engine = Engine()
+@pytest.mark.parametrize(("busy_share", "expected_s"), [(0, 0.0024), (0.5, 0.0048), (1, 0.04)])
+async def test_while_payments_keep_arriving_only_a_busy_gateway_waits_long(engine, busy_share, expected_s):
     engine.call(CALLERS)
     waiting, started_s = asyncio.create_task(engine.delay.wait()), engine.now_s
+    await asyncio.sleep(0)
     while not waiting.done():
         engine.call(1)
+        engine.now_s += 0.001
+        engine.cpu_s += 0.001 * busy_share
+        engine.delay._wake()  # as its timer does
         await asyncio.sleep(0)
-        engine.now_s = min(engine.now_s + 0.001, started_s + 0.016)
+        assert engine.now_s - started_s < expected_s + 0.0015
+    assert engine.now_s - started_s >= expected_s

@@ -1,13 +1,16 @@
 """One log line for each call or stream message, without secrets."""
 
 import errno
+import time
 from contextlib import closing
 
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.connection import REQUEST_ID_KEY
 from interbank.v1 import payment_pb2, payment_pb2_grpc
+from nodes.rpc.interceptors import logging
 from nodes.telemetry import log_file
+from nodes.telemetry.logs import format_time
 from tests.support.credentials import CLUSTER
 from tests.support.raw_http2 import END_HEADERS, HEADERS, call_headers, frame
 from tests.support.stub_gateway import BEARER, eventually, exchange, fails, login, open_stream, pay
@@ -80,6 +83,31 @@ async def test_a_log_on_a_full_disk_fails_no_call(gateway, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(log_file.os, "write", write)
             await login(channel)
+            await eventually(log_file.log_errors)
         assert "cannot write the log" in log_file.log_errors()[0]
         await login(channel)
-    assert not log_file.log_errors()
+    await eventually(lambda: not log_file.log_errors())
+
+
+async def test_a_server_that_stops_writes_its_pending_lines(gateway, monkeypatch):
+    monkeypatch.setattr(logging, "_FLUSH_INTERVAL_S", 3600)
+    async with gateway.channel() as channel:
+        await pay(channel, BEARER)
+        await exchange(stream := open_stream(channel))
+        assert "request_id" not in gateway.log.read_text()
+        await gateway.server.stop(0)
+        await stream.code()
+    assert await gateway.lines("rpc")
+    assert await gateway.lines("stream_closed")
+
+
+async def test_a_line_has_the_time_and_the_request_id_of_its_own_call(gateway, monkeypatch):
+    monkeypatch.setattr(logging, "_FLUSH_INTERVAL_S", 3600)
+    async with gateway.channel() as channel:
+        await pay(channel, BEARER, (REQUEST_ID_KEY, "first"))
+        between = format_time(time.time_ns() // 1000)
+        await pay(channel, BEARER, (REQUEST_ID_KEY, "second"))
+    await gateway.server.stop(0)
+    first, second = await gateway.lines("rpc")
+    assert (first["request_id"], second["request_id"]) == ("first", "second")
+    assert first["ts"] < between < second["ts"]
