@@ -7,7 +7,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-ceiling bench-fairness matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -63,11 +63,14 @@ mutants: setup ## show how the simulator catches each deliberate bug; OPTIONS=--
 handshakes: setup ## 100,000 TLS handshakes while certificates are replaced; HANDSHAKES=n
 	$(PY) -m tests.integration.handshakes --handshakes $(or $(HANDSHAKES),100000)
 
-bench-peers: .venv-bench/.stamp ## the same loads on this project and on two PostgreSQL servers; OPTIONS="--for 10 --rounds 3"
+bench-peers: .venv-bench/.stamp ## compare with two-phase commit on PostgreSQL; OPTIONS=--publish updates the README
 	PYTHONPATH=$(CURDIR):$(CURDIR)/nodes/client .venv-bench/bin/python -m tests.benchmarks.peers $(OPTIONS)
 
-bench-ceiling: setup ## the same loads on a gateway that does nothing: what gRPC for Python allows on this machine
-	$(PY) -m tests.benchmarks.ceiling $(OPTIONS)
+bench-against: setup ## CPU time and rate, compared with another checkout; CHECKOUT=path, OPTIONS="--rounds 5"
+	$(PY) -m tests.benchmarks.checkouts $(CHECKOUT) $(OPTIONS)
+
+bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTIONS="--payments 100000"
+	$(PY) -m tests.benchmarks.history $(OPTIONS)
 
 bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.fairness $(OPTIONS)

@@ -1,143 +1,148 @@
-"""``make bench-peers``: runs each load on this project, then on the peers, and prints a table in Markdown."""
+"""``make bench-peers``: this project beside the fair peer, the bare peer and the empty server."""
 
 import asyncio
-import json
-import statistics
-import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 import uvloop
 
-from tests.benchmarks.postgres_2pc import Batch, LastAgent, LedgerMismatch, StrategyFactory, TwoPhase, measure_peer
-from tests.benchmarks.postgres_servers import PostgresMissing, Server, locate_binaries, prepare, two_servers
-from tests.benchmarks.table import BEGIN, END, Figures, Row, format_markdown, put_between_marks
+from orchestrator.chaos.bench import BenchLoad, bench_cluster, describe_machine
+from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.chaos.harness.generator import CallStyle
+from tests.benchmarks.chart import draw_chart
+from tests.benchmarks.decision_log import DecisionLog
+from tests.benchmarks.fair_peer import make_fair_peer
+from tests.benchmarks.postgres_2pc import Banks, BareCallers, Coordinator
+from tests.benchmarks.postgres_servers import read_version, run_server
+from tests.benchmarks.services import make_empty_server, run_service, tune_garbage_collector
+from tests.benchmarks.slices import Slice, System, alternate, audit, errors_as_messages, node_pids
+from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Goal, Row, format_peers, put_between_marks
 
-_IN_FLIGHT = 4
-_TWO_PHASE, _LAST_AGENT = "PostgreSQL, decision log", "PostgreSQL, last agent"
-_BOTH: dict[str, StrategyFactory] = {_TWO_PHASE: TwoPhase, _LAST_AGENT: LastAgent}
-
-
-class PeerLoad(NamedTuple):
-    """One load for both sides: the options of `cluster bench`; the peers' strategies, and number of callers."""
-
-    title: str
-    options: tuple[str, ...]
-    strategies: dict[str, StrategyFactory]
-    callers: int
+_ROOT = Path(__file__).parents[2]
+_CHART = "docs/images/benchmark.svg"
 
 
-class BenchFailed(Exception):
-    """`cluster bench` failed. The message has its output."""
+class Case(NamedTuple):
+    """A row to measure. The PostgreSQL peers have no client library, so they may get another load."""
+
+    goal: Goal
+    load: BenchLoad
+    postgres_load: BenchLoad | None = None
 
 
-def _batched(size: int) -> PeerLoad:
-    strategy: StrategyFactory = partial(Batch, payments=size)
-    options = ("--load", "batch", "--batch", str(size))
-    return PeerLoad(
-        f"{size:,} payments a message, {_IN_FLIGHT} in flight", options, {_TWO_PHASE: strategy}, _IN_FLIGHT
-    )
+_ONE = BenchLoad("one", CallStyle.UNARY, callers=1, payers=1)
+_UNARY = BenchLoad("unary", CallStyle.UNARY, callers=64)
+_LIBRARY = BenchLoad("callers", CallStyle.CLIENT, callers=128, payers=1)
+_BATCH = BenchLoad("batch", CallStyle.STREAM, callers=4, batch=1024)
+CASES = {
+    "one": Case(Goal("1 caller", 2.2, is_latency=True), _ONE),
+    "one-library": Case(
+        Goal("1 caller, client library", 1.8, is_latency=True), replace(_LIBRARY, callers=1), _ONE
+    ),
+    "16": Case(Goal("16 callers", 1.0), replace(_UNARY, callers=16)),
+    "64": Case(Goal("64 callers", 1.5, of_empty=0.6), _UNARY),
+    "library": Case(Goal("128 callers, client library", 11), _LIBRARY, _UNARY),
+    "batch-64": Case(Goal("batches of 64", 1.0), replace(_BATCH, batch=64)),
+    "batch-1024": Case(Goal("batches of 1,024", 1.0), _BATCH),
+}
 
 
-LOADS = (
-    PeerLoad("1 caller", ("--load", "one"), _BOTH, 1),
-    PeerLoad("16 callers, one payment a call", ("--load", "unary", "--callers", "16"), _BOTH, 16),
-    PeerLoad("64 callers, one payment a call", ("--load", "unary", "--callers", "64"), _BOTH, 64),
-    PeerLoad("128 callers of the client library", ("--load", "callers", "--callers", "64"), _BOTH, 128),
-    _batched(64),
-    _batched(1024),
-)
+class Contestants:
+    """The peers beside a serving cluster of `bench_cluster`. They run until ``stack`` is closed."""
+
+    def __init__(self, stack: ExitStack, cluster: ClusterHandle, scratch: Path, last_agent: bool) -> None:
+        self._cluster = cluster
+        config, folder = _BATCH.generator_config(cluster), cluster.folder
+        servers = {bank: stack.enter_context(run_server(scratch, folder)) for bank in config.banks}
+        self._banks = Banks(servers, [*config.payers, *(f"payee-{number}" for number in range(config.payees))])
+        self._run = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop)).run
+        self._run(self._banks.open_accounts())
+
+        log = stack.enter_context(DecisionLog(folder.root / "bare-peer.log"))
+        self._coordinator = self._run(Coordinator.connect(self._banks, log, last_agent))
+        stack.callback(lambda: self._run(self._coordinator.close()))
+        make_fair = partial(
+            make_fair_peer, self._banks, folder.root / "fair-peer.log", last_agent, cluster.password
+        )
+        fair = stack.enter_context(run_service(make_fair, folder))
+        empty = stack.enter_context(run_service(make_empty_server, folder))
+
+        postgres = [server.pid for server in servers.values()]
+        self._addresses = {OURS: config.address, FAIR: fair.address, EMPTY: empty.address}
+        self._systems = {
+            OURS: System(OURS, list(node_pids(cluster).values())),
+            FAIR: System(FAIR, [fair.pid, *postgres]),
+            BARE: System(BARE, postgres),
+            EMPTY: System(EMPTY, [empty.pid]),
+        }
+
+    def measure(self, case: Case, rounds: int, slice_s: float) -> Row:
+        """Warm up, then measure all four in turn. Raises `CommandError`."""
+        postgres_load = case.postgres_load or case.load
+        with ExitStack() as stack:
+            contestants: dict[str, Callable[[], Slice]] = {}
+            for name, load in ((OURS, case.load), (FAIR, postgres_load), (EMPTY, case.load)):
+                config = replace(load.generator_config(self._cluster), address=self._addresses[name])
+                contestants[name] = stack.enter_context(self._systems[name].load(config, slice_s))
+            callers = BareCallers(self._coordinator, self._banks, postgres_load.generator_config(self._cluster))
+            contestants[BARE] = partial(
+                self._systems[BARE].measure, lambda for_s: self._run(callers.pay(for_s)), slice_s
+            )
+            contestants[BARE]()  # its warm-up
+            return Row(case.goal, alternate(contestants, rounds))
+
+    def check(self) -> str:
+        """Check the peers' ledgers, then stop and audit the cluster; return a summary. Raises `CommandError`."""
+        committed = self._systems[FAIR].committed + self._systems[BARE].committed
+        self._run(self._banks.check(committed))
+        summary = audit(self._cluster, self._systems[OURS].committed)
+        return f"{OURS}: {summary}\nPostgreSQL: money OK | {committed:,} payments in both journals | 0 in doubt"
 
 
-def measure_ours(load: PeerLoad, for_s: float, scratch: Path) -> dict[str, Any]:
-    """Run `cluster bench`; return its JSON document. Raises `BenchFailed`."""
-    command = [sys.executable, "-m", "orchestrator", "bench", *load.options]
-    options = ["--for", f"{for_s:g}s", "--scratch", str(scratch), "-o", "json"]
-    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise BenchFailed(f"cluster bench failed: {done.stderr.strip()}")
-    document: dict[str, Any] = json.loads(done.stdout)
-    return document
-
-
-async def measure_peers(
-    load: PeerLoad, servers: tuple[Server, Server], for_s: float, log: Path
-) -> dict[str, Figures]:
-    """Measure each of the peers' strategies for this load, one after another."""
-    return {
-        name: await measure_peer(servers, strategy, load.callers, for_s=for_s, log=log)
-        for name, strategy in load.strategies.items()
-    }
-
-
-def compare(for_s: float, rounds: int, scratch: Path) -> str:
-    """Measure all loads, alternating between this project and the peers; return the table."""
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-peers-", dir=scratch) as folder,
-        two_servers(scratch) as servers,
-        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
-    ):
-        for server in servers:
-            runner.run(prepare(server))
-        rows: list[Row] = []
-        machine: dict[str, Any] = {}
-        for load in LOADS:
-            measured = []
-            for number in range(1, rounds + 1):
-                click.echo(f"{load.title}: round {number} of {rounds}", err=True)
-                document = measure_ours(load, for_s, scratch)
-                machine = document["machine"]
-                peers = runner.run(measure_peers(load, servers, for_s, Path(folder) / "decisions"))
-                measured.append(Row(load.title, Figures.from_json(document["loads"][0]), peers))
-            rows.append(_median(measured))
-    return format_markdown(rows, _describe(machine, for_s, rounds))
-
-
-def _median(rows: list[Row]) -> Row:
-    """Return the median of each column, chosen by its rate."""
-    names = rows[0].peers
-
-    def middle(figures: Iterator[Figures]) -> Figures:
-        return statistics.median_high(sorted(figures))
-
-    return Row(
-        rows[0].load,
-        middle(row.ours for row in rows),
-        {name: middle(row.peers[name] for row in rows) for name in names},
-    )
-
-
-def _describe(machine: dict[str, Any], for_s: float, rounds: int) -> str:
-    version = subprocess.run(
-        [locate_binaries() / "postgres", "--version"], capture_output=True, text=True, check=True
-    )
-    return (
-        f"{machine['cores']} cores, Python {machine['python']}, {version.stdout.strip()}, fsync of"
-        f" {machine['fsync_ms']:.2f} ms; {rounds} x {for_s:g} s each, in turn; the callers on the same cores."
-    )
+def _publish(rows: Sequence[Row], table: str) -> None:
+    (_ROOT / _CHART).write_text(draw_chart(rows), encoding="utf-8")
+    readme = _ROOT / "README.md"
+    section = f"![The table below as a chart: speed relative to the fair peer]({_CHART})\n\n{table}"
+    readme.write_text(put_between_marks(readme.read_text(encoding="utf-8"), section), encoding="utf-8")
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--for", "for_s", default=5.0, help="The seconds of each measurement.")
-@click.option("--rounds", type=click.IntRange(1), default=1, help="How often to measure; the median is shown.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put all databases.")
+@click.option("--load", "names", type=click.Choice(list(CASES)), multiple=True, help="Only this; may be repeated.")
+@click.option("--rounds", type=click.IntRange(1), default=5, help="The number of slices of each contestant.")
+@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=1.0, help="The seconds in a slice.")
 @click.option(
-    "--into", type=click.Path(path_type=Path), help=f"Also put the table between {BEGIN} and {END} here."
+    "--last-agent/--decision-log", default=True, help="The peers' protocol for single payments (postgres_2pc.py)."
 )
-def main(for_s: float, rounds: int, scratch: Path, into: Path | None) -> None:
-    """Run each load on this project and on two PostgreSQL servers, and print a table in Markdown."""
-    try:
-        table = compare(for_s, rounds, scratch)
-    except (PostgresMissing, BenchFailed, LedgerMismatch) as error:
-        raise click.ClickException(str(error)) from error
+@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put all databases.")
+@click.option("--publish", is_flag=True, help=f"Also write the table into README.md, and the chart to {_CHART}.")
+@errors_as_messages()
+def main(
+    *, names: tuple[str, ...], rounds: int, slice_s: float, last_agent: bool, scratch: Path, publish: bool
+) -> None:
+    """Measure this project and its peers in alternating slices, audit all, and print a table in Markdown."""
+    version, machine = read_version(), describe_machine(scratch)
+    with bench_cluster(_BATCH, scratch) as cluster, ExitStack() as stack:
+        contestants = Contestants(stack, cluster, scratch, last_agent)
+        tune_garbage_collector()  # for the bare peer
+        rows = []
+        for name in names or CASES:
+            click.echo(f"measuring {CASES[name].goal.title}", err=True)
+            rows.append(contestants.measure(CASES[name], rounds, slice_s))
+        click.echo(contestants.check(), err=True)
+    protocol = "last agent" if last_agent else "decision log"
+    table = (
+        f"{format_peers(rows)}\n\n{machine['cores']} cores shared with the callers, Python {machine['python']},"
+        f" PostgreSQL {version}, fsync of {machine['fsync_ms']:.2f} ms.\n"
+        f"Medians of {rounds} rounds of {slice_s:g} s; the peers commit single payments by {protocol}."
+    )
     click.echo(table)
-    if into is not None:
-        into.write_text(put_between_marks(into.read_text(), table))
+    if publish:
+        _publish(rows, table)
 
 
 if __name__ == "__main__":

@@ -1,250 +1,240 @@
-"""Two-phase commit over two PostgreSQL servers, as a careful programmer would write it for speed.
+"""Two-phase commit over two PostgreSQL servers, as an expert would write it for speed. Both peers use it.
 
-There are three strategies, each with its forced writes:
+There are two protocols. Each answers its caller once the decision is durable, and tells the banks afterwards.
 
-- `TwoPhase`: both banks PREPARE TRANSACTION in parallel; the decision goes into the coordinator's log; the caller
-  is answered; both banks COMMIT PREPARED.
-- `LastAgent`: the payee's bank prepares; the payer's bank then commits, which is also the decision; the caller is
-  answered; the payee's bank does COMMIT PREPARED.
-- `Batch`: like `TwoPhase`, with arrays of many payments in each transaction.
+- Decision log: both banks PREPARE TRANSACTION in parallel, and the coordinator's log records the decision.
+- Last agent: the payee's bank prepares, then the payer's bank commits, which is also the decision. This saves two
+  forced writes, but only a single payment has a payer's bank.
 
-Single statements are sent together in one round trip. A lane is a pair of connections, and no two lanes share an
-account. So nobody ever waits for a lock, and there are no deadlocks across servers, as payments in both directions
-would cause.
+A lane is a connection to each bank. Every account is split into one row for each lane, the usual remedy for hot
+accounts. So nobody waits for a lock, and payments in both directions cannot deadlock across the servers.
 """
 
 import asyncio
-import random
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import suppress
+from itertools import cycle, islice
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Self
 
 import asyncpg
-import uuid_utils
+from uuid_utils import uuid7
 
-from orchestrator.chaos.harness.generator import Samples
+from orchestrator.chaos.harness.generator import GeneratorConfig, Samples
 from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.output.errors import CommandError
 from tests.benchmarks.decision_log import DecisionLog
-from tests.benchmarks.postgres_servers import ACCOUNTS, OPENING, Server
-from tests.benchmarks.table import Figures
+from tests.benchmarks.postgres_servers import Server
+
+LANES = 32
+"""Further callers wait for a lane. On two cores, 8 to 32 lanes give the same rate."""
+_OPENING_MINOR = 10_000_000_000
+_SCHEMA = Path(__file__).with_name("schema.sql")
 
 
-class Pair(NamedTuple):
-    """A connection to each bank."""
+class Account(NamedTuple):
+    """The index of a bank, and a customer's number there."""
 
-    first: asyncpg.Connection
-    second: asyncpg.Connection
-
-
-class Strategy(Protocol):
-    """A commit protocol on one lane. Each `pay` makes ``payments`` payments."""
-
-    payments: int
-
-    async def pay(self) -> None:
-        """Pay; return when the outcome is durable, which is when the caller is answered."""
-
-    async def finish(self) -> None:
-        """Send the banks what they still have to know."""
+    bank: int
+    customer: int
 
 
-class Accounts:
-    """The accounts of one lane: every ``lanes``-th one."""
-
-    def __init__(self, lane: int, lanes: int) -> None:
-        self._own = range(1 + lane, ACCOUNTS + 1, lanes)
-        self._random = random.Random(lane)
-
-    def draw(self) -> int:
-        """Return a random one of them."""
-        return self._random.choice(self._own)
-
-    def draw_direction(self, pair: Pair) -> tuple[asyncpg.Connection, asyncpg.Connection]:
-        """Return (the payer's bank, the payee's bank)."""
-        return (pair.first, pair.second) if self._random.random() < 0.5 else (pair.second, pair.first)
+Transfer = tuple[str, Account, Account, int]
+"""A valid payment between the two banks: id, payer, payee and amount. A plain tuple is the cheapest to create."""
 
 
-class TwoPhase:
-    """Both banks prepare, and the coordinator decides."""
+class Banks(NamedTuple):
+    """The servers of the two banks by name, and the users who have an account at each."""
 
-    payments = 1
+    servers: dict[str, Server]
+    users: Sequence[str]
 
-    def __init__(self, pair: Pair, accounts: Accounts, log: DecisionLog) -> None:
-        self._pair = pair
-        self._accounts = accounts
+    def directory(self) -> dict[str, Account]:
+        """Return all accounts by their name, ``user@BANK``."""
+        return {
+            f"{user}@{name}": Account(bank, customer)
+            for bank, name in enumerate(self.servers)
+            for customer, user in enumerate(self.users)
+        }
+
+    async def open_accounts(self) -> None:
+        """Create the ledgers."""
+        for server in self.servers.values():
+            connection = await server.connect()
+            await connection.execute(_SCHEMA.read_text())
+            await connection.execute(
+                f"INSERT INTO account SELECT lane, id, {_OPENING_MINOR}"
+                f" FROM generate_series(0, {LANES - 1}) AS lane, generate_series(0, {len(self.users) - 1}) AS id"
+            )
+            await connection.execute("VACUUM ANALYZE account")
+            await connection.execute("CHECKPOINT")
+            await connection.close()
+
+    async def check(self, committed: int) -> None:
+        """Raise `CommandError` unless all is decided, both journals have each payment, and the money adds up."""
+        total = 0
+        for name, server in self.servers.items():
+            connection = await server.connect()
+            prepared, entries, moved, posted = await connection.fetchrow(
+                "SELECT (SELECT count(*) FROM pg_prepared_xacts), count(*), coalesce(sum(amount), 0),"
+                " (SELECT sum(posted) FROM account) FROM entry"
+            )
+            await connection.close()
+            if prepared or entries != committed:
+                raise CommandError(f"PostgreSQL {name}: {entries} of {committed} entries, {prepared} in doubt")
+            if posted != LANES * len(self.users) * _OPENING_MINOR + moved:
+                raise CommandError(f"PostgreSQL {name}: the balances do not match the journal")
+            total += moved
+        if total:
+            raise CommandError(f"PostgreSQL: the banks have created {total} minor units")
+
+
+class Aborted(Exception):
+    """A bank has refused, and the transaction is rolled back at both."""
+
+
+class _Lane(NamedTuple):
+    number: int
+    banks: Sequence[asyncpg.Connection]
+
+
+class Coordinator:
+    """Commits payments on a pool of lanes. With ``last_agent``, single payments use that protocol."""
+
+    def __init__(self, lanes: Sequence[_Lane], log: DecisionLog, last_agent: bool) -> None:
+        self._lanes = lanes
         self._log = log
-        self._id = ""
+        self._last_agent = last_agent
+        self._finishing: set[asyncio.Task[None]] = set()
+        self._idle = asyncio.LifoQueue[_Lane]()  # few callers stay on few lanes, whose caches are warm
+        for lane in lanes:
+            self._idle.put_nowait(lane)
 
-    async def pay(self) -> None:
-        """Prepare at both banks, then decide."""
-        self._id = str(uuid_utils.uuid7())
-        payer, payee = self._accounts.draw(), self._accounts.draw()
-        payers_bank, payees_bank = self._accounts.draw_direction(self._pair)
-        await asyncio.gather(
-            payers_bank.execute(_prepare_one(self._id, payer, payee, -1)),
-            payees_bank.execute(_prepare_one(self._id, payee, payer, 1)),
+    @classmethod
+    async def connect(cls, banks: Banks, log: DecisionLog, last_agent: bool) -> Self:
+        """Open all lanes."""
+        servers = banks.servers.values()
+        lanes = [_Lane(number, [await server.connect() for server in servers]) for number in range(LANES)]
+        return cls(lanes, log, last_agent)
+
+    async def close(self) -> None:
+        """Close all lanes."""
+        await self.drain()
+        await asyncio.gather(*(bank.close() for lane in self._lanes for bank in lane.banks))
+
+    async def drain(self) -> None:
+        """Wait until the banks know every decision."""
+        await asyncio.gather(*self._finishing)
+
+    async def pay(self, transfers: Sequence[Transfer]) -> None:
+        """Commit all transfers in one transaction, and return when that is durable. Raises `Aborted`."""
+        lane, gid = await self._idle.get(), str(uuid7())
+        try:
+            if len(transfers) > 1:
+                prepared = await self._commit_many(lane, gid, transfers)
+            else:
+                prepared = await self._commit_one(lane, gid, transfers[0])
+        except asyncpg.PostgresError as error:
+            await asyncio.gather(*(_roll_back(bank, gid) for bank in lane.banks))
+            self._idle.put_nowait(lane)
+            raise Aborted(str(error)) from error
+        task = asyncio.create_task(self._finish(lane, gid, prepared))
+        self._finishing.add(task)
+        task.add_done_callback(self._finishing.discard)
+
+    async def _commit_one(self, lane: _Lane, gid: str, transfer: Transfer) -> Sequence[asyncpg.Connection]:
+        """Decide; return the banks that have prepared."""
+        payment_id, payer, payee, amount = transfer
+        payers_bank, payees_bank = lane.banks[payer.bank], lane.banks[payee.bank]
+        debit = payment_id, lane.number, payer.customer, payee.customer, -amount
+        credit = payment_id, lane.number, payee.customer, payer.customer, amount
+        if self._last_agent:
+            await _prepare_one(payees_bank, gid, credit)
+            await payers_bank.fetchval("SELECT post($1, $2, $3, $4, $5)", *debit)
+            return [payees_bank]
+        await _both(_prepare_one(payers_bank, gid, debit), _prepare_one(payees_bank, gid, credit))
+        await self._log.record(gid)
+        return lane.banks
+
+    async def _commit_many(
+        self, lane: _Lane, gid: str, transfers: Sequence[Transfer]
+    ) -> Sequence[asyncpg.Connection]:
+        """Decide; return the banks that have prepared."""
+        # Each payment as the first bank sees it: its customer, the other bank's, and what the former gains.
+        rows = [
+            (key, payee.customer, payer.customer, amount)
+            if payer.bank
+            else (key, payer.customer, payee.customer, -amount)
+            for key, payer, payee, amount in transfers
+        ]
+        ids, first, second, moved = zip(*rows, strict=True)
+        await _both(
+            _prepare_many(lane.banks[0], gid, (ids, lane.number, first, second, moved)),
+            _prepare_many(lane.banks[1], gid, (ids, lane.number, second, first, [-each for each in moved])),
         )
-        await self._log.record(self._id)
+        await self._log.record(gid)
+        return lane.banks
 
-    async def finish(self) -> None:
-        """Commit at both banks."""
-        await asyncio.gather(*(bank.execute(f"COMMIT PREPARED '{self._id}'") for bank in self._pair))
-
-
-class LastAgent:
-    """The payer's bank, asked last, decides by committing."""
-
-    payments = 1
-
-    def __init__(self, pair: Pair, accounts: Accounts, _: DecisionLog) -> None:
-        self._pair = pair
-        self._accounts = accounts
-        self._id = ""
-        self._prepared = pair.first
-
-    async def pay(self) -> None:
-        """Prepare at the payee's bank, commit at the payer's."""
-        self._id = str(uuid_utils.uuid7())
-        payer, payee = self._accounts.draw(), self._accounts.draw()
-        payers_bank, self._prepared = self._accounts.draw_direction(self._pair)
-        await self._prepared.execute(_prepare_one(self._id, payee, payer, 1))
-        await payers_bank.fetchval("SELECT post($1, $2, $3, $4)", self._id, payer, payee, -1)
-
-    async def finish(self) -> None:
-        """Commit at the payee's bank."""
-        await self._prepared.execute(f"COMMIT PREPARED '{self._id}'")
+    async def _finish(self, lane: _Lane, gid: str, prepared: Sequence[asyncpg.Connection]) -> None:
+        statement = f"COMMIT PREPARED '{gid}'"
+        if len(prepared) == 1:
+            await prepared[0].execute(statement)
+        else:
+            await _both(*(bank.execute(statement) for bank in prepared))
+        self._idle.put_nowait(lane)
 
 
-class Batch:
-    """Many payments, half of them in each direction, in one transaction over both banks."""
-
-    def __init__(self, pair: Pair, accounts: Accounts, log: DecisionLog, payments: int) -> None:
-        self.payments = payments
-        self._pair = pair
-        self._accounts = accounts
-        self._log = log
-        self._id = ""
-
-    async def pay(self) -> None:
-        """Prepare at both banks, then decide."""
-        self._id = str(uuid_utils.uuid7())
-        ids = [uuid_utils.uuid7() for _ in range(self.payments)]
-        own = [self._accounts.draw() for _ in ids]
-        others = [self._accounts.draw() for _ in ids]
-        moved = [1 if number % 2 else -1 for number in range(self.payments)]
-        await asyncio.gather(
-            _prepare_many(self._pair.first, self._id, (ids, own, others, moved)),
-            _prepare_many(self._pair.second, self._id, (ids, others, own, [-amount for amount in moved])),
-        )
-        await self._log.record(self._id)
-
-    async def finish(self) -> None:
-        """Commit at both banks."""
-        await asyncio.gather(*(bank.execute(f"COMMIT PREPARED '{self._id}'") for bank in self._pair))
-
-
-def _prepare_one(payment_id: str, customer: int, counterparty: int, amount: int) -> str:
-    """Return a bank's whole part as a single message."""
-    posting = f"SELECT post('{payment_id}', {customer}, {counterparty}, {amount})"
-    return f"BEGIN; {posting}; PREPARE TRANSACTION '{payment_id}'"
-
-
-async def _prepare_many(bank: asyncpg.Connection, transaction: str, columns: tuple[Sequence[object], ...]) -> None:
-    await bank.execute("BEGIN")
-    await bank.fetchval("SELECT post_many($1, $2, $3, $4)", *columns)
-    await bank.execute(f"PREPARE TRANSACTION '{transaction}'")
-
-
-# -- the load -------------------------------------------------------------------------
-
-_LANES_MAX = 32
-"""The maximum of connection pairs. Further callers wait for one, since more backends are slower."""
-
-StrategyFactory = Callable[[Pair, Accounts, DecisionLog], Strategy]
-
-
-class LedgerMismatch(Exception):
-    """The peer lost or created money. The message says what."""
-
-
-async def measure_peer(
-    servers: tuple[Server, Server], make_strategy: StrategyFactory, callers: int, for_s: float, log: Path
-) -> Figures:
-    """Let ``callers`` callers pay for ``for_s`` seconds; raises `LedgerMismatch`."""
-    before = await _count_entries(servers)
-    for server in servers:
-        await _query(server, "CHECKPOINT")
-    samples, stopping = Samples(), asyncio.Event()
-    async with AsyncExitStack() as stack:
-        decisions = stack.enter_context(DecisionLog(log))
-        idle: asyncio.Queue[Strategy] = asyncio.Queue()
-        lanes = min(2 * callers, _LANES_MAX)
-        for lane in range(lanes):
-            pair = Pair(*[await server.connect() for server in servers])
-            for connection in pair:
-                stack.push_async_callback(connection.close)
-            idle.put_nowait(make_strategy(pair, Accounts(lane, lanes), decisions))
-        # Ends when all tasks have finished. An error in one ends the others.
-        group = await stack.enter_async_context(asyncio.TaskGroup())
-        for _ in range(callers):
-            group.create_task(_run_caller(idle, samples, stopping, group))
-        await asyncio.sleep(max(0.5, for_s / 10))
-        from_s, spent_s = time.monotonic(), -_cpu_s(servers)
-        await asyncio.sleep(for_s)
-        to_s, spent_s = time.monotonic(), spent_s + _cpu_s(servers)
-        stopping.set()
-    await _check_ledgers(servers, before + samples.outcomes[COMMITTED])
-    return Figures.from_window(samples.window(from_s, to_s), spent_s)
-
-
-async def _run_caller(
-    idle: "asyncio.Queue[Strategy]", samples: Samples, stopping: asyncio.Event, group: asyncio.TaskGroup
-) -> None:
-    """Act as one caller: take a lane, pay, and leave it to another task to finish there."""
-    while not stopping.is_set():
-        sent_s = time.monotonic()
-        strategy = await idle.get()
-        await strategy.pay()
-        samples.record(COMMITTED, sent_s, strategy.payments)
-        group.create_task(_finish(strategy, idle))
-
-
-async def _finish(strategy: Strategy, idle: "asyncio.Queue[Strategy]") -> None:
-    await strategy.finish()
-    idle.put_nowait(strategy)
-
-
-def _cpu_s(servers: tuple[Server, Server]) -> float:
-    """Return the CPU time used by servers and coordinator."""
-    return time.process_time() + sum(server.cpu_s() for server in servers)
-
-
-async def _count_entries(servers: tuple[Server, Server]) -> int:
-    return (await _query(servers[0], "SELECT count(*) FROM entry"))[0]
-
-
-async def _check_ledgers(servers: tuple[Server, Server], paid: int) -> None:
-    """Check that nothing is left prepared, each payment is in both ledgers, and no money is missing."""
-    query = (
-        "SELECT (SELECT count(*) FROM pg_prepared_xacts), (SELECT count(*) FROM entry), sum(posted) FROM account"
-    )
-    (first_open, first_entries, first_sum), (second_open, second_entries, second_sum) = [
-        await _query(server, query) for server in servers
-    ]
-    if first_open or second_open:
-        raise LedgerMismatch(f"{first_open + second_open} transactions are prepared and not decided")
-    if (first_entries, second_entries) != (paid, paid):
-        raise LedgerMismatch(f"{paid} were paid; the ledgers have {first_entries} and {second_entries} entries")
-    if first_sum + second_sum != 2 * ACCOUNTS * OPENING:
-        raise LedgerMismatch(f"customers own {first_sum + second_sum} of {2 * ACCOUNTS * OPENING}")
-
-
-async def _query(server: Server, query: str) -> tuple[int, ...]:
-    connection = await server.connect()
+async def _both(first: Coroutine[Any, Any, object], second: Coroutine[Any, Any, object]) -> None:
+    """Run two statements in parallel. Unlike `asyncio.gather`, wait for both also if one fails."""
+    task = asyncio.create_task(second)
     try:
-        row = await connection.fetchrow(query)
-        return tuple(map(int, row or ()))
+        await first
     finally:
-        await connection.close()
+        await task
+
+
+async def _prepare_one(bank: asyncpg.Connection, gid: str, posting: tuple[str, int, int, int, int]) -> None:
+    """Prepare in one round trip, which is cheaper than three prepared statements; `post` caches its plans."""
+    await bank.execute("BEGIN; SELECT post('{}', {}, {}, {}, {}); PREPARE TRANSACTION '{}'".format(*posting, gid))
+
+
+async def _prepare_many(bank: asyncpg.Connection, gid: str, arguments: Sequence[object]) -> None:
+    await bank.execute("BEGIN")
+    await bank.fetchval("SELECT post_many($1, $2, $3, $4, $5)", *arguments)
+    await bank.execute(f"PREPARE TRANSACTION '{gid}'")
+
+
+async def _roll_back(bank: asyncpg.Connection, gid: str) -> None:
+    await bank.execute("ROLLBACK")
+    with suppress(asyncpg.UndefinedObjectError):  # this bank has not prepared
+        await bank.execute(f"ROLLBACK PREPARED '{gid}'")
+
+
+class BareCallers:
+    """The bare peer: the payments of a load generator's configuration, from callers inside this process."""
+
+    def __init__(self, coordinator: Coordinator, banks: Banks, config: GeneratorConfig) -> None:
+        self._coordinator = coordinator
+        self._config = config
+        accounts = banks.directory()
+        self._payers: list[Iterator[Transfer]] = [
+            (
+                (str(uuid7()), accounts[source], accounts[target], 1)
+                for source, target in config.account_pairs(payer)
+            )
+            for payer in config.payers
+        ]
+
+    async def pay(self, for_s: float) -> Samples:
+        """Pay for this long, then wait for the payments in flight."""
+        samples, until_s, batch = Samples(), time.monotonic() + for_s, self._config.batch
+
+        async def call(transfers: Iterator[Transfer]) -> None:
+            while (sent_s := time.monotonic()) < until_s:
+                await self._coordinator.pay(list(islice(transfers, batch)))
+                samples.record(COMMITTED, sent_s, batch)
+
+        await asyncio.gather(*map(call, islice(cycle(self._payers), self._config.callers)))
+        await self._coordinator.drain()
+        return samples

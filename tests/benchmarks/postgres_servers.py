@@ -1,4 +1,4 @@
-"""Two PostgreSQL servers for the benchmark alone: started in a scratch folder, and stopped at the end."""
+"""PostgreSQL servers for the benchmark alone: started in a scratch folder, and stopped at the end."""
 
 import asyncio
 import os
@@ -14,19 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import asyncpg
-import psutil
 
-from orchestrator.config.cluster_yaml import BankConfig, ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.output.errors import CommandError
 
-ACCOUNTS = 100_000
-OPENING = 10_000_000_000
 _DEBIAN = Path("/usr/lib/postgresql")
 _USER = "postgres"
 _START_TIMEOUT_S = 60
-_SCHEMA = Path(__file__).with_name("schema.sql")
 
 SETTINGS = {
     "fsync": "on",
@@ -38,86 +33,69 @@ SETTINGS = {
     "wal_buffers": "64MB",
     "max_wal_size": "8GB",
     "checkpoint_timeout": "15min",
+    "wal_level": "minimal",
+    "max_wal_senders": "0",
     "jit": "off",
+    "plan_cache_mode": "force_generic_plan",
     "ssl": "on",
     "listen_addresses": "localhost",
 }
 """Settings that differ from PostgreSQL's defaults, or must not: as durable as ours, and tuned for speed."""
 
 
-class PostgresMissing(Exception):
-    """PostgreSQL is not installed. The message says how to get it."""
-
-
 @dataclass(frozen=True, slots=True)
 class Server:
     """One running server."""
 
-    name: str
     port: int
     pid: int
-    tls: ssl.SSLContext
+    certificates: ClusterFolder
 
     async def connect(self) -> asyncpg.Connection:
-        """Open a connection over TLS, with certificates on both sides."""
-        return await asyncpg.connect(
-            host="localhost", port=self.port, user=_USER, database=_USER, ssl=self.tls, statement_cache_size=100
-        )
-
-    def cpu_s(self) -> float:
-        """Return the CPU time used by the server and all its processes, in seconds."""
-        server = psutil.Process(self.pid)
-        spent = [process.cpu_times() for process in (server, *server.children())]
-        return sum(each.user + each.system for each in spent)
+        """Open a connection over TLS, with certificates on both sides. Waits for a server that is starting."""
+        tls = ssl.create_default_context(cafile=self.certificates.ca_certificate)
+        tls.load_cert_chain(self.certificates.certificate("shell"), self.certificates.key("shell"))
+        deadline_s = time.monotonic() + _START_TIMEOUT_S
+        while True:
+            try:
+                return await asyncpg.connect(host="localhost", port=self.port, user=_USER, database=_USER, ssl=tls)
+            except (OSError, asyncpg.PostgresError):
+                if time.monotonic() > deadline_s:
+                    raise
+                await asyncio.sleep(0.05)
 
 
 def locate_binaries() -> Path:
-    """Return the folder with the programs of the newest PostgreSQL. Raises `PostgresMissing`."""
+    """Return the folder with the programs of the newest PostgreSQL. Raises `CommandError`."""
     folders = sorted(_DEBIAN.glob("*/bin"), key=lambda folder: int(folder.parent.name), reverse=True)
     on_path = shutil.which("initdb")
     candidates = [*folders, *([Path(on_path).parent] if on_path else [])]
     for folder in candidates:
         if (folder / "initdb").exists() and (folder / "postgres").exists():
             return folder
-    raise PostgresMissing("there is no PostgreSQL server here; install one: apt-get install postgresql")
+    raise CommandError("there is no PostgreSQL server here; install one: apt-get install postgresql")
+
+
+def read_version() -> str:
+    """Return the version of the newest PostgreSQL, such as ``15.18``. Raises `CommandError`."""
+    return subprocess.check_output([locate_binaries() / "postgres", "--version"], text=True).split()[2]
 
 
 @contextmanager
-def two_servers(parent: Path) -> Iterator[tuple[Server, Server]]:
-    """Run two servers, each with a bank's ledger. They are stopped and removed at the end."""
-    programs = locate_binaries()
-    root = Path(tempfile.mkdtemp(prefix="bench-postgres-", dir=parent))
-    first, second = reserve_port(), reserve_port()
-    running: list[subprocess.Popen[bytes]] = []
-    try:
-        folder = _make_certificates(root, first, second)
-        for name, port in (("HDFC", first), ("ICICI", second)):
-            running.append(_start(programs, root / name, port, folder))
-        tls = _make_context(folder)
-        yield Server("HDFC", first, running[0].pid, tls), Server("ICICI", second, running[1].pid, tls)
-    finally:
-        for process in running:
-            process.send_signal(signal.SIGINT)  # a fast shutdown
-        for process in running:
-            process.wait()
-        shutil.rmtree(root)
-
-
-def _make_certificates(root: Path, first: int, second: int) -> ClusterFolder:
-    banks = {"HDFC": BankConfig(address=f"localhost:{first}"), "ICICI": BankConfig(address=f"localhost:{second}")}
-    folder = ClusterFolder(root / "authority")
-    list(ensure_certificates(ClusterConfig.model_validate({"banks": banks}, context=folder)))
-    return folder
-
-
-def _make_context(folder: ClusterFolder) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=str(folder.ca_certificate))
-    context.load_cert_chain(str(folder.certificate("shell")), str(folder.key("shell")))
-    return context
+def run_server(parent: Path, certificates: ClusterFolder) -> Iterator[Server]:
+    """Run an empty server with a cluster's certificates, in a new folder below ``parent`` that is then removed."""
+    port = reserve_port()
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-postgres-", dir=parent) as root,
+        _start(locate_binaries(), Path(root), port, certificates) as process,
+    ):
+        try:
+            yield Server(port, process.pid, certificates)
+        finally:
+            process.send_signal(signal.SIGQUIT)  # an immediate shutdown, without a checkpoint
 
 
 def _start(programs: Path, root: Path, port: int, certificates: ClusterFolder) -> "subprocess.Popen[bytes]":
-    root.mkdir()
     data = root / "data"
     for source, target in (
         (certificates.ca_certificate, "ca.crt"),
@@ -153,26 +131,5 @@ def _user() -> str | None:
 
 def _chown_to_server(root: Path) -> None:
     if os.geteuid() == 0:
-        root.parent.chmod(0o711)
         for path in (root, *root.iterdir()):
             shutil.chown(path, _USER, _USER)
-
-
-async def _connect_with_retry(server: Server) -> asyncpg.Connection:
-    deadline_s = time.monotonic() + _START_TIMEOUT_S
-    while True:
-        try:
-            return await server.connect()
-        except (OSError, asyncpg.PostgresError):
-            if time.monotonic() > deadline_s:
-                raise
-            await asyncio.sleep(0.05)
-
-
-async def prepare(server: Server) -> None:
-    """Wait until a server answers, and open the accounts."""
-    connection = await _connect_with_retry(server)
-    await connection.execute(_SCHEMA.read_text())
-    await connection.execute(f"INSERT INTO account SELECT id, {OPENING} FROM generate_series(1, {ACCOUNTS}) AS id")
-    await connection.execute("VACUUM ANALYZE")
-    await connection.close()

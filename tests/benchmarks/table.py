@@ -1,69 +1,76 @@
-"""The results of a load in one form for this project and its peers, and their table in Markdown."""
+"""Results against their targets, as tables in Markdown."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, Self
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-from orchestrator.chaos.harness.generator import Window
-from orchestrator.chaos.harness.report import percentile
+from tests.benchmarks.slices import Slice, median, median_ratio
 
 BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
+OURS, FAIR, BARE, EMPTY = "this project", "fair peer", "bare peer", "empty server"
 
 
-class Figures(NamedTuple):
-    """One measurement."""
+class Goal(NamedTuple):
+    """A load's target, as a ratio to the fair peer: the least rate, or with ``is_latency`` the greatest p50."""
 
-    payments_per_s: float
-    p50_ms: float
-    p99_ms: float
-    cpu_us: float
-    """CPU time for each payment, of all processes together, including callers."""
+    title: str
+    of_fair: float
+    is_latency: bool = False
+    of_empty: float | None = None
+    """A second target, as a ratio to the empty server."""
 
-    @classmethod
-    def from_window(cls, window: Window, cpu_s: float) -> Self:
-        """Return the results of a load that was measured here."""
-        p50_ms, p99_ms = (percentile(window.latencies_ms, percent) for percent in (50, 99))
-        return cls(window.payments_per_s, p50_ms, p99_ms, cpu_s * 1e6 / (window.payments or 1))
-
-    @classmethod
-    def from_json(cls, load: dict[str, Any]) -> Self:
-        """Return the results of a load from the output of `cluster bench -o json`."""
-        return cls(
-            load["payments_per_s"],
-            load["latency_ms"]["p50"],
-            load["latency_ms"]["p99"],
-            sum(process["cpu_us_per_payment"] for process in load["processes"]),
-        )
+    def select(self, figures: Slice) -> float:
+        """Return the figure that the target is about."""
+        return figures.p50_ms if self.is_latency else figures.payments_per_s
 
 
 class Row(NamedTuple):
-    """One load: its title, our figures, and those of the peers by name."""
+    """One load, with the slices of `OURS`, `FAIR`, `BARE` and `EMPTY`."""
 
-    load: str
-    ours: Figures
-    peers: Mapping[str, Figures]
+    goal: Goal
+    slices: Mapping[str, Sequence[Slice]]
 
-    @property
-    def best(self) -> Figures:
-        """The figures of the fastest peer."""
-        return max(self.peers.values(), key=lambda figures: figures.payments_per_s)
+    def ratio(self, name: str, to: str) -> float:
+        """Return the median of the rounds' ratios between two contestants."""
+        return self.goal.select(median_ratio(self.slices[name], self.slices[to]))
+
+    def format_figure(self, name: str) -> str:
+        """Return a contestant's median with its unit."""
+        figure = self.goal.select(median(self.slices[name]))
+        return f"{figure:.2f} ms" if self.goal.is_latency else f"{figure:,.0f}/s"
 
 
-def format_markdown(rows: Sequence[Row], machine: str) -> str:
-    """Return the table, followed by a line that describes the machine."""
-    names = list(dict.fromkeys(name for row in rows for name in row.peers))
-    heading = [
-        "load",
-        "payments/s here",
-        *names,
-        "ratio to the best",
-        "p50 / p99 ms here",
-        "the best's",
-        "CPU µs here",
-        "the best's",
-    ]
-    lines = [_join(heading), _join(["---", *["---:"] * (len(heading) - 1)])]
-    lines += [_join(_cells(row, names)) for row in rows]
-    return "\n".join([*lines, "", machine])
+def judge(value: float, target: float, *, is_maximum: bool) -> str:
+    """Return a target, and whether ``value`` meets it."""
+    is_met = value <= target if is_maximum else value >= target
+    return f"{'≤' if is_maximum else '≥'} {target:g}: {'met' if is_met else '**missed**'}"
+
+
+def format_table(heading: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    """Return a table whose columns after the first are aligned to the right."""
+    rule = ["---", *["---:"] * (len(heading) - 1)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (heading, rule, *lines))
+
+
+def format_peers(rows: Sequence[Row]) -> str:
+    """Return the comparison with the peers, with a line for each target."""
+    lines = []
+    for row in rows:
+        goal, ratio = row.goal, row.ratio(OURS, FAIR)
+        lines.append(
+            [
+                goal.title + (", p50" if goal.is_latency else ""),
+                *map(row.format_figure, (OURS, FAIR)),
+                f"**{ratio:.2f}**",
+                judge(ratio, goal.of_fair, is_maximum=goal.is_latency),
+                *map(row.format_figure, (BARE, EMPTY)),
+                " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, FAIR)),
+            ]
+        )
+        if goal.of_empty is not None:
+            ratio = row.ratio(OURS, EMPTY)
+            verdict = judge(ratio, goal.of_empty, is_maximum=goal.is_latency)
+            lines.append([f"the same, to the {EMPTY}", "", "", f"**{ratio:.2f}**", verdict, "", "", ""])
+    return format_table(["load", OURS, FAIR, "ratio", "target", BARE, EMPTY, "CPU µs, ours / fair"], lines)
 
 
 def put_between_marks(text: str, table: str) -> str:
@@ -73,21 +80,3 @@ def put_between_marks(text: str, table: str) -> str:
     if not (begin and end):
         raise ValueError(f"there is no {BEGIN} and, after it, {END}")
     return f"{before}{BEGIN}\n{table}\n{END}{after}"
-
-
-def _cells(row: Row, names: Sequence[str]) -> list[str]:
-    ours, best = row.ours, row.best
-    return [
-        row.load,
-        f"**{ours.payments_per_s:,.0f}**",
-        *(f"{row.peers[name].payments_per_s:,.0f}" if name in row.peers else "" for name in names),
-        f"**{ours.payments_per_s / best.payments_per_s:.1f}**",
-        f"{ours.p50_ms:.1f} / {ours.p99_ms:.1f}",
-        f"{best.p50_ms:.1f} / {best.p99_ms:.1f}",
-        f"{ours.cpu_us:,.0f}",
-        f"{best.cpu_us:,.0f}",
-    ]
-
-
-def _join(cells: Sequence[str]) -> str:
-    return f"| {' | '.join(cells)} |"

@@ -1,39 +1,54 @@
-"""The README's table: ratios within one run, against the best of the peers."""
+"""The README's table and chart: ratios within each round, judged against their targets."""
 
-import json
+from xml.etree import ElementTree
 
 import pytest
 
-from orchestrator.chaos.bench import results_to_json
-from tests.benchmarks.table import BEGIN, END, Figures, Row, format_markdown, put_between_marks
-from tests.unit.orchestrator.chaos.test_bench import make_result
+from tests.benchmarks.chart import draw_chart
+from tests.benchmarks.slices import Slice
+from tests.benchmarks.table import BARE, BEGIN, EMPTY, END, FAIR, OURS, Goal, Row, format_peers, put_between_marks
 
-OURS = Figures(4500, 12.34, 30.0, 321.0)
-SLOW, FAST = Figures(900, 30, 60, 500), Figures(3000, 20, 40, 400)
-
-
-def cells(line):
-    return [cell.strip() for cell in line.strip("|").split("|")]
+RATE, LATENCY = Goal("64 callers", 1.5), Goal("1 caller", 2.2, is_latency=True)
 
 
-def test_a_row_has_the_ratio_to_the_fastest_peer_and_that_peers_latencies():
-    row = Row("64 callers", OURS, {"decision log": SLOW, "last agent": FAST})
-    heading, _, line, *_ = format_markdown([row], "2 cores").splitlines()
-    shown = dict(zip(cells(heading), cells(line), strict=True))
-    assert shown["load"] == "64 callers"
-    assert shown["payments/s here"] == "**4,500**"
-    assert (shown["decision log"], shown["last agent"]) == ("900", "3,000")
-    assert shown["ratio to the best"] == "**1.5**"
-    assert shown["p50 / p99 ms here"] == "12.3 / 30.0"
-    assert cells(line)[-3:] == ["20.0 / 40.0", "321", "400"]
+def make_row(goal, ours, fair):
+    """Return a row of one round, in which a contestant's rate and latency are the same number."""
+    figures = {OURS: ours, FAIR: fair, BARE: 5, EMPTY: 8}
+    return Row(goal, {name: [Slice(figure, figure, 100)] for name, figure in figures.items()})
 
 
-def test_a_peer_without_that_load_has_an_empty_cell():
-    rows = [Row("1", OURS, {"a": SLOW, "b": FAST}), Row("2", OURS, {"a": SLOW})]
-    lines = format_markdown(rows, "2 cores").splitlines()
-    assert cells(lines[3])[2:4] == ["900", ""]
-    assert len({line.count("|") for line in lines[:4]}) == 1
-    assert lines[-1] == "2 cores"
+def read_table(row):
+    heading, _, *lines = ([cell.strip() for cell in line.split("|")] for line in format_peers([row]).splitlines())
+    return [dict(zip(heading, line, strict=True)) for line in lines]
+
+
+@pytest.mark.parametrize(
+    ("goal", "ours", "ratio", "target"),
+    [
+        (RATE, 3.0, "**1.50**", "≥ 1.5: met"),
+        (RATE, 2.9, "**1.45**", "≥ 1.5: **missed**"),
+        (LATENCY, 4.4, "**2.20**", "≤ 2.2: met"),
+        (LATENCY, 4.6, "**2.30**", "≤ 2.2: **missed**"),
+    ],
+)
+def test_a_rate_must_reach_its_target_and_a_latency_stay_within_it(goal, ours, ratio, target):
+    (line,) = read_table(make_row(goal, ours, fair=2))
+    assert (line["ratio"], line["target"]) == (ratio, target)
+
+
+def test_a_target_to_the_empty_server_has_its_own_line():
+    first, second = read_table(make_row(RATE._replace(of_empty=0.6), ours=4, fair=2))
+    assert first["target"] == "≥ 1.5: met"
+    assert (second["ratio"], second["target"]) == ("**0.50**", "≥ 0.6: **missed**")
+
+
+@pytest.mark.parametrize(
+    ("goal", "ours", "kind", "label"),
+    [(RATE, 4, "faster", "2.00"), (RATE, 1, "slower", "0.50"), (LATENCY, 4, "slower", "0.50")],
+)
+def test_the_chart_shows_a_lower_rate_and_a_higher_latency_as_slower(goal, ours, kind, label):
+    chart = ElementTree.fromstring(draw_chart([make_row(goal, ours, fair=2)]))
+    assert chart.findtext(f"{{*}}text[@class='{kind}']") == f"{label}\N{MULTIPLICATION SIGN}"
 
 
 def test_the_table_replaces_the_last_one():
@@ -45,9 +60,3 @@ def test_the_table_replaces_the_last_one():
 def test_a_document_without_the_marks_is_rejected(text):
     with pytest.raises(ValueError, match="there is no"):
         put_between_marks(text, "new")
-
-
-def test_the_bench_and_a_peer_compute_the_same_figures():
-    result = make_result()
-    document = json.loads(json.dumps(results_to_json([result], {})))
-    assert Figures.from_json(document["loads"][0]) == pytest.approx(Figures.from_window(result.window, cpu_s=1.1))

@@ -167,9 +167,16 @@ class LoadGenerator:
         return from_s, time.monotonic()
 
     def stop(self) -> Samples:
-        """Wait for the payments in flight, and return all samples."""
+        """Wait for the payments in flight, and return the samples since the callers last started."""
+        return self._request("stop")
+
+    def resume(self) -> None:
+        """Start the callers again after `stop`, in the same sessions."""
+        self._request("resume")
+
+    def _request(self, command: str) -> Samples:
         with suppress(ConnectionError):  # `_receive` reports why the process has exited
-            self._pipe.send("stop")
+            self._pipe.send(command)
         return self._receive()
 
     def _receive(self) -> Samples:
@@ -187,11 +194,11 @@ class LoadGenerator:
 
 
 def _main(config: GeneratorConfig, pipe: Connection) -> None:
-    """Send empty samples once the callers pay, and all samples after the request to stop; or an error message."""
+    """Send empty samples whenever the callers start, and all samples when they stop; or an error message."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which kills this process
     with suppress(EOFError, ConnectionError):  # the parent has exited
         try:
-            pipe.send(asyncio.run(_Callers(config).run(pipe)))
+            asyncio.run(_Callers(config).run(pipe))
         except grpc.aio.AioRpcError as error:
             pipe.send(f"{error.code().name}: {error.details()}")
         except ClientError as error:
@@ -207,7 +214,7 @@ class _Callers:
         self._samples = Samples()
         self._is_stopping = False
 
-    async def run(self, pipe: Connection) -> Samples:
+    async def run(self, pipe: Connection) -> None:
         config = self._config
         async with AsyncExitStack() as stack:
             gateway = Identity(self._tls.identity.cluster, PeerKind.GATEWAY)
@@ -215,12 +222,15 @@ class _Callers:
                 await stack.enter_async_context(dial(config.address, self._tls, gateway))
             )
             payers = [await self._log_in(payer, stack) for payer in config.payers]
-            pipe.send(self._samples)
-            callers = [asyncio.create_task(pay()) for pay in islice(cycle(payers), config.callers)]
-            await asyncio.to_thread(pipe.recv)
-            self._is_stopping = True
-            await asyncio.gather(*callers)
-        return self._samples
+            while True:
+                pipe.send(self._samples)
+                callers = [asyncio.create_task(pay()) for pay in islice(cycle(payers), config.callers)]
+                await asyncio.to_thread(pipe.recv)
+                self._is_stopping = True
+                await asyncio.gather(*callers)
+                pipe.send(self._samples)
+                await asyncio.to_thread(pipe.recv)
+                self._samples, self._is_stopping = Samples(), False
 
     async def _log_in(self, payer: str, stack: AsyncExitStack) -> Callable[[], Coroutine[None, None, None]]:
         """Log a payer in; return the loop of a caller, which many callers can run at once."""

@@ -1,0 +1,92 @@
+"""``make bench-against``: CPU time per payment and rate of this checkout, as ratios to those of another.
+
+Files and messages may differ between the two, so a slice is a whole run of each checkout's own `cluster bench`,
+with its own cluster, load generator and audit.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import click
+
+from orchestrator.output.errors import CommandError
+from tests.benchmarks.slices import Slice, alternate, errors_as_messages, median, median_ratio
+from tests.benchmarks.table import format_table
+
+_ROOT = Path(__file__).parents[2]
+_IMPORT_FOLDERS = (".", "nodes/client", "proto")
+"""Where a checkout has its packages. Older ones have the generated stubs in proto/."""
+_LOADS = {
+    "64": ("64 callers", "--load unary --callers 64"),
+    "batch-64": ("batches of 64", "--load batch --batch 64"),
+    "batch-1024": ("batches of 1,024", "--load batch --batch 1024"),
+    "accounts": (
+        "batches of 1,024, {accounts:,} accounts",
+        "--load many-accounts --batch 1024 --accounts {accounts}",
+    ),
+}
+
+
+def run_bench(checkout: Path, options: list[str]) -> Slice:
+    """Run a checkout's `cluster bench`, in its own .venv if it has one. Raises `CommandError`."""
+    python = checkout / ".venv/bin/python"
+    command = [
+        python if python.exists() else sys.executable,
+        "-m",
+        "orchestrator",
+        "bench",
+        *options,
+        "-o",
+        "json",
+    ]
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join(str(checkout / each) for each in _IMPORT_FOLDERS)}
+    done = subprocess.run(command, cwd=checkout, env=env, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise CommandError(f"cluster bench failed in {checkout}: {done.stderr.strip()}")
+    (load,) = json.loads(done.stdout)["loads"]
+    if load["not_committed"] or not load["payments"]:
+        raise CommandError(f"{checkout}: {load['payments']} payments measured, and {load['not_committed']}")
+    cpu_us = sum(each["cpu_us_per_payment"] for each in load["processes"] if each["role"] != "generator")
+    return Slice(load["payments_per_s"], load["latency_ms"]["p50"], cpu_us)
+
+
+@click.command(context_settings={"show_default": True})
+@click.argument("other", type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path))
+@click.option(
+    "--load", "names", type=click.Choice(list(_LOADS)), multiple=True, help="Only this; may be repeated."
+)
+@click.option("--rounds", type=click.IntRange(1), default=3, help="The number of runs of each checkout.")
+@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=3.0, help="The seconds measured in a run.")
+@click.option(
+    "--accounts", type=click.IntRange(1001), default=1_000_000, help="The payees in the load `accounts`."
+)
+@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
+@errors_as_messages()
+def main(
+    *, other: Path, names: tuple[str, ...], rounds: int, slice_s: float, accounts: int, scratch: Path
+) -> None:
+    """Print CPU time per payment (gateway and banks) and rate, here and in the checkout OTHER, in Markdown."""
+    lines = []
+    for name in names or _LOADS:
+        title, load = (text.format(accounts=accounts) for text in _LOADS[name])
+        click.echo(f"measuring {title}", err=True)
+        options = [*load.split(), "--for", f"{slice_s:g}s", "--scratch", str(scratch.absolute())]
+        contestants = {"here": partial(run_bench, _ROOT, options), "there": partial(run_bench, other, options)}
+        here, there = alternate(contestants, rounds).values()
+        ratio = median_ratio(here, there)
+        cpu = [*(f"{median(each).cpu_us:,.1f}" for each in (here, there)), f"**{ratio.cpu_us:.2f}**"]
+        rate = [
+            *(f"{median(each).payments_per_s:,.0f}" for each in (here, there)),
+            f"**{ratio.payments_per_s:.2f}**",
+        ]
+        lines.append([title, *cpu, *rate])
+    click.echo(format_table(["load", "CPU µs here", "there", "ratio", "payments/s here", "there", "ratio"], lines))
+    click.echo(f"\nMedians of {rounds} rounds of {slice_s:g} s, each run audited.")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,141 @@
+"""Measurement in short alternating slices, which all comparisons share.
+
+A machine's speed drifts within minutes. So each contestant gets a short slice in every round, the order rotates,
+and a comparison is the median of the ratios within each round.
+"""
+
+import statistics
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
+from typing import NamedTuple
+
+import click
+import psutil
+
+from orchestrator.chaos.harness import checker
+from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.chaos.harness.generator import GeneratorConfig, LoadGenerator, Samples
+from orchestrator.chaos.harness.report import percentile
+from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.output.errors import CommandError
+
+_SETTLE_S = 0.1
+"""The pause after a slice, in which a service completes what follows its answers, such as telling the banks."""
+_IN_DOUBT_TIMEOUT_S = 30.0
+_AUDIT_TIMEOUT_S = 3600.0
+
+
+class Slice(NamedTuple):
+    """One measurement. ``cpu_us`` is the CPU time for each payment, without that of separate callers."""
+
+    payments_per_s: float
+    p50_ms: float
+    cpu_us: float
+
+
+Callers = Callable[[float], Samples]
+"""Pay for that many seconds, then wait for the payments in flight."""
+
+
+class System:
+    """A system under test: its processes, and the number of payments that it has acknowledged as committed.
+
+    Its methods raise `CommandError` if a payment has any other outcome.
+    """
+
+    def __init__(self, name: str, pids: Sequence[int]) -> None:
+        self.name = name
+        self.committed = 0
+        self._processes = [psutil.Process(pid) for pid in pids]
+
+    @contextmanager
+    def load(self, config: GeneratorConfig, slice_s: float) -> Iterator[Callable[[], Slice]]:
+        """Start a load generator and warm up for one slice; provide a function that measures another."""
+
+        def pay(for_s: float) -> Samples:
+            generator.resume()
+            generator.run_for(for_s)
+            return generator.stop()
+
+        with LoadGenerator(config) as generator:
+            generator.run_for(slice_s)
+            self._count(generator.stop())
+            yield partial(self.measure, pay, slice_s)
+
+    def measure(self, callers: Callers, for_s: float) -> Slice:
+        """Measure from the first request to the last response, so that no batch is counted in part."""
+        cpu_before_s, from_s = self._cpu_s(), time.monotonic()
+        samples = callers(for_s)
+        to_s = time.monotonic()
+        time.sleep(_SETTLE_S)
+        cpu_s = self._cpu_s() - cpu_before_s
+        self._count(samples)
+        window = samples.window(from_s, to_s)
+        if not window.payments:
+            raise CommandError(f"{self.name}: no payment in a slice of {for_s:g} s")
+        return Slice(window.payments_per_s, percentile(window.latencies_ms, 50), cpu_s * 1e6 / window.payments)
+
+    def _count(self, samples: Samples) -> None:
+        self.committed += samples.outcomes[COMMITTED]
+        if others := [f"{count:,} {each}" for each, count in samples.outcomes.items() if each != COMMITTED]:
+            raise CommandError(f"{self.name}: {'; '.join(others)}")
+
+    def _cpu_s(self) -> float:
+        total_s = 0.0
+        for process in (each for parent in self._processes for each in (parent, *parent.children())):
+            with suppress(psutil.NoSuchProcess):  # its parent now has its time
+                spent = process.cpu_times()
+                total_s += spent.user + spent.system + spent.children_user + spent.children_system
+        return total_s
+
+
+def alternate(contestants: Mapping[str, Callable[[], Slice]], rounds: int) -> dict[str, list[Slice]]:
+    """Return each contestant's slices, one for each round. Each round starts with the next contestant."""
+    names = list(contestants)
+    slices: dict[str, list[Slice]] = {name: [] for name in names}
+    for number in range(rounds):
+        first = number % len(names)
+        for name in names[first:] + names[:first]:
+            slices[name].append(contestants[name]())
+    return slices
+
+
+def median(slices: Sequence[Slice]) -> Slice:
+    """Return the median of each figure."""
+    return Slice(*map(statistics.median, zip(*slices, strict=True)))
+
+
+def median_ratio(ours: Sequence[Slice], theirs: Sequence[Slice]) -> Slice:
+    """Return, for each figure, the median over the rounds of ours divided by theirs."""
+    rounds = zip(ours, theirs, strict=True)
+    return median([Slice(*(a / b if b else inf for a, b in zip(*pair, strict=True))) for pair in rounds])
+
+
+def node_pids(cluster: ClusterHandle) -> dict[str, int]:
+    """Return the process ids of the gateway and the banks, by name."""
+    return {name: node["pid"] for name, node in cluster.nodes().items() if node.get("pid")}
+
+
+def audit(cluster: ClusterHandle, committed: int) -> str:
+    """Stop a cluster that must have ``committed`` payments on record, audit its files, and return the summary.
+
+    Raises `CommandError` for any finding.
+    """
+    findings = checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S)
+    findings += checker.check_recorded(committed, checker.count_committed(cluster))
+    if findings:
+        raise CommandError("; ".join(findings))
+    cluster.down()
+    return cluster.run("audit", "--files", timeout_s=_AUDIT_TIMEOUT_S).stdout.strip()
+
+
+@contextmanager
+def errors_as_messages() -> Iterator[None]:
+    """End a command with the message of a `CommandError` and its notes, without a traceback."""
+    try:
+        yield
+    except CommandError as error:
+        raise click.ClickException("\n".join([str(error), *getattr(error, "__notes__", ())])) from error

@@ -1,0 +1,45 @@
+"""Each comparison runs at a small size, passes its audit, and leaves nothing behind."""
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.support.running_cluster import ROOT, environment
+
+pytestmark = pytest.mark.cluster
+
+BENCH_PYTHON = ROOT / ".venv-bench/bin/python"
+
+
+def run(python, module, options):
+    """Return the first cell of each line of the table, and the messages."""
+    # Not pytest's folder, which the user postgres cannot enter.
+    with tempfile.TemporaryDirectory() as scratch:
+        Path(scratch).chmod(0o711)
+        small = ["--rounds", "1", "--slice", "0.3", "--scratch", scratch]
+        command = [python, "-m", f"tests.benchmarks.{module}", *options.split(), *small]
+        env = environment(PYTHONPATH=f"{ROOT}:{ROOT}/nodes/client")
+        done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=110)
+        assert done.returncode == 0, done.stderr
+        assert not list(Path(scratch).iterdir())
+    return [line.split("|")[1].strip() for line in done.stdout.splitlines()[2:] if "|" in line], done.stderr
+
+
+@pytest.mark.skipif(not BENCH_PYTHON.exists(), reason="needs PostgreSQL, and the environment of make bench-peers")
+def test_the_peers_serve_plain_calls_and_batches_and_the_empty_server_also_the_library():
+    titles, messages = run(BENCH_PYTHON, "peers", "--load library --load batch-64")
+    assert titles == ["128 callers, client library", "batches of 64"]
+    assert messages.count("money OK") == 2
+
+
+def test_a_checkout_is_compared_with_another():
+    assert run(sys.executable, "checkouts", ". --load batch-64")[0] == ["batches of 64"]
+
+
+def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
+    titles, messages = run(sys.executable, "history", "--payments 1000")
+    assert titles == ["payments/s", "peak MB, gateway", "peak MB, BANK01", "peak MB, BANK02"]
+    assert messages.count("money OK") == 2
