@@ -8,8 +8,10 @@ The path of a payment, after the interceptors of `nodes.rpc` have authenticated 
 3. `banks.connection.BankConnection.send` puts the prepares on the bank's stream. `nodes.bank` describes how the
    bank votes.
 4. `engine.PaymentEngine.bank_responded` queues the votes. In the next batch the coordinator decides, and
-   `nodes.storage.sqlite.gateway.GatewayStore.commit` makes the decision durable. The payment is committed here.
+   `nodes.storage.interface.GatewayStore.commit` makes the decision durable. The payment is committed here.
 5. The engine replies to ``Pay``, and then sends the decision to the banks.
+
+Only the engine uses the store. Everything else reads and writes it through `engine.PaymentEngine.query`.
 
 Beside that path, `main` assembles the process, `auth` manages users and sessions, `snapshots` and `barrier` take
 consistent snapshots, `balance_monitor` checks with them that the ledgers balance, `status` reports to operators,

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
+from nodes.core.hash_chain import HashChain
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.stream import Barrier, Batch
-from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.wire.validation import validate_bank_snapshot
 
 OnDone = Callable[[list[pb.BankSnapshot], str], None]
@@ -22,7 +22,7 @@ class SnapshotBarrier:
     """Tracks one snapshot at a time. ``head`` is the gateway's chain head when barrier ``number`` was sent."""
 
     def __init__(
-        self, coordinator: Coordinator, chain: ChainTable, connections: Mapping[str, BankConnection]
+        self, coordinator: Coordinator, chain: HashChain, connections: Mapping[str, BankConnection]
     ) -> None:
         self.number = 0
         self.head = chain.head
@@ -30,7 +30,7 @@ class SnapshotBarrier:
         self._chain = chain
         self._connections = connections
         self._on_done: OnDone | None = None
-        self._retain_state = self._pause_checkpoints = False
+        self._retain_state = False
         self._responses: dict[str, pb.BankSnapshot | None] = {}
         self._deferred: list[Callable[[], None]] = []
 
@@ -39,36 +39,32 @@ class SnapshotBarrier:
         """The banks that have not acknowledged the newest barrier."""
         return sorted(bank for bank, response in self._responses.items() if response is None)
 
-    def start(self, on_done: OnDone, *, retain_state: bool, pause_checkpoints: bool = False) -> None:
+    def start(self, on_done: OnDone, *, retain_state: bool) -> None:
         """Start a snapshot at the next `send_barrier`. ``on_done`` is called when it succeeds or fails."""
         assert self._on_done is None, "one snapshot at a time"
         self.number += 1
         self._on_done, self._responses = on_done, {}
-        self._retain_state, self._pause_checkpoints = retain_state, pause_checkpoints
+        self._retain_state = retain_state
 
     def abort(self) -> None:
         """Fail the snapshot in progress, if there is one."""
         self._finish([], "the snapshot was aborted")
 
-    def send_barrier(self) -> bool:
-        """Send the barrier if a snapshot is waiting for it. Call this between batches.
-
-        Returns whether the gateway must pause its own WAL checkpoints now.
-        """
+    def send_barrier(self) -> None:
+        """Send the barrier if a snapshot is waiting for it. Call this between batches."""
         if self._on_done is None or self._responses:
-            return False
+            return
         # Banks that have yet to register count too: the other ledgers do not balance without theirs.
         missing = sorted(bank for bank, is_connected in self._coordinator.connected.items() if not is_connected)
         if missing or not self._connections:
             verb = "is" if len(missing) == 1 else "are"
             self._finish([], f"{', '.join(missing)} {verb} unavailable" if missing else "there is no bank")
-            return False
+            return
         self.head = self._chain.head
         self._responses = dict.fromkeys(self._connections)
-        barrier = Barrier(self.number, self._retain_state, self._pause_checkpoints)
+        barrier = Barrier(self.number, self._retain_state)
         for connection in self._connections.values():
             connection.send(Batch([], [], self.head, barrier))
-        return self._pause_checkpoints
 
     def answer_inquiry(self, send_answer: Callable[[], None]) -> None:
         """Send the answer to an inquiry now, or after the snapshot in progress.

@@ -1,66 +1,16 @@
 """Converts between protobuf messages and the records of `nodes.core`, for messages that only the gateway uses."""
 
 import math
-from collections.abc import Iterable, Sequence
-from itertools import repeat
+from collections.abc import Iterable
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.authorization import PayerAuthorization
 from nodes.core.coordinator import PendingPayment
-from nodes.core.models import (
-    LOST_MEMO,
-    Decision,
-    Payment,
-    Prepare,
-    Reason,
-    TransactionKey,
-    Vote,
-    VoteKind,
-    make_all,
-)
+from nodes.core.models import LOST_MEMO, Decision, Payment, TransactionKey
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import InvalidArgument, RpcError, invalid_fields
-from nodes.wire.codec import columns_from_proto, keys_from_proto
-
-_VOTE_KINDS = {kind.value: kind for kind in VoteKind}
-_REASONS = {reason.value: reason for reason in Reason}
-_NO_AUTHORIZATION = PayerAuthorization("", 0, 0)
-
-
-def prepares_to_proto(prepares: Sequence[Prepare]) -> bank_pb2.Prepares:
-    """Encode prepares, without their epoch. A missing authorization becomes an empty one, which banks reject."""
-    if not prepares:
-        return bank_pb2.Prepares()
-    payment_ids, payers, _, payer_banks, payees, payee_banks, amounts_minor, currencies, authorizations = zip(
-        *prepares, strict=True
-    )
-    tokens, fingerprints, accepted_at_us = zip(
-        *[each or _NO_AUTHORIZATION for each in authorizations], strict=True
-    )
-    token_indexes = {token: index for index, token in enumerate(dict.fromkeys(tokens))}
-    return bank_pb2.Prepares(
-        payment_ids=payment_ids,
-        payers=payers,
-        payer_banks=payer_banks,
-        payees=payees,
-        payee_banks=payee_banks,
-        amounts_minor=amounts_minor,
-        currencies=currencies,
-        tokens=token_indexes.keys(),
-        token_indexes=map(token_indexes.__getitem__, tokens),
-        fingerprints=fingerprints,
-        accepted_at_us=accepted_at_us,
-    )
-
-
-def votes_from_proto(votes: bank_pb2.Votes) -> list[Vote]:
-    """Decode votes. An unknown kind counts as no. Raises `ProtocolError`."""
-    *keys, kinds, reasons = columns_from_proto(votes)
-    known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
-    known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
-    return make_all(Vote, *keys, known_kinds, known_reasons)
+from nodes.wire.codec import keys_from_proto
 
 
 def payment_id_from_request(text: str) -> bytes:

@@ -4,22 +4,34 @@ Requests and votes wait in one queue. Each step takes everything that has arrive
 load, apply and commit (`nodes.gateway.batch.process_batch`), then send. All payments of a step share one
 fsync (group commit), and `CommitDelay` enlarges the batches when many clients send one payment each.
 
+The store may suspend, and meanwhile the coordinator is ahead of the database. Nothing else therefore reads either
+of them except through `PaymentEngine.query`, which runs between two batches.
+
 A payment does not depend on the call that brought it. It continues if the caller disconnects.
 """
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.common.batch_queue import BatchQueue
+from nodes.common.batch_queue import BatchQueue, Call
 from nodes.common.failpoints import failpoint
-from nodes.core.authorization import PayerAuthorization
-from nodes.core.coordinator import Answer, Coordinator, Effects
+from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
-from nodes.core.models import Contradiction, Decision, DecisionMessage, Payment, TransactionKey
+from nodes.core.models import (
+    Contradiction,
+    Decision,
+    DecisionMessage,
+    Outcome,
+    PayerAuthorization,
+    Payment,
+    Prepare,
+    TransactionKey,
+)
 from nodes.gateway.banks.connection import BankConnection, BankListener
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
@@ -29,78 +41,119 @@ from nodes.gateway.batch import (
     Connected,
     Disconnected,
     Event,
+    GatewayState,
     Inquiry,
     Now,
+    Query,
     Resolve,
     Tick,
     Voted,
     process_batch,
-    restore_resolutions,
 )
-from nodes.gateway.codec import votes_from_proto
 from nodes.gateway.commit_delay import CommitDelay
 from nodes.gateway.snapshots import SnapshotManager
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage import STORE_FAILURES
+from nodes.storage.interface import Counters, GatewayChanges, GatewayStore
 from nodes.telemetry.metrics import LatencyHistogram
-from nodes.wire.codec import head_from_proto, keys_from_proto
+from nodes.wire.codec import head_from_proto, keys_from_proto, votes_from_proto
 
 T = TypeVar("T")
 
 _BANK_TEXT_MAX = 200
 """The number of characters kept from each text in a bank's report of a contradiction."""
+_QUERIES_PER_STEP_MAX = 16
+"""Further queries wait for the next step, so that a flood of them cannot starve payments."""
 
 
 class PaymentEngine(BankListener):
-    """Drives the coordinator, its store and the bank connections.
+    """Drives the coordinator, its store and the bank connections. ``counters`` are those of the store.
 
     ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.
+    ``committed``, ``declined``, ``in_flight`` and ``commits`` are counts as of the last commit, for the status.
     """
 
     def __init__(
         self,
-        coordinator: Coordinator,
-        store: GatewayStore,
+        state: GatewayState,
+        counters: Counters,
         *,
-        record: Callable[[Iterable[Decision]], None],
+        record: Callable[[Collection[Decision], GatewayStore], Awaitable[None]],
         report: Callable[[Contradiction], None],
     ) -> None:
-        restore_resolutions(coordinator, store)
-        self.coordinator = coordinator
+        self.coordinator = state.coordinator
         self.connections: dict[str, BankConnection] = {}
-        self.divergence = DivergenceCheck(store, self._disconnect_banks)
-        self.snapshots = SnapshotManager(coordinator, store.chain, self.connections, self._tick)
+        self.divergence = DivergenceCheck(self._disconnect_banks)
+        self.snapshots = SnapshotManager(state.coordinator, state.chain, self.connections, self._tick)
         self.durations = LatencyHistogram()
-        self._store = store
+        self.committed, self.declined, self.in_flight = counters.committed, counters.declined, 0
+        self._state = state
+        self._durable_head = state.chain.head
         self._record = record
         self._report = report
         self._queue: BatchQueue[Event] = BatchQueue()
-        self._commit_delay = CommitDelay(self._queue, coordinator.count_awaited_banks)
+        self._queries: deque[Query] = deque()
+        """While any is waiting, the queue has a `Tick` for them."""
+        self._commit_delay = CommitDelay(self._queue, state.coordinator.count_awaited_banks)
         self._allows_any_bank = True
         self._deferred_inquiries: dict[str, list[TransactionKey]] = {}
         """What each bank listed as in doubt while the gateway's database might have been stale."""
-        self._catching_up: list[asyncio.Future[None]] = []
+        self._stream_changes: Counter[str] = Counter()
+        """The `Connected` and `Disconnected` events of each bank whose batch has not been sent."""
+        self._withheld: dict[str, list[DecisionMessage]] = {}
+        """The decisions that wait for those events."""
+        self._decided: Collection[Decision] = ()
         self._deadline_timer: asyncio.TimerHandle | None = None
+        self._is_stopping = False
+
+    @property
+    def commits(self) -> int:
+        """The number of database transactions since the start."""
+        return self._state.store.commits
 
     async def run(self) -> None:
-        """Process batches until cancelled. After an exception the process must exit at once."""
-        async for events in self._queue.batches(self._commit_delay.wait):
-            self._step(events)
+        """Process batches until `stop`, then close the store. After an exception the process must exit at once."""
+        async for events in self._queue.batches(self._wait_for_more):
+            await self._step(events)
+            if self._is_stopping and not self._queue:
+                break
+        chain, store = self._state.chain, self._state.store
+        if chain.buffered:
+            chain.flush_checkpoints()
+            await store.commit(GatewayChanges(chain=chain.take_changes()))
+        await store.close()
+
+    def stop(self) -> None:
+        """Make `run` return once everything queued is durable. Cancelling it instead could interrupt a commit."""
+        self._is_stopping = True
+        self._tick()
 
     # -- requests ---------------------------------------------------------------
 
     async def pay(self, payment: Payment, authorization: PayerAuthorization) -> Answer:
         """Queue one payment, and return its answer once that is durable."""
-        future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._queue.put(Begin(payment, partial(_set_result, future), authorization))
+        future: asyncio.Future[list[tuple[Request, Answer]]] = asyncio.get_running_loop().create_future()
+        self._queue.put(Begin([Request(payment, partial(_set_result, future), authorization)]))
         self._commit_delay.call_started()
         try:
-            return await future
+            [(_, answer)] = await future
+            return answer
         finally:
             self._commit_delay.call_ended()
 
-    def begin(self, requests: Iterable[Begin]) -> None:
-        """Queue the payments of one PayMany message. Each ``reply`` is called once its answer is durable."""
-        self._queue.extend(requests)
+    def begin(self, requests: list[Request]) -> None:
+        """Queue the payments of one PayMany message. Their ``reply`` receives the answers once they are durable."""
+        self._queue.put(Begin(requests))
+
+    def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":
+        """Queue ``function``, to run between two batches once all earlier requests are durable.
+
+        Queries run in order, and even if the future is cancelled. They must await nothing but the store.
+        """
+        call = Call(function, STORE_FAILURES)
+        if not self._queries:
+            self._tick()
+        self._queries.append(Query(call.run))
+        return call.result
 
     async def inquire(self, bank: str, transactions: list[TransactionKey]) -> list[DecisionMessage]:
         """Return the decisions on a bank's in-doubt transactions, omitting the undecided ones."""
@@ -117,13 +170,6 @@ class PaymentEngine(BankListener):
         self._queue.put(Resolve(resolution, decision, banks, partial(_set_result, future)))
         if error := await future:
             raise error
-
-    async def catch_up(self) -> None:
-        """Return once every earlier request is in flight, decided or rejected."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._catching_up.append(future)
-        self._tick()
-        await future
 
     # -- banks ------------------------------------------------------------------
 
@@ -156,22 +202,24 @@ class PaymentEngine(BankListener):
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the first message of a stream, which lists the bank's in-doubt transactions."""
         self._queue.put(Connected(bank, keys_from_proto(opening.in_doubt)))
+        self._stream_changes[bank] += 1
 
     def bank_disconnected(self, bank: str) -> None:
         """Handle the loss of a bank's stream."""
         self.snapshots.bank_disconnected(bank)
         self._queue.put(Disconnected(bank))
+        self._stream_changes[bank] += 1
 
     def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
         """Handle a bank's votes, chain head and snapshot. Raises `nodes.core.validation.ProtocolError`."""
         if response.HasField("head"):
-            self._store.chain.add_checkpoint(bank, head_from_proto(response.head))
+            self._state.chain.add_checkpoint(bank, head_from_proto(response.head))
         if response.HasField("snapshot"):
             self.snapshots.acknowledge(bank, response.snapshot)
         if response.votes.payment_ids or response.contradictions:
             failpoint("gateway.vote.received")
             contradictions = _contradictions_from_proto(bank, response.contradictions)
-            self._queue.put(Voted(bank, votes_from_proto(response.votes), contradictions))
+            self._queue.put(Voted(bank, votes_from_proto(response.votes), contradictions, time.time_ns() // 1000))
 
     def _disconnect_banks(self, reason: str) -> None:
         for connection in self.connections.values():
@@ -179,17 +227,24 @@ class PaymentEngine(BankListener):
 
     # -- one step ---------------------------------------------------------------
 
-    def _step(self, events: list[Event]) -> None:
-        """Load, apply, commit, send. It never awaits, so no reader sees a state that is not yet durable."""
+    async def _wait_for_more(self) -> None:
+        """Apply the commit delay, unless only queries are waiting: they have no commit to share."""
+        if not self._queries or len(self._queue) > 1:
+            await self._commit_delay.wait()
+
+    async def _step(self, events: list[Event]) -> None:
+        """Load, apply, commit, send. Then run queries, and write the transaction log."""
         failpoint("gateway.batch.collected")
-        catching_up, self._catching_up = self._catching_up, []
         self._defer_inquiries_while_stale(events)
+        if self._queries:
+            events += [self._queries.popleft() for _ in range(min(len(self._queries), _QUERIES_PER_STEP_MAX))]
+            if self._queries:
+                self._tick()
         now = Now(time.monotonic_ns() // 1_000_000, time.time_ns() // 1000)
-        result = process_batch(self.coordinator, self._store, events, now)
-        self._send(result)
-        self._log(result.effects)
-        for future in catching_up:
-            _set_result(future, None)
+        await process_batch(self._state, events, now, partial(self._send, events))
+        failpoint("gateway.transaction-log.before-write")
+        await self._record(self._decided, self._state.store)
+        failpoint("gateway.transaction-log.after-write")
         self._schedule_deadline()
 
     def _defer_inquiries_while_stale(self, events: list[Event]) -> None:
@@ -200,42 +255,60 @@ class PaymentEngine(BankListener):
             self._deferred_inquiries |= {event.bank: event.in_doubt for event in connected}
         elif self._deferred_inquiries:
             for bank, in_doubt in self._deferred_inquiries.items():
-                events.append(Inquiry(bank, in_doubt, partial(self._send_decisions, bank)))
+                events.append(Inquiry(bank, in_doubt, partial(self._send_to_bank, bank, [])))
             self._deferred_inquiries = {}
 
-    def _send(self, result: BatchResult) -> None:
+    def _send(self, events: list[Event], result: BatchResult) -> None:
         effects = result.effects
+        self._publish(effects.decisions.values())
         if effects.decisions:
             failpoint("gateway.decision.before-dispatch")
         # Clients first: they are waiting, while phase two is off their path.
-        for reply, answer in effects.answers:
-            reply(answer)
+        for reply, answers in effects.answers.items():
+            reply(answers)
         if effects.decisions:
             failpoint("gateway.decision.before-send")
         if effects.prepares:
             failpoint("gateway.prepare.before-send")
-        for bank in {*effects.prepares, *effects.decision_messages}:
-            prepares, decisions = effects.prepares.get(bank, []), effects.decision_messages.get(bank, [])
-            self.connections[bank].send(Batch(prepares, decisions, self._store.chain.head))
-        if self.snapshots.send_barrier():
-            self._store.pause_checkpoints()
+        if self._stream_changes:
+            self._stream_changes -= Counter(
+                each.bank for each in events if isinstance(each, Connected | Disconnected)
+            )
+        for bank in {*effects.prepares, *effects.decision_messages, *self._withheld}:
+            self._send_to_bank(bank, effects.prepares.get(bank, []), effects.decision_messages.get(bank, []))
+        # Otherwise the barrier would be lost with a stream, or precede the decisions that a new stream lacks.
+        if not self._stream_changes:
+            self.snapshots.send_barrier()
         for inquiry, decisions in result.inquiries:
             failpoint("gateway.inquiry.before-response")
             self.snapshots.answer_inquiry(partial(inquiry.reply, decisions))
         for request, error in result.resolutions:
             request.reply(error)
-
-    def _send_decisions(self, bank: str, decisions: list[DecisionMessage]) -> None:
-        self.connections[bank].send(Batch([], decisions, self._store.chain.head))
-
-    def _log(self, effects: Effects) -> None:
-        failpoint("gateway.transaction-log.before-write")
-        decisions = effects.decisions.values()
-        self.durations.observe([decision.created_at_us for decision in decisions], time.time_ns() // 1000)
-        self._record(decisions)
-        failpoint("gateway.transaction-log.after-write")
         for contradiction in effects.contradictions:
             self._report(contradiction)
+
+    def _send_to_bank(self, bank: str, prepares: list[Prepare], decisions: list[DecisionMessage]) -> None:
+        """Send a batch, unless the bank's stream has changed since the batch began.
+
+        A new stream must start with the decisions on the bank's in-doubt transactions (`BankStream.flush`). The
+        batch that sends those repeats the prepares, but it may not know that the bank needs these decisions.
+        """
+        if bank in self._withheld:
+            decisions = self._withheld.pop(bank) + decisions
+        if bank in self._stream_changes:
+            self._withheld[bank] = decisions
+        else:
+            self.connections[bank].send(Batch(prepares, decisions, self._durable_head))
+
+    def _publish(self, decisions: Collection[Decision]) -> None:
+        """Update what may be read during the next commit."""
+        self._decided, self._durable_head = decisions, self._state.chain.head
+        self.in_flight = len(self.coordinator.in_flight)
+        if decisions:
+            committed = [decision.outcome for decision in decisions].count(Outcome.COMMITTED)
+            self.committed += committed
+            self.declined += len(decisions) - committed
+            self.durations.observe([decision.created_at_us for decision in decisions], time.time_ns() // 1000)
 
     def _schedule_deadline(self) -> None:
         """Make sure that a batch runs at the next deadline, even if no event arrives."""
@@ -257,7 +330,9 @@ class PaymentEngine(BankListener):
 def _contradictions_from_proto(bank: str, messages: Sequence[pb.Contradiction]) -> list[Contradiction]:
     keys = keys_from_proto(message.transaction for message in messages)
     return [
-        Contradiction(*key, message.received[:_BANK_TEXT_MAX], f"{bank}: {message.recorded[:_BANK_TEXT_MAX]}")
+        Contradiction(
+            *key.key, key.epoch, message.received[:_BANK_TEXT_MAX], f"{bank}: {message.recorded[:_BANK_TEXT_MAX]}"
+        )
         for key, message in zip(keys, messages, strict=True)
     ]
 

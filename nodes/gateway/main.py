@@ -13,7 +13,7 @@ import click
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import PeerKind
 from interbank.v1 import audit_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
-from nodes.audit.service import AuditService
+from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import file_versions
 from nodes.common.process import (
@@ -26,7 +26,6 @@ from nodes.common.process import (
     run_or_die,
 )
 from nodes.common.tasks import cancel_all
-from nodes.core.coordinator import Coordinator
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -35,6 +34,7 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import load_users, load_users_incrementally
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
+from nodes.gateway.batch import begin_epoch
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
@@ -44,9 +44,7 @@ from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
 from nodes.security.tls import load_server_tls
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
-from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.swap import guard_database
+from nodes.storage import database_at, enable_storage_failpoints
 from nodes.telemetry.logs import log_contradiction, open_event_log
 
 _EXEMPT_FROM_LIMITS = frozenset({"/interbank.v1.PaymentService/Logout"})
@@ -111,28 +109,40 @@ def main(**values: Any) -> None:
 
 
 class Gateway:
-    """The components of a gateway. The constructor opens its files and begins a new epoch."""
+    """The components of a gateway."""
 
     def __init__(self, options: GatewayOptions) -> None:
         self._options = options
+
+    async def _open(self) -> None:
+        """Open the files, begin a new epoch, and create the components."""
+        options = self._options
         tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
         users_version, users = file_versions(options.users), load_users(options.users)
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._log = log = open_event_log(options.log, "gateway")
-        self._store = store = GatewayStore.open(options.database)
+        store = await database_at(options.database).open_gateway()
         failpoint("gateway.start.before-new-epoch")
-        epoch = store.begin_epoch()
+        state = await begin_epoch(store, timeout_ms=int(options.payment_timeout * 1000))
         failpoint("gateway.start.after-new-epoch")
-        self._transaction_log = TransactionLog(options.transactions, store)
+        self._transaction_log = TransactionLog(options.transactions)
+        await self._transaction_log.open(store)
         self._audit = audit = PaymentAuditLog(options.audit)
         failpoint("gateway.start.after-log-catch-up")
 
-        timeout_ms = int(options.payment_timeout * 1000)
-        coordinator = Coordinator(epoch=epoch, last_sequence=store.last_sequence(), timeout_ms=timeout_ms)
         self._engine = engine = PaymentEngine(
-            coordinator, store, record=self._transaction_log.append, report=partial(log_contradiction, log)
+            state,
+            await store.counters(),
+            record=self._transaction_log.append,
+            report=partial(log_contradiction, log),
         )
-        self._sessions = sessions = SessionManager(users, self._issuer, store.sessions)
+        self._sessions = sessions = SessionManager(
+            users,
+            self._issuer,
+            lambda changes: engine.query(lambda state: state.store.commit_sessions(changes)),
+            stored=await store.sessions(),
+            overrides=await store.password_overrides(),
+        )
         self._server = NodeServer(
             options.listen,
             tls,
@@ -144,25 +154,25 @@ class Gateway:
         )
         self._banks = BankRegistry(engine, self._server, log, self._issuer.public_keys)
         self._server.on_renewal = self._banks.renew
-        self._payments = PaymentService(sessions, engine, store, audit)
+        self._payments = PaymentService(sessions, engine, audit)
         self._balance_monitor = BalanceMonitor(engine.snapshots, log)
-        self._status = GatewayStatusReporter(
-            engine, store, self._balance_monitor, self._issuer, self._transaction_log
-        )
+        self._status = GatewayStatusReporter(engine, self._balance_monitor, self._issuer, self._transaction_log)
         self._add_services()
 
         watch = self._server.watch
         watch.add(self._reload_users, options.users, loaded=users_version)
         watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
-        guard_database(watch, options.database, store.copy_to)
+        store.guard(watch)
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set. Then drain the clients' calls, and after them the banks' streams."""
+        await self._open()
         coordinator = self._engine.coordinator
         self._log.info("started", epoch=coordinator.epoch, decisions=coordinator.last_sequence)
-        background = self._engine, self._server.watch, self._balance_monitor
+        engine = asyncio.create_task(run_or_die(self._engine.run()))
+        background = self._server.watch, self._balance_monitor
         tasks = [asyncio.create_task(run_or_die(component.run())) for component in background]
-        self._banks.start(self._store, self._options.banks)
+        await self._banks.start(self._options.banks)
         await self._server.start()
         failpoint("gateway.start.listening")
         await self._banks.wait_for_first_attempts()
@@ -172,22 +182,24 @@ class Gateway:
 
         await stop.wait()
         failpoint("gateway.stop.requested")
-        self._log.info("stopping", in_flight=len(coordinator.in_flight))
+        self._log.info("stopping", in_flight=self._engine.in_flight)
         await asyncio.gather(self._server.stop(_SHUTDOWN_GRACE_S), self._payments.drain_streams())
         failpoint("gateway.stop.calls-drained")
         await self._banks.close()
         failpoint("gateway.stop.streams-closed")
         await cancel_all(*tasks)
-        for resource in (self._sessions, self._transaction_log, self._audit, self._store):
+        self._engine.stop()
+        await engine
+        for resource in (self._sessions, self._transaction_log, self._audit):
             resource.close()
         failpoint("gateway.stop.database-closed")
         self._log.info("stopped")
 
     def _add_services(self) -> None:
-        server, store = self._server, self._store
-        registry = RegistryService(self._engine, store, self._audit, self._banks)
-        operator = OperatorService(self._engine, store, self._audit)
-        audit = AuditService(store.chain, operator.snapshot_state, operator.read_records, store.resume_checkpoints)
+        server = self._server
+        registry = RegistryService(self._engine, self._audit, self._banks)
+        operator = OperatorService(self._engine, self._audit)
+        audit = GatewayAuditService(self._engine.query, self._audit)
         node = NodeService(
             name="gateway",
             role="gateway",

@@ -16,11 +16,10 @@ from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, w
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import ChainHead
+from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.settlement import Positions
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.barrier import SnapshotBarrier
-from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.wire.codec import clearing_from_proto
 
 _RESPONSE_TIMEOUT_S = 10.0
@@ -52,7 +51,7 @@ class SnapshotManager(SnapshotBarrier):
     def __init__(
         self,
         coordinator: Coordinator,
-        chain: ChainTable,
+        chain: HashChain,
         connections: Mapping[str, BankConnection],
         wake_engine: Callable[[], None],
     ) -> None:
@@ -60,7 +59,7 @@ class SnapshotManager(SnapshotBarrier):
         self._wake_engine = wake_engine
         self._lock = asyncio.Lock()
 
-    async def take(self, *, retain_state: bool = False, pause_checkpoints: bool = False) -> Snapshot:
+    async def take(self, *, retain_state: bool = False) -> Snapshot:
         """Take a snapshot, with the options of `CreateSnapshotRequest`. Raises `SnapshotUnavailable`."""
         retrying = AsyncRetrying(
             retry=retry_if_exception_type(SnapshotUnavailable),
@@ -69,15 +68,11 @@ class SnapshotManager(SnapshotBarrier):
             reraise=True,
         )
         async with self._lock:
-            return await retrying(self._attempt, retain_state, pause_checkpoints)
+            return await retrying(self._attempt, retain_state)
 
-    async def _attempt(self, retain_state: bool, pause_checkpoints: bool) -> Snapshot:
+    async def _attempt(self, retain_state: bool) -> Snapshot:
         results: asyncio.Queue[tuple[list[pb.BankSnapshot], str]] = asyncio.Queue()
-        self.start(
-            lambda banks, error: results.put_nowait((banks, error)),
-            retain_state=retain_state,
-            pause_checkpoints=pause_checkpoints,
-        )
+        self.start(lambda banks, error: results.put_nowait((banks, error)), retain_state=retain_state)
         self._wake_engine()
         try:
             async with asyncio.timeout(_RESPONSE_TIMEOUT_S):

@@ -10,15 +10,13 @@ from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.sqlite.gateway import GatewayStore
 
 
 @dataclass
 class GatewayStatusReporter:
-    """Collects the status from the gateway's components."""
+    """Collects the status from the gateway's components, without waiting for the engine or the store."""
 
     engine: PaymentEngine
-    store: GatewayStore
     balance_monitor: BalanceMonitor
     issuer: TokenIssuer
     transaction_log: TransactionLog
@@ -29,14 +27,14 @@ class GatewayStatusReporter:
         connections = self.engine.connections.values()
         status.is_ready = self.is_ready
         status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
-        status.commits = self.store.commits
+        status.commits = self.engine.commits
         status.certificate.token_key = self.issuer.key_id
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
         status.warnings.extend(self._warnings())
         gateway = status.gateway
         gateway.epoch = self.engine.coordinator.epoch
-        gateway.committed, gateway.declined = self.store.counters()
-        gateway.in_flight = len(self.engine.coordinator.in_flight)
+        gateway.committed, gateway.declined = self.engine.committed, self.engine.declined
+        gateway.in_flight = self.engine.in_flight
         gateway.durations.extend(self.engine.durations.counts)
         gateway.durations_sum_us = self.engine.durations.sum_us
         if check := self.balance_monitor.latest:
@@ -55,7 +53,7 @@ class GatewayStatusReporter:
         if self.transaction_log.error:
             yield self.transaction_log.error
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
-        unresolved = {transaction[:2] for transaction in coordinator.unresolved}
+        unresolved = {transaction.key for transaction in coordinator.unresolved}
         conflicts = Counter(bank for key, bank in coordinator.contradicted.items() if key not in unresolved)
         for bank, count in sorted(conflicts.items()):
             yield (

@@ -5,54 +5,61 @@ and no payment waits for it. Missing lines are restored from the database, at st
 A torn last line is truncated. A file that belongs to another database is renamed, never overwritten.
 """
 
-import json
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from io import FileIO
-from itertools import islice
 from pathlib import Path
 
+import msgspec
+
 from nodes.common.errors import ConfigError, print_error
-from nodes.core.models import Decision, Outcome, Reason
+from nodes.core.models import Decision, Kind, Outcome, Reason
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import GatewayStore
 from nodes.telemetry.logs import format_time
 
-_OUTCOMES = {outcome: json.dumps(outcome.name.lower()) for outcome in Outcome}
-_REASONS = {reason: json.dumps(reason.name.lower() if reason else None) for reason in Reason}
+_KINDS = {kind: kind.name.lower() for kind in Kind}
+_OUTCOMES = {outcome: outcome.name.lower() for outcome in Outcome}
+_REASONS = {reason: reason.name.lower() if reason else None for reason in Reason}
 _TAIL_BYTES = 64 * 1024
 _CHUNK_LINES = 10_000
 _RETRY_INTERVAL_S = 1.0
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 
 class TransactionLog:
-    """The open file. The constructor catches up with ``store`` and raises `ConfigError`; no method raises."""
+    """The file at ``path``. Call `open` before the engine runs, and then `append` from the engine's task."""
 
-    def __init__(self, path: Path, store: GatewayStore) -> None:
+    def __init__(self, path: Path) -> None:
         self.error = ""
         """Why the file cannot be written at present; empty if it can."""
         self._path = path
-        self._store = store
         self._file: FileIO | None = None
         self._is_behind = True
         self._next_attempt_s = 0.0
         """When to continue catching up."""
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            while self._is_behind:
-                self._catch_up()
-        except OSError as error:
-            raise ConfigError(f"cannot write {path}: {error.strerror}") from error
 
-    def append(self, decisions: Iterable[Decision]) -> None:
-        """Write a line for each of these durable decisions, or continue to catch up if the file is behind."""
+    async def open(self, store: GatewayStore) -> None:
+        """Open the file, and append the decisions that it lacks. Raises `ConfigError`."""
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            while self._is_behind:
+                await self._catch_up(store)
+        except OSError as error:
+            raise ConfigError(f"cannot write {self._path}: {error.strerror}") from error
+
+    async def append(self, decisions: Collection[Decision], store: GatewayStore) -> None:
+        """Write a line for each of these durable decisions, or continue to catch up if the file is behind.
+
+        An error of the file is not raised, but kept in ``error``.
+        """
         try:
             if not self._is_behind:
                 self._write(decisions)
             elif (started_s := time.monotonic()) >= self._next_attempt_s:
-                self._catch_up()
+                await self._catch_up(store)
                 # Leave as much time for payments as this chunk took.
                 self._next_attempt_s = 2 * time.monotonic() - started_s
         except OSError as error:
@@ -67,29 +74,29 @@ class TransactionLog:
         if self._file is not None:
             self._file.close()
 
-    def _write(self, decisions: Iterable[Decision]) -> None:
+    def _write(self, decisions: Collection[Decision]) -> None:
         assert self._file is not None
-        data = "".join(map(_format_line, decisions)).encode()
+        data = _encode_lines([_to_line(decision) for decision in decisions])
         while data:
             data = data[self._file.write(data) :]
 
-    def _catch_up(self) -> None:
+    async def _catch_up(self, store: GatewayStore) -> None:
         """Reopen the file, and append one chunk of the decisions that it lacks."""
         self.close()
-        last_sequence = self._recover()
+        last_sequence = await self._recover(store)
         descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._file = FileIO(descriptor, "ab")
-        missing = list(islice(self._store.decisions_since(last_sequence), _CHUNK_LINES))
+        missing = await store.read_decisions(last_sequence, last_sequence + _CHUNK_LINES)
         self._write(missing)
         self._is_behind, self.error = len(missing) == _CHUNK_LINES, ""
 
-    def _recover(self) -> int:
+    async def _recover(self, store: GatewayStore) -> int:
         """Return the sequence number of the file's last line. Rename a file that belongs to another database."""
         if not self._path.exists() or not self._path.stat().st_size:
             return 0
         sequence, payment_id = _truncate_torn_tail(self._path) or (0, b"")
         # The sequence number alone is not enough: a restored database may have another payment under it.
-        if any(decision.sequence == sequence for decision in self._store.decisions_of(payment_id)):
+        if any(decision.sequence == sequence for decision in await store.decisions_of(payment_id)):
             return sequence
         self._path.rename(self._path.with_name(f"{self._path.name}.set-aside-{time.time_ns()}"))
         return 0
@@ -111,20 +118,29 @@ def _truncate_torn_tail(path: Path) -> tuple[int, bytes] | None:
 
 def _parse_line(line: bytes) -> tuple[int, bytes] | None:
     """Return the sequence number and the payment id of a line, or None if it is incomplete or invalid."""
-    with suppress(ValueError, TypeError, KeyError, ValidationError):
-        fields = json.loads(line) if line.endswith(b"\n") else {}
+    with suppress(msgspec.DecodeError, ValueError, TypeError, KeyError, ValidationError):
+        fields = msgspec.json.decode(line) if line.endswith(b"\n") else {}
         return int(fields["sequence"]), parse_payment_id(fields["payment_id"])
     return None
 
 
-def _format_line(decision: Decision) -> str:
-    # Faster than json.dumps. Validated names and currencies need no escaping.
-    sequence, epoch, payment, outcome, reason, created_at_us, decided_at_us = decision
-    payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = payment
-    return (
-        f'{{"sequence": {sequence}, "payment_id": "{format_payment_id(payment_id)}",'
-        f' "payer": "{payer}@{payer_bank}", "payee": "{payee}@{payee_bank}",'
-        f' "amount_minor": {amount_minor}, "currency": "{currency}",'
-        f' "outcome": {_OUTCOMES[outcome]}, "reason": {_REASONS[reason]}, "epoch": {epoch},'
-        f' "created_at": "{format_time(created_at_us)}", "decided_at": "{format_time(decided_at_us)}"}}\n'
-    )
+def _to_line(decision: Decision) -> dict[str, object]:
+    payment = decision.payment
+    line: dict[str, object] = {
+        "sequence": decision.sequence,
+        "payment_id": format_payment_id(payment.payment_id),
+        "kind": _KINDS[payment.kind],
+        "payer": f"{payment.payer}@{payment.payer_bank}",
+        "payee": f"{payment.payee}@{payment.payee_bank}",
+        "amount_minor": payment.amount_minor,
+        "currency": payment.currency,
+        "outcome": _OUTCOMES[decision.outcome],
+        "reason": _REASONS[decision.reason],
+        "epoch": decision.epoch,
+        "created_at": format_time(decision.created_at_us),
+        "decided_at": format_time(decision.decided_at_us),
+    }
+    if payment.reference:
+        payment_id, payer = payment.reference
+        line["reference"] = {"payment_id": format_payment_id(payment_id), "payer": payer}
+    return line

@@ -55,7 +55,7 @@ def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
         currencies=[each.currency for each in payments],
         kinds=kinds,
         references={
-            index: _reference_to_proto(each.reference) for index, each in enumerate(payments) if each.reference
+            index: reference_to_proto(each.reference) for index, each in enumerate(payments) if each.reference
         },
         tokens=token_indexes.keys(),
         token_indexes=[token_indexes[each.token] for each in authorizations],
@@ -197,7 +197,7 @@ def transaction_to_proto(record: Hold | Entry) -> pb.BankTransaction:
         amount_minor=record.amount_minor,
         currency=record.currency,
         kind=pb.TransactionKind.ValueType(record.kind),
-        reference=_reference_to_proto(record.reference) if record.reference else None,
+        reference=reference_to_proto(record.reference) if record.reference else None,
     )
     if isinstance(record, Entry):
         is_committed = record.outcome is Outcome.COMMITTED
@@ -227,7 +227,8 @@ def hold_from_proto(message: pb.BankTransaction) -> Hold:
     )
 
 
-def _reference_to_proto(reference: PaymentKey) -> pb.PaymentKey:
+def reference_to_proto(reference: PaymentKey) -> pb.PaymentKey:
+    """Encode the key of the transaction that another one refers to."""
     payment_id, payer = reference
     return pb.PaymentKey(payment_id=payment_id, payer=payer)
 

@@ -4,9 +4,8 @@ import time
 from collections.abc import Mapping
 
 from interbank.names import is_user_name
-from interbank.v1 import audit_pb2, bank_pb2, operator_pb2_grpc
+from interbank.v1 import bank_pb2, operator_pb2_grpc
 from interbank.v1 import operator_pb2 as pb
-from nodes.audit.service import SnapshotState
 from nodes.core.coordinator import PendingPayment
 from nodes.core.heuristic import (
     JUSTIFICATION_MAX,
@@ -19,63 +18,46 @@ from nodes.core.heuristic import (
 from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Decision, TransactionKey
 from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.snapshots import SnapshotUnavailable
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable, invalid_fields
-from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import describe
-from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, rows_to_proto
+from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
 
 _RETRY_AFTER_S = 1.0
 
 
 class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
-    """Implements OperatorService, and supplies the gateway's records to `nodes.audit.service.AuditService`."""
+    """Implements the OperatorService of operator.proto."""
 
-    def __init__(self, engine: PaymentEngine, store: GatewayStore, audit: AuditLog) -> None:
+    def __init__(self, engine: PaymentEngine, audit: AuditLog) -> None:
         self._engine = engine
-        self._store = store
         self._audit = audit
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
         """Return the gateway's and the banks' records of a payment id, for each user who used it."""
         payment_id = payment_id_from_request(request.payment_id)
-        if not self._attempts(payment_id):
+        if not await self._engine.query(lambda state: _traces(state, payment_id)):
             raise NotFound(f"no user has a payment {request.payment_id}")
         responses, errors = await fan_out(
             self._engine.sorted_connections(), lambda connection: connection.get_transactions(payment_id)
         )
-        resolutions = {each.transaction: f"{each.actor}: {each.reason}" for _, each in self._store.resolutions()}
-        response = pb.TracePaymentResponse()
         # Read again: a payment may have been decided while the banks were queried.
-        for record, epoch in self._attempts(payment_id):
-            payer = record.payment.payer
-            response.traces.add(
-                payment=payment_to_proto(record, payer),
-                epoch=epoch,
-                banks=_bank_traces(responses, errors, payer),
-                resolution=resolutions.get((payment_id, payer, epoch), ""),
-            )
-        return response
-
-    def _attempts(self, payment_id: bytes) -> list[tuple[Decision | PendingPayment, int]]:
-        """Return the decided and in-flight payments with an id, each with its epoch."""
-        coordinator = self._engine.coordinator
-        decided = [(decision, decision.epoch) for decision in self._store.decisions_of(payment_id)]
-        pending = [each for each in coordinator.in_flight.values() if each.payment.payment_id == payment_id]
-        return [*decided, *((each, coordinator.epoch) for each in pending)]
+        traces = await self._engine.query(lambda state: _traces(state, payment_id))
+        for payer, trace in traces.items():
+            trace.banks.extend(_bank_traces(responses, errors, payer))
+        return pb.TracePaymentResponse(traces=traces.values())
 
     async def CreateSnapshot(
         self, request: pb.CreateSnapshotRequest, context: Context
     ) -> pb.CreateSnapshotResponse:
         """Take a consistent snapshot of all ledgers."""
         try:
-            snapshot = await self._engine.snapshots.take(
-                retain_state=request.retain_state, pause_checkpoints=request.pause_checkpoints
-            )
+            snapshot = await self._engine.snapshots.take(retain_state=request.retain_state)
         except SnapshotUnavailable as error:
             raise Unavailable(f"cannot take a snapshot: {error}", retry_after_s=_RETRY_AFTER_S) from error
         return pb.CreateSnapshotResponse(
@@ -97,9 +79,12 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     ) -> pb.GetInDoubtStatusResponse:
         """Explain how the gateway would respond to an inquiry about each transaction."""
         keys = keys_from_request(request.transactions)
-        decisions = self._store.load_decisions([key[:2] for key in keys])
-        statuses = [self._engine.coordinator.in_doubt_status(key, decisions.get(key[:2])) for key in keys]
-        return pb.GetInDoubtStatusResponse(statuses=[status.explanation for status in statuses])
+
+        async def explain(state: GatewayState) -> list[str]:
+            decisions = await state.store.load_decisions([each.key for each in keys])
+            return [state.coordinator.in_doubt_status(each, decisions.get(each.key)).explanation for each in keys]
+
+        return pb.GetInDoubtStatusResponse(statuses=await self._engine.query(explain))
 
     async def ResolveInDoubt(
         self, request: pb.ResolveInDoubtRequest, context: Context
@@ -120,7 +105,9 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         # A decision has one amount. A compromised bank must not get its own recorded as what another bank owes it.
         if request.commit and len({(hold.amount_minor, hold.currency) for hold in holds.values()}) > 1:
             raise FailedPrecondition(f"{' and '.join(holds)} report different amounts, so it can only be aborted")
-        resolution = Resolution(*key, request.commit, request.actor, request.reason, time.time_ns() // 1000)
+        resolution = Resolution(
+            *key.key, key.epoch, request.commit, request.actor, request.reason, time.time_ns() // 1000
+        )
         try:
             await self._engine.resolve(resolution, heuristic_decision(resolution, holds), states)
         except ResolutionError as error:
@@ -150,26 +137,32 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         try:
             if bank not in self._engine.connections:
                 raise ConnectionError(f"{bank} has never registered")
-            response = await self._engine.connections[bank].get_transactions(key[0])
+            response = await self._engine.connections[bank].get_transactions(key.payment_id)
         except ConnectionError as error:
             message = f"the records of every bank in this payment are required, but {error}"
             raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
         return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
 
-    # -- for the audit service --------------------------------------------------
 
-    def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
-        """Return the first page of decisions with sequence numbers in (after, until]."""
-        rows = self._store.read_rows(after, until)
-        return audit_pb2.ReadRecordsResponse(decisions=rows_to_proto(audit_pb2.DecisionRecords, rows))
-
-    def snapshot_state(self, snapshot_number: int) -> SnapshotState:
-        """Return the gateway's records other than decisions. They do not depend on the snapshot."""
-        store = self._store
-        store.drop_page_cache()
-        return SnapshotState(
-            contradictions=store.contradictions(), resolutions=store.resolutions(), recoveries=store.recoveries()
+async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.PaymentTrace]:
+    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by payer."""
+    resolutions = {each.transaction: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
+    pending = [each for each in state.coordinator.in_flight.values() if each.payment.payment_id == payment_id]
+    records: list[Decision | PendingPayment] = [*await state.store.decisions_of(payment_id), *pending]
+    traces = {}
+    for record in records:
+        payment = record.payment
+        epoch = record.epoch if isinstance(record, Decision) else state.coordinator.epoch
+        traces[payment.payer] = pb.PaymentTrace(
+            payment=payment_to_proto(record, payment.payer),
+            epoch=epoch,
+            resolution=resolutions.get(TransactionKey(*payment.key, epoch), ""),
+            kind=bank_pb2.TransactionKind.ValueType(payment.kind),
+            reference=reference_to_proto(payment.reference) if payment.reference else None,
+            payer_voted_at_us=record.payer_voted_at_us,
+            payee_voted_at_us=record.payee_voted_at_us,
         )
+    return traces
 
 
 def _bank_traces(

@@ -8,7 +8,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from weakref import WeakValueDictionary
 
 from interbank.names import fold_bank, fold_user, is_user_name
@@ -16,7 +15,7 @@ from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
-from nodes.core.authorization import PayerAuthorization, fingerprint
+from nodes.core.authorization import fingerprint
 from nodes.core.coordinator import (
     Answer,
     BankUnavailable,
@@ -26,13 +25,14 @@ from nodes.core.coordinator import (
     Overloaded,
     PendingPayment,
     RecordConflict,
+    Request,
 )
-from nodes.core.models import Decision, Payment, make
+from nodes.core.models import Decision, PayerAuthorization, Payment
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.connection import fan_out
-from nodes.gateway.batch import Begin
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import error_to_proto, payment_id_from_request, payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
@@ -47,7 +47,7 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.rpc.interceptors.limits import admit_items
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import GatewayStore
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
 """The size limit alone would admit 65,000 empty requests, each of which needs an error."""
@@ -67,12 +67,9 @@ _SEQUENCE_MAX = 2**63 - 1
 class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     """Implements payment.proto, whose comments are the reference for clients."""
 
-    def __init__(
-        self, sessions: SessionManager, engine: PaymentEngine, store: GatewayStore, audit: PaymentAuditLog
-    ) -> None:
+    def __init__(self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog) -> None:
         self._sessions = sessions
         self._engine = engine
-        self._store = store
         self._audit = audit
         self._user_windows = WeakValueDictionary[str, _Window]()
         self._stream_readers: set[asyncio.Task[None]] = set()
@@ -86,7 +83,8 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         payment = _parse_own_payment(request, current_principal().user)
         self._audit.record_payments(caller, [payment])
         failpoint("gateway.pay.admitted")
-        answer = await self._engine.pay(payment, _payer_authorization(caller, payment, time.time_ns() // 1000))
+        authorization = PayerAuthorization(caller.token, fingerprint(payment), time.time_ns() // 1000)
+        answer = await self._engine.pay(payment, authorization)
         failpoint("gateway.pay.before-response")
         if not isinstance(answer, Decided):
             raise _rejection_error(answer)
@@ -139,25 +137,22 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """
         user = self._authorize_subject(request.user)
         payment_id = payment_id_from_request(request.payment_id)
-        record = self._lookup_payment(payment_id, user, fold_user(request.payer))
-        if record is None:
-            await self._engine.catch_up()
-            record = self._lookup_payment(payment_id, user, fold_user(request.payer))
-        if record is not None:
-            return pb.GetPaymentResponse(payment=payment_to_proto(record, user))
-        if bank := self._engine.coordinator.contradicted.get((payment_id, user)):
-            raise _rejection_error(RecordConflict(bank))
-        if self._engine.coordinator.may_lack_records:
-            message = "the gateway's records may be incomplete until it has compared them with every bank's"
-            raise Unavailable(message, retry_after_s=_RETRY_AFTER_S)
-        raise NotFound(f"{user} has no payment {request.payment_id}")
+        record = await self._engine.query(
+            lambda state: _find_payment(state, payment_id, user, fold_user(request.payer))
+        )
+        return pb.GetPaymentResponse(payment=payment_to_proto(record, user))
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
         """Return a page of the user's payments, newest first."""
         user = self._authorize_subject(request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
-        before = self._parse_page_token(request.page_token, user) if request.page_token else _SEQUENCE_MAX
-        decisions = self._store.history(user, before, size + 1)
+
+        async def read_page(state: GatewayState) -> list[Decision]:
+            return await state.store.history(
+                user, await _parse_page_token(state.store, request.page_token, user), size + 1
+            )
+
+        decisions = await self._engine.query(read_page)
         page = pb.ListPaymentsResponse(payments=[payment_to_proto(each, user) for each in decisions[:size]])
         if len(decisions) > size:
             # Not the sequence number, which would reveal how many payments other users make.
@@ -194,25 +189,6 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             self._audit.record(current_caller(), "read", about_user=user)
         return user
 
-    def _lookup_payment(self, payment_id: bytes, user: str, payer: str) -> Decision | PendingPayment | None:
-        pending = self._engine.coordinator.in_flight.get((payment_id, user))
-        if pending is not None and payer in ("", user):
-            return pending
-        # The user's own payment first: somebody who paid the user may have used the same id.
-        for decision in sorted(self._store.decisions_of(payment_id), key=lambda each: each.payment.payer != user):
-            if _is_visible(decision, user) and payer in ("", decision.payment.payer):
-                return decision
-        return None
-
-    def _parse_page_token(self, page_token: str, user: str) -> int:
-        """Return the sequence number of the previous page's last payment."""
-        payer, _, payment_id = page_token.partition("/")
-        with suppress(ValidationError):
-            for decision in self._store.decisions_of(parse_payment_id(payment_id)):
-                if decision.payment.payer == payer and _is_visible(decision, user):
-                    return decision.sequence
-        raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
-
     # -- sessions ---------------------------------------------------------------
 
     async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
@@ -231,8 +207,9 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
         """End the session of this call, or all sessions of its user."""
-        self._sessions.log_out(current_principal(), everywhere=request.everywhere)
+        # Recorded first, because the sessions end even if the call is cancelled during the commit.
         self._audit.record(current_caller(), "logout-everywhere" if request.everywhere else "logout")
+        await self._sessions.log_out(current_principal(), everywhere=request.everywhere)
         failpoint("gateway.logout.before-response")
         return pb.LogoutResponse()
 
@@ -337,32 +314,71 @@ class _PaymentStream:
         """Queue the valid payments in the engine, and reject the others individually."""
         self._window.acquire(len(requests))
         self._user_window.acquire(len(requests))
-        now_us = time.time_ns() // 1000
-        accepted: list[Begin] = []
+        now_us, token, reply = time.time_ns() // 1000, self._caller.token, self._reply
+        accepted: list[Request] = []
         admitted, over_limit = admit_items(len(requests))
         if over_limit is not None:
-            rejection = error_to_proto(over_limit)
-            for request in requests[admitted:]:
-                self._reply(request.payment_id[:_ECHOED_ID_MAX], rejection)
+            self._reject(requests[admitted:], over_limit)
+        if self._stopping.is_set():
+            self._reject(requests[:admitted], _stopping_error())
+            return
         for request in requests[:admitted]:
-            payment_id = request.payment_id[:_ECHOED_ID_MAX]
             try:
-                if self._stopping.is_set():
-                    raise _stopping_error()
                 payment = _parse_own_payment(request, self._user)
             except RpcError as error:
                 if isinstance(error, PermissionDenied):
-                    self._audit.deny_payment(self._caller, payment_id, error.message)
-                self._reply(payment_id, error_to_proto(error))
+                    self._audit.deny_payment(self._caller, request.payment_id, error.message)
+                self._reject([request], error)
             else:
-                authorization = _payer_authorization(self._caller, payment, now_us)
-                accepted.append(make(Begin, (payment, partial(self._reply, payment_id), authorization)))
-        self._audit.record_payments(self._caller, [begin.payment for begin in accepted])
-        self._engine.begin(accepted)
+                # What was requested with which token, for the banks to verify (`nodes.bank.authorization`).
+                authorization = PayerAuthorization(token, fingerprint(payment), now_us)
+                accepted.append(Request(payment, reply, authorization, request.payment_id))
+        if accepted:
+            self._audit.record_payments(self._caller, [each.payment for each in accepted])
+            self._engine.begin(accepted)
 
-    def _reply(self, payment_id: str, answer: Answer | pb.PayError) -> None:
-        self._results.put((payment_id, answer))
-        self._user_window.release(1)
+    def _reply(self, answers: list[tuple[Request, Answer]]) -> None:
+        self._results.extend([(request.label, answer) for request, answer in answers])
+        self._user_window.release(len(answers))
+
+    def _reject(self, requests: Sequence[pb.PayRequest], error: RpcError) -> None:
+        rejection = error_to_proto(error)
+        self._results.extend([(request.payment_id[:_ECHOED_ID_MAX], rejection) for request in requests])
+        self._user_window.release(len(requests))
+
+
+async def _find_payment(
+    state: GatewayState, payment_id: bytes, user: str, payer: str
+) -> Decision | PendingPayment:
+    """Return the payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
+    coordinator = state.coordinator
+    pending = coordinator.in_flight.get((payment_id, user))
+    if pending is not None and payer in ("", user):
+        return pending
+    # The user's own payment first: somebody who paid the user may have used the same id.
+    for decision in sorted(
+        await state.store.decisions_of(payment_id), key=lambda each: each.payment.payer != user
+    ):
+        if _is_visible(decision, user) and payer in ("", decision.payment.payer):
+            return decision
+    if bank := coordinator.contradicted.get((payment_id, user)):
+        raise _rejection_error(RecordConflict(bank))
+    if coordinator.may_lack_records:
+        message = "the gateway's records may be incomplete until it has compared them with every bank's"
+        raise Unavailable(message, retry_after_s=_RETRY_AFTER_S)
+    raise NotFound(f"{user} has no payment {format_payment_id(payment_id)}")
+
+
+async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> int:
+    """Return the sequence number below which the page starts. Raises `RpcError`."""
+    if not page_token:
+        return _SEQUENCE_MAX
+    payer, _, payment_id = page_token.partition("/")
+    with suppress(ValidationError):
+        for decision in await store.decisions_of(parse_payment_id(payment_id)):
+            if decision.payment.payer == payer and _is_visible(decision, user):
+                return decision.sequence
+    raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
 
 
 def _parse_own_payment(request: pb.PayRequest, user: str) -> Payment:
@@ -375,12 +391,6 @@ def _parse_own_payment(request: pb.PayRequest, user: str) -> Payment:
     if payment.payer != user:
         raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
     return payment
-
-
-def _payer_authorization(caller: Caller, payment: Payment, now_us: int) -> PayerAuthorization:
-    """Record what was requested with which token, for the banks to verify (`nodes.bank.authorization`)."""
-    without_memo = payment[:-1]
-    return make(PayerAuthorization, (caller.token, fingerprint(without_memo), now_us))
 
 
 def _rejection_error(answer: Answer) -> RpcError:

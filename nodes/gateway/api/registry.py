@@ -1,27 +1,26 @@
 """The service for banks: registration and inquiries. A bank can act only under the name in its certificate."""
 
 from interbank.names import is_address
-from interbank.v1 import bank_pb2, registry_pb2_grpc
 from interbank.v1 import registry_pb2 as pb
+from interbank.v1 import registry_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.core.models import TransactionKey
 from nodes.core.validation import INQUIRY_MAX
 from nodes.gateway.banks.registry import BankRegistry
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import PermissionDenied, invalid_fields
-from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.audit_log import AuditLog
-from nodes.wire.codec import rows_to_proto
+from nodes.wire.codec import decisions_to_proto
 
 
 class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     """Implements registry.proto."""
 
-    def __init__(self, engine: PaymentEngine, store: GatewayStore, audit: AuditLog, banks: BankRegistry) -> None:
+    def __init__(self, engine: PaymentEngine, audit: AuditLog, banks: BankRegistry) -> None:
         self._engine = engine
-        self._store = store
         self._audit = audit
         self._banks = banks
 
@@ -32,9 +31,14 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             raise PermissionDenied(f"{bank} may register only as itself, not as {request.name[:40]!r}")
         if not is_address(request.address):
             raise invalid_fields(("address", "must be host:port with a port of 1 to 65535"))
-        if self._store.banks().get(bank) != request.address:
-            self._store.save_bank(bank, request.address)
-            self._audit.record(current_caller(), "register", address=request.address)
+        caller = current_caller()
+
+        async def save_address(state: GatewayState) -> None:
+            if (await state.store.banks()).get(bank) != request.address:
+                await state.store.save_bank(bank, request.address)
+                self._audit.record(caller, "register", address=request.address)
+
+        await self._engine.query(save_address)
         failpoint("gateway.register.before-connect")
         self._banks.dial(bank, request.address)
         return pb.RegisterBankResponse(epoch=self._engine.coordinator.epoch)
@@ -45,9 +49,9 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         if len(request.transactions) > INQUIRY_MAX:
             raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
         transactions = keys_from_request(request.transactions)
-        self._require_participant(bank, transactions)
+        await self._engine.query(lambda state: _require_participant(state, bank, transactions))
         decisions = await self._engine.inquire(bank, transactions)
-        return pb.GetDecisionsResponse(decisions=rows_to_proto(bank_pb2.Decisions, decisions))
+        return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions))
 
     def _calling_bank(self) -> str:
         """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
@@ -56,16 +60,15 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             raise PermissionDenied(f"{bank} is not among the banks of this cluster")
         return bank
 
-    def _require_participant(self, bank: str, transactions: list[TransactionKey]) -> None:
-        """Deny an inquiry about a transaction between other banks."""
-        decisions = self._store.load_decisions([(payment_id, payer) for payment_id, payer, _ in transactions])
-        coordinator = self._engine.coordinator
-        for payment_id, payer, epoch in transactions:
-            decision = decisions.get((payment_id, payer))
-            pending = coordinator.in_flight.get((payment_id, payer))
-            if decision is not None and decision.epoch == epoch:
-                is_participant = decision.payment.may_involve(bank)
-            else:
-                is_participant = pending is None or epoch != coordinator.epoch or bank in pending.payment.banks
-            if not is_participant:
-                raise PermissionDenied(f"{bank} is not a participant in one of these transactions")
+
+async def _require_participant(state: GatewayState, bank: str, transactions: list[TransactionKey]) -> None:
+    """Deny an inquiry about a transaction between other banks."""
+    decisions = await state.store.load_decisions([transaction.key for transaction in transactions])
+    for transaction in transactions:
+        decision, pending = decisions.get(transaction.key), state.coordinator.in_flight.get(transaction.key)
+        if decision is not None and decision.epoch == transaction.epoch:
+            is_participant = decision.payment.may_involve(bank)
+        else:
+            is_participant = pending is None or transaction.epoch != pending.prepare.epoch or bank in pending.banks
+        if not is_participant:
+            raise PermissionDenied(f"{bank} is not a participant in one of these transactions")

@@ -4,6 +4,9 @@ A token is accepted only while its session is in the database, and a session is 
 returned. A session ends with a logout or a password change, and when its user is removed, disabled or changed in
 users.json. Reverting the file does not restore it.
 
+Each change is applied in memory at once, and its commit is queued in the same order. An ended session is therefore
+rejected before that is durable, and a logout or a password change also ends a session whose commit is pending.
+
 A failed login does not reveal whether the user exists: an unknown user gets the same error after the same work.
 
 A password that a user chooses is stored as an override, because users.json belongs to the operator. A later change
@@ -12,15 +15,17 @@ of that user's hash in the file deletes the override.
 
 import asyncio
 import hashlib
+import math
 import secrets
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from nodes.common.platform import lower_thread_priority
+from nodes.core.records import PasswordOverride
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.users import Users
 from nodes.rpc.context import Caller, Principal
@@ -36,7 +41,7 @@ from nodes.security.passwords import (
 )
 from nodes.security.tokens import LIFETIME_S_MAX, TokenError, TokenIssuer
 from nodes.security.users import User
-from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
+from nodes.storage.interface import Session, SessionChanges
 
 _Result = TypeVar("_Result")
 
@@ -62,20 +67,23 @@ class LoginResult:
 class SessionManager:
     """The gateway's sessions, cached in memory. Use it from one event loop, and `close` it.
 
-    ``clock`` returns Unix time, and ``monotonic`` returns seconds that never go back.
+    ``stored`` and ``overrides`` are the database's contents. ``commit`` queues a write when it is called, and its
+    result completes once that is durable. ``clock`` returns Unix time, and ``monotonic`` seconds that never go back.
     """
 
     def __init__(
         self,
         users: Users,
         tokens: TokenIssuer,
-        store: SessionStore,
+        commit: Callable[[SessionChanges], Awaitable[None]],
         *,
+        stored: Iterable[Session],
+        overrides: Mapping[str, PasswordOverride],
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._tokens = tokens
-        self._store = store
+        self._queue_commit = commit
         self._clock = clock
         self._monotonic = monotonic
         self._limiter = LoginLimiter(monotonic)
@@ -86,13 +94,14 @@ class SessionManager:
         # counts a running login as failed, and could reject another because of it.
         self._running = asyncio.Lock()
         self._hashing = ThreadPoolExecutor(1, "password", lower_thread_priority, (_NICE_INCREMENT,))
-        self._overrides = store.load_overrides()
+        self._overrides = dict(overrides)
         self._sessions: dict[str, dict[str, Session]] = {}
         """By user and token id, oldest first."""
         self._deadlines: dict[str, float] = {}
-        """The monotonic expiry by token id, so that setting the clock back extends no session."""
-        for session in store.load_sessions():
-            self._cache(session)
+        """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
+        for session in stored:
+            self._sessions.setdefault(session.user, {})[session.token_id] = session
+            self._activate(session)
         self.use_users(users)
 
     def close(self) -> None:
@@ -115,7 +124,7 @@ class SessionManager:
             or thumbprint != session.thumbprint
             or claims.expires_at > session.expires_at
             or claims.role != self._users[claims.user].role
-            or self._deadlines[claims.token_id] <= self._monotonic()
+            or self._deadlines.get(claims.token_id, -math.inf) <= self._monotonic()
         ):
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
         return Principal(claims.user, claims.role, claims.token_id)
@@ -140,20 +149,24 @@ class SessionManager:
                     await self._validate_new_password(name, new_password)
                 user = await self._verify_password(name, password, client)
                 new_hash = await self._hash_new_password(user, new_password) if new_password else ""
-        # Nothing suspends from here on, so the user cannot change before the commit.
+        # Nothing suspends from here until the commit is queued, so the user cannot change in between.
         if new_hash:
-            return self._change_password(user, new_hash, caller)
-        return self._create_session(user, caller, ended=self._sessions_to_evict(name))
+            return await self._change_password(user, new_hash, caller)
+        return await self._create_session(user, caller, ended=self._sessions_to_evict(name))
 
-    def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
+    async def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
         """End a session, or all sessions of its user, durably."""
         sessions = self._sessions_of(principal.user)
-        self._commit(ended=[each for each in sessions if everywhere or each.token_id == principal.token_id])
+        await self._commit(ended=[each for each in sessions if everywhere or each.token_id == principal.token_id])
 
     def list_sessions(self, user: str) -> list[Session]:
         """Return the unexpired sessions of ``user``, newest first."""
         now = self._clock()
-        return [session for session in reversed(self._sessions_of(user)) if session.expires_at > now]
+        return [
+            session
+            for session in reversed(self._sessions_of(user))
+            if session.expires_at > now and session.token_id in self._deadlines
+        ]
 
     def use_users(self, users: Users) -> None:
         """Replace the users, and end the sessions of those who were removed, disabled or changed."""
@@ -216,13 +229,11 @@ class SessionManager:
             raise _wrong_password(user.name)
         return new_hash
 
-    def _change_password(self, user: User, new_hash: str, caller: Caller) -> LoginResult:
+    async def _change_password(self, user: User, new_hash: str, caller: Caller) -> LoginResult:
         previous = self._overrides.get(user.name)
         override = PasswordOverride(new_hash, previous.replaced_hash if previous else user.password_hash)
-        changed = replace(user, password_hash=new_hash)
-        result = self._create_session(changed, caller, ended=self._sessions_of(user.name), override=override)
-        self._users[user.name] = changed
-        return result
+        changed = self._users[user.name] = replace(user, password_hash=new_hash)
+        return await self._create_session(changed, caller, ended=self._sessions_of(user.name), override=override)
 
     # Sessions
 
@@ -235,7 +246,7 @@ class SessionManager:
         excess = max(0, len(sessions) + 1 - SESSIONS_PER_USER_MAX)
         return [session for session in sessions if session.expires_at <= now] or sessions[:excess]
 
-    def _create_session(
+    async def _create_session(
         self, user: User, caller: Caller, *, ended: Collection[Session], override: PasswordOverride | None = None
     ) -> LoginResult:
         now, token_id = self._clock(), secrets.token_hex(16)
@@ -245,7 +256,9 @@ class SessionManager:
         session = Session(
             token_id, user.name, _credential_digest(user), caller.identity.path, caller.thumbprint, now, expires_at
         )
-        self._commit(ended=ended, created=[session], overrides={user.name: override} if override else None)
+        await self._commit(ended=ended, created=[session], overrides={user.name: override} if override else None)
+        if token_id in self._sessions[user.name]:
+            self._activate(session)
         return LoginResult(token, expires_at, user.name, user.role, token_id)
 
     def _commit(
@@ -254,21 +267,23 @@ class SessionManager:
         ended: Collection[Session],
         created: Collection[Session] = (),
         overrides: Mapping[str, PasswordOverride | None] | None = None,
-    ) -> None:
-        """Change the database, then the cache."""
-        self._store.commit(ended=[session.token_id for session in ended], created=created, overrides=overrides)
+    ) -> Awaitable[None]:
+        """Change the cache, and queue the same change of the database. The result need not be awaited."""
         for session in ended:
-            del self._sessions[session.user][session.token_id], self._deadlines[session.token_id]
+            del self._sessions[session.user][session.token_id]
+            self._deadlines.pop(session.token_id, None)
         for session in created:
-            self._cache(session)
+            self._sessions.setdefault(session.user, {})[session.token_id] = session
         for name, override in (overrides or {}).items():
             if override is None:
                 del self._overrides[name]
             else:
                 self._overrides[name] = override
+        return self._queue_commit(
+            SessionChanges([session.token_id for session in ended], created, overrides or {})
+        )
 
-    def _cache(self, session: Session) -> None:
-        self._sessions.setdefault(session.user, {})[session.token_id] = session
+    def _activate(self, session: Session) -> None:
         remaining_s = min(session.expires_at - self._clock(), LIFETIME_S_MAX)
         self._deadlines[session.token_id] = self._monotonic() + remaining_s
 

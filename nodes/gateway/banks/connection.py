@@ -25,6 +25,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
+from nodes.gateway.batch import GatewayState
 from nodes.telemetry.logs import EventLog
 from nodes.wire.validation import validate_balances, validate_totals, validate_transactions
 
@@ -49,6 +50,9 @@ class BankListener(Protocol):
     """Receives what a bank sends. `nodes.gateway.engine.PaymentEngine` implements it."""
 
     divergence: DivergenceCheck
+
+    def query(self, function: Callable[[GatewayState], Awaitable[Response]]) -> Awaitable[Response]:
+        """Run ``function`` between two batches."""
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the first message of a stream."""
@@ -231,9 +235,10 @@ class BankConnection:
             raise
 
     async def _handshake(self, stub: "bank_pb2_grpc.BankServiceAsyncStub") -> None:
-        challenge = self._engine.divergence.challenge(self.name)
+        query, divergence = self._engine.query, self._engine.divergence
+        challenge = await query(lambda state: divergence.challenge(state, self.name))
         response = await stub.CompareHeads(challenge.to_proto(), timeout=OPEN_TIMEOUT_S)
-        self.divergence = self._engine.divergence.check(self.name, challenge, response)
+        self.divergence = await query(lambda state: divergence.check(state, self.name, challenge, response))
         if self.divergence:
             raise StaleDatabaseError(self.divergence)
 

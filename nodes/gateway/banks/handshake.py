@@ -12,15 +12,14 @@ presumed abort is suspended: a missing decision may have been a commit, so the b
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
-from nodes.core.models import TransactionKey
+from nodes.core.models import Record, TransactionKey
 from nodes.core.records import Recovery, last_gateway_recovery
 from nodes.core.validation import format_payment_id
-from nodes.storage.sqlite.chain_table import ChainTable
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.gateway.batch import GatewayState
+from nodes.storage.interface import GatewayStore
 from nodes.wire.codec import head_from_proto, key_to_proto, keys_from_proto
 
 _QUORUM = 2
@@ -32,7 +31,7 @@ class StaleDatabaseError(ConnectionError):
     """The bank's database or the gateway's lacks something that the other has recorded."""
 
 
-class Challenge(NamedTuple):
+class Challenge(Record, frozen=True):
     """What a bank must know: the gateway's checkpoint of its chain, and their newest committed transaction.
 
     The bank may advance on another stream during the handshake, so its response is compared with these values.
@@ -50,26 +49,28 @@ class Challenge(NamedTuple):
 
 
 class DivergenceCheck:
-    """Compares the banks' handshake responses with the gateway's ``store``.
+    """Compares the banks' handshake responses with the gateway's records.
 
-    ``on_stale`` is called with `gateway_error` when that is set.
+    Run `challenge` and `check` as queries, between batches. ``on_stale`` is called with `gateway_error` when that
+    is set.
     """
 
-    def __init__(self, store: GatewayStore, on_stale: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(self, on_stale: Callable[[str], None] = lambda _: None) -> None:
         self.gateway_error = ""
         """Set once two banks have reported that the gateway's database is stale."""
-        self._store = store
-        self._recoveries = store.recoveries()
         self._on_stale = on_stale
         self._checked: set[str] = set()
         self._reporters: set[str] = set()
         self._grace_ends_at_s = time.monotonic() + _STARTUP_GRACE_S
 
-    def challenge(self, bank: str) -> Challenge:
+    async def challenge(self, state: GatewayState, bank: str) -> Challenge:
         """Return the challenge for the next handshake with ``bank``."""
-        return Challenge(self._store.chain.last_checkpoint(bank), self._store.newest_committed(bank))
+        checkpoint = state.chain.buffered.get(bank) or await state.store.newest_checkpoint(bank)
+        return Challenge(checkpoint, await state.store.newest_committed(bank))
 
-    def check(self, bank: str, challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
+    async def check(
+        self, state: GatewayState, bank: str, challenge: Challenge, response: pb.CompareHeadsResponse
+    ) -> str:
         """Return why the gateway must not connect to ``bank``, or an empty string. Raises `ProtocolError`."""
         if self.gateway_error:
             return self.gateway_error
@@ -79,7 +80,7 @@ class DivergenceCheck:
                 f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy, or, if that is"
                 f" lost, run `cluster down` and `cluster recover {bank} --reason WHY`"
             )
-        if evidence := self._check_gateway(bank, response):
+        if evidence := await _check_gateway(state.store, bank, response):
             return self._report_stale_gateway(bank, evidence)
         self._reporters.discard(bank)
         return ""
@@ -88,19 +89,6 @@ class DivergenceCheck:
         """Return whether the gateway's database may be stale: a bank reports so, or one is not yet checked."""
         is_waiting = time.monotonic() < self._grace_ends_at_s and not self._checked.issuperset(banks)
         return is_waiting or bool(self._reporters)
-
-    def _check_gateway(self, bank: str, response: pb.CompareHeadsResponse) -> str:
-        """Describe what the bank has recorded and the gateway lacks, if anything."""
-        if response.HasField("peer_checkpoint"):
-            head = head_from_proto(response.peer_checkpoint)
-            checkpoint = PeerCheckpoint("gateway", head.number, head.hash)
-            if evidence := check_gateway_checkpoint(self._store.chain, self._recoveries, bank, checkpoint):
-                return evidence
-        if response.HasField("posted"):
-            [posted] = keys_from_proto([response.posted])
-            if not self._store.has_committed(posted):
-                return f"it lacks {_describe(posted)}, which {bank} has posted"
-        return ""
 
     def _report_stale_gateway(self, bank: str, evidence: str) -> str:
         error = (
@@ -115,8 +103,8 @@ class DivergenceCheck:
         return error
 
 
-def check_gateway_checkpoint(
-    chain: ChainTable, recoveries: Sequence[Recovery], bank: str, checkpoint: PeerCheckpoint
+async def check_gateway_checkpoint(
+    store: GatewayStore, recoveries: Sequence[Recovery], bank: str, checkpoint: PeerCheckpoint
 ) -> str:
     """Describe how a bank's checkpoint differs from the gateway's chain; empty if it matches.
 
@@ -125,7 +113,29 @@ def check_gateway_checkpoint(
     recovery = last_gateway_recovery(recoveries)
     if recovery and checkpoint.number < recovery.entry:
         return recovery.check_checkpoint(bank, checkpoint) or ""
-    return check_checkpoint(checkpoint, chain.head_at(checkpoint.number), bank) or ""
+    return check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), bank) or ""
+
+
+async def _check_gateway(store: GatewayStore, bank: str, response: pb.CompareHeadsResponse) -> str:
+    """Describe what the bank has recorded and the gateway lacks, if anything."""
+    if response.HasField("peer_checkpoint"):
+        head = head_from_proto(response.peer_checkpoint)
+        checkpoint = PeerCheckpoint("gateway", head.number, head.hash)
+        if evidence := await check_gateway_checkpoint(store, await store.recoveries(), bank, checkpoint):
+            return evidence
+    if response.HasField("posted"):
+        [posted] = keys_from_proto([response.posted])
+        if not await _has_committed(store, posted):
+            return f"it lacks {_describe(posted)}, which {bank} has posted"
+    return ""
+
+
+async def _has_committed(store: GatewayStore, transaction: TransactionKey) -> bool:
+    """Return whether a transaction was committed, by votes or by a heuristic decision."""
+    decision = (await store.load_decisions([transaction.key])).get(transaction.key)
+    if decision is not None and decision.is_committed and decision.epoch == transaction.epoch:
+        return True
+    return any(each.commit and each.transaction == transaction for each in await store.resolutions())
 
 
 def _check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
@@ -140,5 +150,4 @@ def _check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
 
 
 def _describe(transaction: TransactionKey) -> str:
-    payment_id, payer, _ = transaction
-    return f"payment {format_payment_id(payment_id)} of {payer}"
+    return f"payment {format_payment_id(transaction.payment_id)} of {transaction.payer}"

@@ -22,7 +22,6 @@ from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer
-from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.telemetry.logs import EventLog
 
 _BANK_LIST = TypeAdapter(dict[str, str | None])
@@ -44,7 +43,7 @@ class BankRegistry:
         self._token_keys = token_keys
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self, store: GatewayStore, bank_list: Path | None) -> None:
+    async def start(self, bank_list: Path | None) -> None:
         """Dial the banks that registered in earlier runs. Without a bank list, any bank may register.
 
         A bank whose stored address is not the listed one must register again first. In a copy of a cluster, the
@@ -55,9 +54,10 @@ class BankRegistry:
             listed = load_bank_list(bank_list)
             self._engine.allow_banks(listed)
             self._server.watch.add(lambda: self._engine.allow_banks(load_bank_list(bank_list)), bank_list)
-            for name in store.forget_banks(listed):
+            for name in await self._engine.query(lambda state: state.store.forget_banks(listed)):
                 self._log.info("bank_removed", bank=name)
-        for name, address in store.banks().items():
+        stored = await self._engine.query(lambda state: state.store.banks())
+        for name, address in stored.items():
             if listed.get(name, address) == address:
                 self.dial(name, address)
 

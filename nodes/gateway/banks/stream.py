@@ -6,9 +6,9 @@ Batches that the engine produces while the bank is busy are coalesced into the n
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 import grpc
+from msgspec import Struct
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc
@@ -17,8 +17,7 @@ from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
-from nodes.gateway.codec import prepares_to_proto
-from nodes.wire.codec import head_to_proto, keys_from_proto, rows_to_proto
+from nodes.wire.codec import decisions_to_proto, head_to_proto, keys_from_proto, prepares_to_proto
 
 OPEN_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = 2.0
@@ -39,15 +38,14 @@ _QUEUED_ITEMS_MAX = 200_000
 _UNREADABLE = "the bank sent a message that is too large or malformed"
 
 
-class Barrier(NamedTuple):
+class Barrier(Struct):
     """A snapshot barrier. The fields are those of `TransactRequest`."""
 
     snapshot_number: int
     retain_state: bool
-    pause_checkpoints: bool = False
 
 
-class Batch(NamedTuple):
+class Batch(Struct):
     """What one batch of the engine sends to one bank. ``head`` is the gateway's chain head after that batch."""
 
     prepares: list[Prepare]
@@ -280,7 +278,8 @@ def coalesce(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
         packed = _pack(batches[start:end])
         if batch.barrier is not None:
             packed = packed or [pb.TransactRequest()]
-            packed[-1].snapshot_number, packed[-1].retain_state, packed[-1].pause_checkpoints = batch.barrier
+            packed[-1].snapshot_number = batch.barrier.snapshot_number
+            packed[-1].retain_state = batch.barrier.retain_state
         if packed:
             packed[-1].head.CopyFrom(head_to_proto(batch.head))
         requests += packed
@@ -295,7 +294,7 @@ def _pack(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
         pb.TransactRequest(
             epoch=prepares[0].epoch if prepares else 0,
             prepares=prepares_to_proto(prepares[start : start + _MESSAGE_ITEMS_MAX]),
-            decisions=rows_to_proto(pb.Decisions, decisions[start : start + _MESSAGE_ITEMS_MAX]),
+            decisions=decisions_to_proto(decisions[start : start + _MESSAGE_ITEMS_MAX]),
         )
         for start in range(0, max(len(prepares), len(decisions)), _MESSAGE_ITEMS_MAX)
     ]

@@ -358,13 +358,28 @@ class PaymentTrace(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     BANKS_FIELD_NUMBER: builtins.int
     RESOLUTION_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    PAYER_VOTED_AT_US_FIELD_NUMBER: builtins.int
+    PAYEE_VOTED_AT_US_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     resolution: builtins.str
     """The actor and the reason of a heuristic decision; empty if there was none."""
+    kind: interbank.v1.bank_pb2.TransactionKind.ValueType
+    payer_voted_at_us: builtins.int
+    """When the vote of the payer's bank reached the gateway, as Unix time in microseconds; 0 if it
+    has not arrived, or arrived after the decision.
+    """
+    payee_voted_at_us: builtins.int
+    """The same for the payee's bank."""
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment: ...
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTrace]: ...
+    @property
+    def reference(self) -> interbank.v1.bank_pb2.PaymentKey:
+        """The earlier transaction that this one refers to, if there is one."""
+
     def __init__(
         self,
         *,
@@ -372,9 +387,13 @@ class PaymentTrace(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         banks: collections.abc.Iterable[Global___BankTrace] | None = ...,
         resolution: builtins.str = ...,
+        kind: interbank.v1.bank_pb2.TransactionKind.ValueType = ...,
+        reference: interbank.v1.bank_pb2.PaymentKey | None = ...,
+        payer_voted_at_us: builtins.int = ...,
+        payee_voted_at_us: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "epoch", b"epoch", "payment", b"payment", "resolution", b"resolution"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment", "reference", b"reference"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "epoch", b"epoch", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "reference", b"reference", "resolution", b"resolution"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 
@@ -482,20 +501,14 @@ class CreateSnapshotRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     RETAIN_STATE_FIELD_NUMBER: builtins.int
-    PAUSE_CHECKPOINTS_FIELD_NUMBER: builtins.int
     retain_state: builtins.bool
     """Make the banks retain the snapshot's accounts and holds for `AuditService.ReadSnapshot`."""
-    pause_checkpoints: builtins.bool
-    """Make all nodes pause WAL checkpoints at the snapshot, for a backup. Their database files do
-    not change until `AuditService.ResumeCheckpoints` is called on each node.
-    """
     def __init__(
         self,
         *,
         retain_state: builtins.bool = ...,
-        pause_checkpoints: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["pause_checkpoints", b"pause_checkpoints", "retain_state", b"retain_state"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["retain_state", b"retain_state"]) -> None: ...
 
 Global___CreateSnapshotRequest: typing_extensions.TypeAlias = CreateSnapshotRequest
 
