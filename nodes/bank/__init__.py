@@ -5,9 +5,9 @@ The path of a payment, which `nodes.gateway` describes up to here:
 1. `service.BankService.Transact` reads the gateway's prepares from the stream.
 2. `engine.BankEngine.receive` validates them, checks the payer's `authorization`, and queues them.
 3. In the engine's next batch (`batch.process_batch`), `nodes.core.participant.Participant.prepare` places a hold
-   in the `nodes.core.ledger` and votes. `nodes.storage.sqlite.bank.BankStore.commit` makes that durable.
+   in the `nodes.core.ledger` and votes. `nodes.storage.interface.BankStore.commit` makes that durable.
 4. ``Transact`` sends the votes. The gateway's decision later takes the same path, and posts or releases the hold.
 
-Beside that path, `main` assembles the process, `provisioning` opens accounts, and `gateway_client` registers the
-bank and inquires about in-doubt transactions.
+Beside that path, `main` assembles the process, `provisioning` opens accounts, `snapshot` retains them for
+auditors, and `gateway_client` registers the bank and inquires about in-doubt transactions.
 """

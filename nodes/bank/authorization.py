@@ -48,7 +48,7 @@ class TokenVerifier:
         authorization = prepare.authorization
         if authorization is None:
             return False
-        return is_authorized(prepare.payment_fields, authorization, self._verify(authorization.token))
+        return is_authorized(prepare.payment, authorization, self._verify(authorization.token))
 
     def _decode(self, token: str) -> TokenClaims | None:
         """Return the claims of a token, or None if it is not genuine or its user may not pay."""

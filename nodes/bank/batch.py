@@ -139,11 +139,14 @@ async def open_accounts(state: BankState, opening_minor: Mapping[str, int], curr
     They form one chain entry, which startup may verify in full, so pass a few thousand at most.
     """
     existing = {account.name for account in await state.store.load_accounts(opening_minor)}
-    for user, amount_minor in opening_minor.items():
-        if user not in existing:
+    missing = {user: amount_minor for user, amount_minor in opening_minor.items() if user not in existing}
+    if missing:
+        failpoint("bank.accounts.before-commit")
+        for user, amount_minor in missing.items():
             state.participant.ledger.open_account(user, currency, amount_minor, now_us)
-    await commit(state, now_us)
-    return len(opening_minor) - len(existing)
+        await commit(state, now_us)
+        failpoint("bank.accounts.after-commit")
+    return len(missing)
 
 
 async def knows_committed(state: BankState, transaction: TransactionKey) -> bool:

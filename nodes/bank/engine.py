@@ -1,47 +1,100 @@
-"""The bank's engine: the single task that changes the ledger, one batch at a time.
+"""The bank's engine: the single task that uses the ledger and its store, one batch at a time.
 
 The gateway's messages are validated, authorized and queued. Each step takes everything that has arrived and
-runs four stages: load, apply and commit (`nodes.bank.batch.process_batch`), then send. All messages of a
-step share one fsync (group commit).
+runs four stages: load, apply, commit and send (`nodes.bank.batch.process_batch`). All messages of a step share
+one fsync (group commit). Other tasks see only what is durable, through `BankEngine.query` or `BankEngine.status`.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.audit.service import SnapshotCache, SnapshotState
 from nodes.bank.authorization import TokenVerifier
-from nodes.bank.batch import Event, Received, Response, StreamOpened, StreamWriter, process_batch
-from nodes.bank.codec import decisions_from_proto, prepares_from_proto, snapshot_to_proto
-from nodes.common.batch_queue import BatchQueue
+from nodes.bank.batch import (
+    BankState,
+    Event,
+    LedgerSnapshot,
+    Query,
+    Received,
+    Response,
+    StreamOpened,
+    StreamWriter,
+    process_batch,
+)
+from nodes.common.batch_queue import BatchQueue, Call, Result
 from nodes.common.failpoints import failpoint
-from nodes.core.ledger import Ledger
-from nodes.core.models import Contradiction
-from nodes.core.participant import Participant
+from nodes.core.ledger import Hold, LedgerChanges
+from nodes.core.models import Contradiction, Record
 from nodes.core.validation import validate_prepares
-from nodes.storage.sqlite.bank import BankStore
-from nodes.wire.codec import contradiction_to_proto, head_from_proto, head_to_proto, key_to_proto, rows_to_proto
+from nodes.storage import STORE_FAILURES
+from nodes.wire.codec import (
+    contradiction_to_proto,
+    decisions_from_proto,
+    head_from_proto,
+    head_to_proto,
+    key_to_proto,
+    prepares_from_proto,
+    votes_to_proto,
+)
+
+
+class LedgerStatus(Record, frozen=True):
+    """The ledger as of the last commit."""
+
+    commits: int
+    in_doubt: int
+    oldest_hold: Hold | None
+    own_balances: dict[str, int]
+    """The posted balance of each clearing and paid-in account, in minor units."""
 
 
 class BankEngine:
     """Drives one bank's participant and its store. ``report`` receives each contradiction."""
 
-    def __init__(
-        self, bank: str, store: BankStore, verifier: TokenVerifier, report: Callable[[Contradiction], None]
-    ) -> None:
-        self.ledger = Ledger(store.load_account, store.holds())
+    def __init__(self, state: BankState, verifier: TokenVerifier, report: Callable[[Contradiction], None]) -> None:
+        self.status = _status_of(state)
+        """It can be read at any time, also while a commit is suspended."""
         self.snapshots = SnapshotCache()
-        self._bank = bank
-        self._participant = Participant(bank, self.ledger)
-        self._store = store
+        self._state = state
+        self._bank = state.participant.bank
         self._verifier = verifier
         self._report = report
         self._queue: BatchQueue[Event] = BatchQueue()
+        self._is_stopping = False
 
     async def run(self) -> None:
-        """Process batches until cancelled. After an exception the process must exit at once."""
+        """Process batches until `stop`, and then close the store. After an exception, exit the process at once."""
+        state = self._state
         async for events in self._queue.batches():
-            self._step(events)
+            failpoint("bank.batch.collected")
+            await process_batch(state, events, time.time_ns() // 1000, self._send)
+            self.status = _status_of(state)
+            if self._is_stopping and not self._queue:
+                break
+        if state.chain.buffered:
+            state.chain.flush_checkpoints()
+            await state.store.commit(LedgerChanges(), state.chain.take_changes())
+        await state.store.close()
+
+    def stop(self) -> None:
+        """Make `run` return once it has processed the queued events."""
+        self._is_stopping = True
+        self._queue.put(Received([], [], [], stream=None))
+
+    async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
+        """Return the result of ``function``, which runs between two batches and may await only the store."""
+        call = Call(function, STORE_FAILURES)
+        self._queue.put(Query(call.run))
+        return await call.result
+
+    async def holds(self) -> list[Hold]:
+        """Return the holds, oldest first."""
+
+        async def read(state: BankState) -> list[Hold]:
+            return list(state.participant.ledger.holds.values())
+
+        return await self.query(read)
 
     def open_stream(self, stream: StreamWriter) -> None:
         """Queue the first response of a new stream, which lists the in-doubt transactions."""
@@ -54,7 +107,8 @@ class BankEngine:
         """
         if request.token_keys:
             self._verifier.use_keys(request.token_keys)
-        prepares, decisions = prepares_from_proto(request), decisions_from_proto(request.decisions)
+        prepares = prepares_from_proto(request.prepares, request.epoch) if request.HasField("prepares") else []
+        decisions = decisions_from_proto(request.decisions) if request.HasField("decisions") else []
         validate_prepares(self._bank, prepares)
         if prepares:
             failpoint("bank.prepare.received")
@@ -68,7 +122,6 @@ class BankEngine:
             number=request.number,
             snapshot_number=request.snapshot_number,
             retain_state=request.retain_state,
-            pause_checkpoints=request.pause_checkpoints,
             head=head_from_proto(request.head) if request.HasField("head") else None,
         )
         self._queue.put(event)
@@ -76,12 +129,6 @@ class BankEngine:
     def receive_decisions(self, decisions: pb.Decisions) -> None:
         """Queue the answer to an inquiry. Raises `nodes.core.validation.ProtocolError`."""
         self._queue.put(Received([], [], decisions_from_proto(decisions), stream=None))
-
-    def _step(self, events: list[Event]) -> None:
-        """Load, apply, commit, send. It never awaits, so no reader sees a state that is not yet durable."""
-        failpoint("bank.batch.collected")
-        for response in process_batch(self._participant, self._store, events, time.time_ns() // 1000):
-            self._send(response)
 
     def _send(self, response: Response) -> None:
         for contradiction in response.contradictions:
@@ -95,14 +142,30 @@ class BankEngine:
         elif response.number and snapshot is None:
             failpoint("bank.entry.before-confirm")
         message = pb.TransactResponse(
-            votes=rows_to_proto(pb.Votes, response.votes),
+            votes=votes_to_proto(response.votes) if response.votes else None,
             acked_number=response.number,
             in_doubt=map(key_to_proto, response.in_doubt),
             contradictions=map(contradiction_to_proto, response.contradictions),
-            head=head_to_proto(self._store.chain.head),
+            head=head_to_proto(self._state.chain.head),
+            snapshot=snapshot_to_proto(snapshot, self._bank) if snapshot else None,
         )
-        if snapshot is not None:
-            message.snapshot.CopyFrom(snapshot_to_proto(snapshot, self._bank))
-            if snapshot.accounts is not None:
-                self.snapshots.add(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
+        if snapshot is not None and snapshot.accounts is not None:
+            self.snapshots.add(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
         response.stream(message)
+
+
+def snapshot_to_proto(snapshot: LedgerSnapshot, bank: str) -> pb.BankSnapshot:
+    """Encode the state of the ledger of ``bank`` at a barrier."""
+    totals = [
+        pb.SnapshotTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)
+        for currency, clearing in sorted(snapshot.clearing.items())
+    ]
+    head = head_to_proto(snapshot.head)
+    return pb.BankSnapshot(number=snapshot.number, bank=bank, head=head, totals=totals, in_doubt=snapshot.in_doubt)
+
+
+def _status_of(state: BankState) -> LedgerStatus:
+    ledger = state.participant.ledger
+    own_balances = {name: account.posted for name, account in ledger.own_accounts.items()}
+    oldest_hold = next(iter(ledger.holds.values()), None)
+    return LedgerStatus(state.store.commits, len(ledger.holds), oldest_hold, own_balances)

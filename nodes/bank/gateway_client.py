@@ -59,7 +59,8 @@ class GatewayClient:
                     with attempt:
                         if not is_connected():
                             await self._register(name, address)
-                        await self.inquire(min_age_s=_INQUIRY_AGE_S)
+                        if self._engine.status.in_doubt:
+                            await self.inquire(min_age_s=_INQUIRY_AGE_S)
                 await asyncio.sleep(random.uniform(*_POLL_INTERVAL_S))  # noqa: S311 - jitter, not a secret
         finally:
             if self._channel is not None:
@@ -71,17 +72,18 @@ class GatewayClient:
         Each call continues after the previous one's transactions, because the oldest may be waiting for an
         operator. Raises ConnectionError.
         """
+        in_doubt = await self._engine.holds()
         now_us = time.time_ns() // 1000
 
         def is_old(hold: Hold) -> bool:
             # A time in the future means that the clock was set back, so the age is unknown.
             return not 0 <= now_us - hold.at_us < min_age_s * 1_000_000
 
-        holds = list(takewhile(is_old, self._engine.ledger.holds.values()))
+        holds = list(takewhile(is_old, in_doubt))
         if not holds:
             return 0, 0
         start = self._inquiry_offset if self._inquiry_offset < len(holds) else 0
-        keys = [key_to_proto(hold[:3]) for hold in holds[start : start + INQUIRY_MAX]]
+        keys = [key_to_proto(hold) for hold in holds[start : start + INQUIRY_MAX]]
         self._inquiry_offset = start + len(keys)
         failpoint("bank.inquiry.before-send")
         stub = await self._stub()

@@ -3,7 +3,6 @@
 import asyncio
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -14,15 +13,23 @@ from typing import Any
 import click
 
 from interbank.names import BANK_NAME_RULE, PeerKind, is_bank_name
+from interbank.tls import Tls
 from interbank.v1 import audit_pb2_grpc, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
-from nodes.audit.service import AuditService
+from nodes.audit.service import BankAuditService
 from nodes.bank.authorization import TokenVerifier
+from nodes.bank.batch import BankState, load_state
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
-from nodes.bank.provisioning import AccountsMismatch, load_accounts, open_accounts, verify_openings
+from nodes.bank.provisioning import (
+    AccountsMismatch,
+    OpeningAccounts,
+    load_accounts,
+    open_accounts,
+    verify_openings,
+)
 from nodes.bank.service import BankService
 from nodes.common.failpoints import failpoint
-from nodes.common.file_watch import file_versions
+from nodes.common.file_watch import FileVersions, file_versions, paced
 from nodes.common.process import (
     FILE,
     NodeOptions,
@@ -33,12 +40,11 @@ from nodes.common.process import (
     run_or_die,
 )
 from nodes.common.tasks import cancel_all
+from nodes.core.ledger import BALANCE_MAX, clearing_account, counterparty_bank
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
 from nodes.security.tls import load_server_tls
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
-from nodes.storage.sqlite.swap import guard_database
+from nodes.storage import database_at, enable_storage_failpoints
 from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import log_contradiction, open_event_log
 
@@ -92,7 +98,7 @@ def main(**values: Any) -> None:
     enable_storage_failpoints(options.failpoints)
     failpoint("bank.start.before-parent-watch")
     exit_with_parent(options.lifeline_fd)
-    sys.exit(run_node(lambda stop: Bank(options).serve(stop)))
+    sys.exit(run_node(partial(_serve, options)))
 
 
 def _is_wildcard(address: str) -> bool:
@@ -102,45 +108,45 @@ def _is_wildcard(address: str) -> bool:
         return False
 
 
+async def _serve(options: BankOptions, stop: asyncio.Event) -> None:
+    tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
+    version, accounts = file_versions(options.accounts), load_accounts(options.accounts)
+    store = await database_at(options.database).open_bank(options.name)
+    bank = Bank(options, tls, await load_state(options.name, store), {version: accounts})
+    del accounts  # They can take 100 MB, and the first reload drops them.
+    await bank.serve(stop)
+
+
 class Bank:
-    """The components of a bank. The constructor opens its files, and the accounts that are new."""
+    """The components of a bank. ``loaded`` saves the first reload from parsing an unchanged accounts file."""
 
-    def __init__(self, options: BankOptions) -> None:
+    def __init__(
+        self, options: BankOptions, tls: Tls, state: BankState, loaded: dict[FileVersions, OpeningAccounts]
+    ) -> None:
         self._options = options
-        tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
-        version, accounts = file_versions(options.accounts), load_accounts(options.accounts)
-        self._startup_accounts = {version: accounts}
-        """Saves the first reload from parsing an unchanged file again."""
-        self._currency = accounts.currency
+        self._loaded_accounts = loaded
+        [self._currency] = [accounts.currency for accounts in loaded.values()]
+        self._customers = 0
         self._log = log = open_event_log(options.log, options.name)
-        self._store = store = BankStore.open(options.database, options.name)
-        failpoint("bank.start.before-provisioning")
-        opened = 0
-        # The bank can serve without the new accounts. The first reload reports the mismatch as a warning.
-        with suppress(AccountsMismatch):
-            opened = sum(open_accounts(store, accounts))
-        self._customers = store.count_customers()
-
-        verifier = TokenVerifier(tls.identity.cluster)
-        self._engine = engine = BankEngine(options.name, store, verifier, partial(log_contradiction, log))
-        log.info("started", in_doubt=len(engine.ledger.holds), accounts_opened=opened)
+        self._engine = engine = BankEngine(
+            state, TokenVerifier(tls.identity.cluster), partial(log_contradiction, log)
+        )
         self._audit = audit = AuditLog(options.audit)
         self._server = NodeServer(options.listen, tls, log, denied=audit.deny)
         self._gateway = GatewayClient(options.gateway, self._server, engine, log)
-        self._service = BankService(options.name, engine, store, self._gateway)
+        self._service = BankService(options.name, engine, self._gateway)
         self._add_services()
-
-        watch = self._server.watch
-        watch.add(self._reload_accounts, options.accounts)
-        guard_database(watch, options.database, store.copy_to)
+        self._server.watch.add(self._reload_accounts, options.accounts)
+        state.store.guard(self._server.watch)
 
     async def serve(self, stop: asyncio.Event) -> None:
-        """Serve until ``stop`` is set, and then shut down."""
+        """Open the accounts that are new, serve until ``stop`` is set, and then shut down."""
+        engine = asyncio.create_task(run_or_die(self._engine.run()))
+        await self._provision()
         await self._server.start()
         failpoint("bank.start.listening")
         address = self._options.advertise or self._options.listen
         background = (
-            self._engine.run(),
             self._gateway.run(self._options.name, address, self._service.is_connected),
             self._server.watch.run(),
             self._report_serving(),
@@ -154,16 +160,15 @@ class Bank:
         await self._server.stop(_SHUTDOWN_GRACE_S)
         failpoint("bank.stop.calls-drained")
         await cancel_all(*tasks)
+        self._engine.stop()
+        await engine
         self._audit.close()
-        self._store.close()
         failpoint("bank.stop.database-closed")
         self._log.info("stopped")
 
     def _add_services(self) -> None:
-        server, store, service = self._server, self._store, self._service
-        audit = AuditService(
-            store.chain, self._engine.snapshots.get, service.read_records, store.resume_checkpoints
-        )
+        server, service = self._server, self._service
+        audit = BankAuditService(self._engine.query, self._engine.snapshots)
         node = NodeService(
             name=self._options.name,
             role="bank",
@@ -179,28 +184,44 @@ class Bank:
         await self._service.first_connected.wait()
         self._server.set_ready(True)
 
-    def _reload_accounts(self) -> Iterator[None]:
+    async def _provision(self) -> None:
+        failpoint("bank.start.before-provisioning")
+        [accounts], opened = self._loaded_accounts.values(), 0
+        # The bank can serve without the new accounts. The first reload reports the mismatch as a warning.
+        with suppress(AccountsMismatch):
+            opened = sum([count async for count in open_accounts(self._engine, accounts)])
+        self._customers = await self._engine.query(lambda state: state.store.count_customers())
+        self._log.info("started", in_doubt=self._engine.status.in_doubt, accounts_opened=opened)
+
+    async def _reload_accounts(self) -> None:
         """Reload the accounts file in steps, between which payments continue."""
         path = self._options.accounts
-        accounts = self._startup_accounts.pop(file_versions(path), None) or load_accounts(path)
-        for opened in open_accounts(self._store, accounts):
+        loaded, self._loaded_accounts = self._loaded_accounts, {}
+        accounts = loaded.get(file_versions(path)) or load_accounts(path)
+        async for opened in paced(open_accounts(self._engine, accounts)):
             if opened:
                 self._customers += opened
                 self._log.info("accounts_opened", count=opened)
-            yield
-        yield from verify_openings(self._store, accounts)
+        async for _ in paced(verify_openings(self._engine, accounts)):
+            pass
 
     def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
         """Fill in the fields of ``status`` that are specific to a bank."""
         status.is_ready = self._service.is_connected()
         if not status.is_ready:
             status.not_ready_reason = self._gateway.error or "the gateway has not connected yet"
-        status.commits = self._store.commits
-        bank, holds = status.bank, self._engine.ledger.holds
-        bank.in_doubt = len(holds)
-        if oldest := next(iter(holds.values()), None):
-            bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - oldest.at_us // 1000)
+        bank, ledger = status.bank, self._engine.status
+        status.commits = ledger.commits
+        bank.in_doubt = ledger.in_doubt
+        if ledger.oldest_hold:
+            bank.oldest_in_doubt_ms = max(0, time.time_ns() // 1_000_000 - ledger.oldest_hold.at_us // 1000)
         bank.gateway_is_connected = status.is_ready
         bank.customers = self._customers
-        bank.net_due_minor = self._store.net_due(self._currency)
+        net_due_minor = sum(
+            posted_minor
+            for name, posted_minor in ledger.own_balances.items()
+            if name == clearing_account(counterparty_bank(name), self._currency)
+        )
+        # A compromised bank can make a single position as large as the limit.
+        bank.net_due_minor = max(-BALANCE_MAX, min(net_due_minor, BALANCE_MAX))
         bank.currency = self._currency

@@ -5,7 +5,8 @@ list many accounts, so the ledger is read and written in steps, between which pa
 """
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -14,9 +15,10 @@ import pydantic
 
 from interbank.money import EXPONENTS, format_amount
 from interbank.names import USER_NAME_RULE, is_user_name
+from nodes.bank import batch
+from nodes.bank.engine import BankEngine
 from nodes.common.errors import ConfigError, ConfigIssue
-from nodes.core.ledger import BALANCE_MAX
-from nodes.storage.sqlite.bank import BankStore
+from nodes.core.ledger import BALANCE_MAX, Entry
 
 _ACCOUNTS_PER_STEP = 2000
 
@@ -64,9 +66,10 @@ def load_accounts(path: Path) -> OpeningAccounts:
     return OpeningAccounts(file.currency, file.accounts)
 
 
-def open_accounts(store: BankStore, accounts: OpeningAccounts) -> Iterator[int]:
+async def open_accounts(engine: BankEngine, accounts: OpeningAccounts) -> AsyncIterator[int]:
     """Open the missing accounts, and yield how many each step opened. Raises `AccountsMismatch`."""
-    currency, existing = accounts.currency, store.clearing()
+    currency = accounts.currency
+    existing = {account.currency for account in await engine.query(lambda state: state.store.own_accounts())}
     if existing and currency not in existing:
         raise AccountsMismatch(
             f"the accounts are in {', '.join(sorted(existing))}, but cluster.yaml has {currency}: no account"
@@ -74,19 +77,27 @@ def open_accounts(store: BankStore, accounts: OpeningAccounts) -> Iterator[int]:
         )
     remaining = iter(accounts.opening_minor.items())
     while step := dict(islice(remaining, _ACCOUNTS_PER_STEP)):
-        yield store.open_accounts(step, currency, time.time_ns() // 1000)
+        now_us = time.time_ns() // 1000
+        yield await engine.query(
+            partial(batch.open_accounts, opening_minor=step, currency=currency, now_us=now_us)
+        )
 
 
-def verify_openings(store: BankStore, accounts: OpeningAccounts) -> Iterator[None]:
+async def verify_openings(engine: BankEngine, accounts: OpeningAccounts) -> AsyncIterator[None]:
     """Raise `AccountsMismatch` if an opening balance was changed in the file, or removed from it.
 
     Editing the file moves no money. But a lost ledger is rebuilt from the file, and would then differ.
     """
-    unmatched = dict(accounts.opening_minor)
-    for recorded in store.all_openings():
-        for user, recorded_minor in recorded.items():
-            if unmatched.pop(user, 0) != recorded_minor:
-                raise _changed_opening(accounts, user, recorded_minor)
+    unmatched, last_user = dict(accounts.opening_minor), ""
+
+    async def read_page(state: batch.BankState) -> list[Entry]:
+        return await state.store.read_openings(last_user, _ACCOUNTS_PER_STEP)
+
+    while openings := await engine.query(read_page):
+        for opening in openings:
+            if unmatched.pop(opening.payer, 0) != opening.amount_minor:
+                raise _changed_opening(accounts, opening.payer, opening.amount_minor)
+        last_user = openings[-1].payer
         yield
     for user, listed_minor in unmatched.items():
         if listed_minor:

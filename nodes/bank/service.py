@@ -1,23 +1,27 @@
 """A bank's gRPC service: the gateway's Transact stream, and queries about the ledger."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
 
-from interbank.v1 import audit_pb2, bank_pb2_grpc, payment_pb2
 from interbank.v1 import bank_pb2 as pb
-from nodes.bank.batch import knows_committed
-from nodes.bank.codec import transaction_to_proto
+from interbank.v1 import bank_pb2_grpc, payment_pb2
+from nodes.bank.batch import BankState, knows_committed
 from nodes.bank.engine import BankEngine
 from nodes.bank.gateway_client import GatewayClient
+from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
+from nodes.core.ledger import Account, Entry, Hold, check_accounts
+from nodes.core.models import PAYMENT_ID_BYTES, Outcome
+from nodes.core.records import GATEWAY, RECORDS_PAGE
+from nodes.core.settlement import clearing_of
 from nodes.core.validation import EPOCH_MAX, ProtocolError
 from nodes.rpc.context import Context
 from nodes.rpc.errors import InvalidArgument, Unavailable, invalid_fields
-from nodes.storage.sqlite.bank import BankStore
-from nodes.wire.codec import head_to_proto, hold_to_proto, key_from_proto, key_to_proto, rows_to_proto
+from nodes.wire.codec import head_to_proto, key_from_proto, key_to_proto, transaction_to_proto
 
-_PAYMENT_ID_BYTES = 16
 _LAST_DECISIONS_S = 0.05
 """Longer than the gateway lets decisions linger before it sends them."""
 
@@ -28,12 +32,11 @@ _ResponseQueue = BatchQueue[pb.TransactResponse | None]
 class BankService(bank_pb2_grpc.BankServiceServicer):
     """The service of the bank ``name``, for the gateway and for operators."""
 
-    def __init__(self, name: str, engine: BankEngine, store: BankStore, gateway: GatewayClient) -> None:
+    def __init__(self, name: str, engine: BankEngine, gateway: GatewayClient) -> None:
         self.first_connected = asyncio.Event()
         """Set once the gateway has opened its first stream."""
         self._name = name
         self._engine = engine
-        self._store = store
         self._gateway = gateway
         self._streams: list[_ResponseQueue] = []
         self._is_closing = False
@@ -93,21 +96,26 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
 
     async def CompareHeads(self, request: pb.CompareHeadsRequest, context: Context) -> pb.CompareHeadsResponse:
         """Respond to the gateway's handshake, which detects a stale database on either side."""
-        entry = self._store.chain.head_at(min(request.number, EPOCH_MAX))
-        checkpoint = self._store.chain.last_checkpoint("gateway")
-        posted = self._store.newest_posted()
-        return pb.CompareHeadsResponse(
-            entry=head_to_proto(entry) if entry else None,
-            peer_checkpoint=pb.ChainHead(number=checkpoint.number, hash=checkpoint.hash) if checkpoint else None,
-            knows_committed=knows_committed(self._engine.ledger, self._store, key_from_proto(request.committed)),
-            posted=key_to_proto(posted) if posted else None,
-        )
+
+        async def compare(state: BankState) -> pb.CompareHeadsResponse:
+            entry = await state.store.chain_entry(min(request.number, EPOCH_MAX))
+            peer = state.chain.buffered.get(GATEWAY) or await state.store.newest_checkpoint(GATEWAY)
+            posted = await state.store.newest_posted()
+            return pb.CompareHeadsResponse(
+                entry=head_to_proto(entry) if entry else None,
+                peer_checkpoint=pb.ChainHead(number=peer.number, hash=peer.hash) if peer else None,
+                knows_committed=await knows_committed(state, key_from_proto(request.committed)),
+                posted=key_to_proto(posted) if posted else None,
+            )
+
+        return await self._engine.query(compare)
 
     async def GetBalances(self, request: pb.GetBalancesRequest, context: Context) -> pb.GetBalancesResponse:
         """Return the balance of a user's account, if the user has one."""
-        account = self._engine.ledger.account(request.user)
-        if account is None or not account.is_customer:
+        accounts = await self._engine.query(lambda state: state.store.load_accounts([request.user]))
+        if not accounts or not accounts[0].is_customer:
             return pb.GetBalancesResponse()
+        [account] = accounts
         balance = payment_pb2.Balance(
             account=f"{account.name}@{self._name}",
             posted_minor=account.posted,
@@ -121,36 +129,35 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self, request: pb.GetTransactionsRequest, context: Context
     ) -> pb.GetTransactionsResponse:
         """Return the journal entries and the holds with a payment id."""
-        if len(request.payment_id) != _PAYMENT_ID_BYTES:
-            raise invalid_fields(("payment_id", f"must have {_PAYMENT_ID_BYTES} bytes"))
-        entries = self._store.entries_of(request.payment_id)
-        holds = [hold for hold in self._engine.ledger.holds.values() if hold.payment_id == request.payment_id]
-        return pb.GetTransactionsResponse(
-            transactions=[*map(transaction_to_proto, entries), *map(transaction_to_proto, holds)]
-        )
+        if len(request.payment_id) != PAYMENT_ID_BYTES:
+            raise invalid_fields(("payment_id", f"must have {PAYMENT_ID_BYTES} bytes"))
+
+        async def read(state: BankState) -> list[Entry | Hold]:
+            holds = [
+                hold for hold in state.participant.ledger.holds.values() if hold.payment_id == request.payment_id
+            ]
+            return [*await state.store.entries_of(request.payment_id), *holds]
+
+        return pb.GetTransactionsResponse(transactions=map(transaction_to_proto, await self._engine.query(read)))
 
     async def GetTotals(self, request: pb.GetTotalsRequest, context: Context) -> pb.GetTotalsResponse:
-        """Return the totals of the accounts, and verify the balances against the journal."""
-        totals = [
-            pb.CurrencyTotals(
-                currency=currency,
-                customers_minor=sums.customers,
-                paid_in_minor=sums.paid_in,
-                held_minor=sums.held,
-                due_to_minor=sums.due_to,
-            )
-            for currency, sums in sorted(self._store.sum_accounts().items())
-        ]
+        """Return the totals of the accounts at a snapshot, and verify the balances against the journal."""
+        snapshot, holds, last_sequence = await self._engine.query(_begin_snapshot)
+        try:
+            accounts = await _read_accounts(self._engine, snapshot)
+        finally:
+            snapshot.expire()
+        balances = await _sum_journal(self._engine, last_sequence)
         return pb.GetTotalsResponse(
             bank=self._name,
-            totals=totals,
-            in_doubt=len(self._engine.ledger.holds),
-            discrepancies=self._store.check_ledger(),
+            totals=_totals_of(accounts),
+            in_doubt=len(holds),
+            discrepancies=check_accounts(accounts, holds, balances),
         )
 
     async def ListInDoubt(self, request: pb.ListInDoubtRequest, context: Context) -> pb.ListInDoubtResponse:
         """Return all holds, oldest first."""
-        return pb.ListInDoubtResponse(holds=map(hold_to_proto, self._engine.ledger.holds.values()))
+        return pb.ListInDoubtResponse(holds=map(transaction_to_proto, await self._engine.holds()))
 
     async def SendInquiry(self, request: pb.SendInquiryRequest, context: Context) -> pb.SendInquiryResponse:
         """Request the decisions on the in-doubt transactions from the gateway now."""
@@ -159,11 +166,6 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         except ConnectionError as error:
             raise Unavailable(str(error), retry_after_s=1.0) from error
         return pb.SendInquiryResponse(requested=requested, decided=decided)
-
-    def read_records(self, after: int, until: int) -> audit_pb2.ReadRecordsResponse:
-        """Return the first page of journal entries with sequence numbers in (after, until], for an auditor."""
-        rows = self._store.read_rows(after, until)
-        return audit_pb2.ReadRecordsResponse(entries=rows_to_proto(audit_pb2.EntryRecords, rows))
 
 
 def merge_responses(responses: list[pb.TransactResponse]) -> pb.TransactResponse:
@@ -175,3 +177,48 @@ def merge_responses(responses: list[pb.TransactResponse]) -> pb.TransactResponse
             merged.ClearField("snapshot")
         merged.MergeFrom(response)
     return merged
+
+
+# -- totals, read page by page while payments continue ---------------------------
+
+
+async def _begin_snapshot(state: BankState) -> tuple[AccountsSnapshot, list[Hold], int]:
+    """Return the accounts, the holds, and the sequence of the newest journal entry, all as of now."""
+    state.snapshots.append(AccountsSnapshot(state.store))
+    return state.snapshots[-1], list(state.participant.ledger.holds.values()), state.chain.head.last_sequence
+
+
+async def _read_accounts(engine: BankEngine, snapshot: AccountsSnapshot) -> list[Account]:
+    accounts: list[Account] = []
+    while True:
+        page, has_more = await engine.query(lambda _: snapshot.page(len(accounts), RECORDS_PAGE))
+        accounts.extend(page)
+        if not has_more:
+            return accounts
+
+
+async def _sum_journal(engine: BankEngine, last_sequence: int) -> Counter[str]:
+    """Return the balance of each account according to the journal up to ``last_sequence``."""
+
+    async def read_page(after: int, state: BankState) -> list[Entry]:
+        return await state.store.read_entries(after, min(after + RECORDS_PAGE, last_sequence))
+
+    balances = Counter[str]()
+    for after in range(0, last_sequence, RECORDS_PAGE):
+        for entry in await engine.query(partial(read_page, after)):
+            if entry.outcome == Outcome.COMMITTED:
+                balances[entry.debit_account] -= entry.amount_minor
+                balances[entry.credit_account] += entry.amount_minor
+    return balances
+
+
+def _totals_of(accounts: list[Account]) -> Iterable[pb.CurrencyTotals]:
+    totals = {each: pb.CurrencyTotals(currency=each) for each in sorted({each.currency for each in accounts})}
+    for currency, total in totals.items():
+        customers = [each for each in accounts if each.currency == currency and each.is_customer]
+        total.customers_minor = sum(each.posted for each in customers)
+        total.held_minor = sum(each.held for each in customers)
+    for currency, clearing in clearing_of(each for each in accounts if not each.is_customer).items():
+        totals[currency].paid_in_minor = clearing.paid_in
+        totals[currency].due_to_minor.update(clearing.due_to)
+    return totals.values()

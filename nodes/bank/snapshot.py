@@ -34,10 +34,14 @@ class AccountsSnapshot:
         """Whether the snapshot can no longer be read."""
         return not self._cursors
 
+    def expire(self) -> None:
+        """End the snapshot, and free the saved accounts."""
+        self._cursors, self._preserved = {}, {}
+
     async def preserve(self, names: Iterable[str]) -> None:
         """Save the current version of these accounts, unless an earlier one is already saved."""
-        if self._clock() > self._expires_at_s:
-            self._cursors, self._preserved = {}, {}
+        if self.is_expired or self._clock() > self._expires_at_s:
+            self.expire()
             return
         new = [name for name in names if name not in self._preserved]
         self._preserved |= dict.fromkeys(new)

@@ -6,23 +6,28 @@ file is fixed.
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from nodes.common.errors import ConfigError, TransientError
+from nodes.common.tasks import cancel_all
 
 POLL_INTERVAL_S = 0.2
 
 _DONE = object()
 
+Step = TypeVar("Step")
+
 FileVersions = tuple[tuple[int, int, int] | None, ...]
 """For each file its inode, ctime (which a change of mode also updates) and size, or None if it is missing."""
 
-Reload = Callable[[], Iterator[None] | None]
+Reload = Callable[[], Iterator[None] | Coroutine[None, None, None] | None]
 """Loads changed files, and raises `ConfigError` if they are invalid.
 
 A reload that would block the event loop for too long is a generator. Each poll advances it by one step.
+One that awaits is a coroutine, which runs as a task. A change meanwhile is loaded once that has ended.
 """
 
 
@@ -39,13 +44,43 @@ def _version(path: Path) -> tuple[int, int, int] | None:
     return stat.st_ino, stat.st_ctime_ns, stat.st_size
 
 
+async def paced(steps: AsyncIterator[Step]) -> AsyncIterator[Step]:
+    """Pass on the steps of a reload, and pause after each for as long as it took, so that the node can serve."""
+    started_s = time.monotonic()
+    async for step in steps:
+        yield step
+        await asyncio.sleep(time.monotonic() - started_s)
+        started_s = time.monotonic()
+
+
 @dataclass(slots=True)
 class _Watched:
     paths: tuple[Path, ...]
     reload: Reload
     versions: FileVersions | None = None
     remaining_steps: Iterator[None] | None = None
+    task: asyncio.Task[None] | None = None
     error: str = ""
+
+    def advance(self) -> None:
+        """Start or continue the reload, if one is due. Raises `ConfigError`."""
+        if self.task is not None:
+            if self.task.done():
+                ended, self.task = self.task, None
+                ended.result()
+                self.error = ""
+            return
+        versions = file_versions(*self.paths)
+        if versions != self.versions:
+            # Recorded before the reload, so that the next poll sees a change made during it.
+            self.versions = versions
+            steps = self.reload()
+            if isinstance(steps, Coroutine):
+                self.task = asyncio.create_task(steps)
+                return
+            self.remaining_steps = steps or iter(())
+        if self.remaining_steps is not None and next(self.remaining_steps, _DONE) is _DONE:
+            self.remaining_steps, self.error = None, ""
 
 
 class FileWatch:
@@ -71,17 +106,8 @@ class FileWatch:
     def poll(self) -> bool:
         """Reload the files that have changed. Return False if a reload has steps left."""
         for watched in self._watched:
-            versions = file_versions(*watched.paths)
-            has_changed = versions != watched.versions
-            if not has_changed and watched.remaining_steps is None:
-                continue
-            # Recorded before the reload, so that the next poll sees a change made during it.
-            watched.versions = versions
             try:
-                if has_changed:
-                    watched.remaining_steps = watched.reload()
-                if watched.remaining_steps is None or next(watched.remaining_steps, _DONE) is _DONE:
-                    watched.remaining_steps, watched.error = None, ""
+                watched.advance()
             except ConfigError as error:
                 is_new = watched.error != str(error)
                 watched.remaining_steps, watched.error = None, str(error)
@@ -94,7 +120,10 @@ class FileWatch:
     async def run(self) -> None:
         """Poll until cancelled. An unfinished reload gets half of the event loop's time."""
         delay_s = POLL_INTERVAL_S
-        while True:
-            await asyncio.sleep(delay_s)
-            started_s = time.monotonic()
-            delay_s = POLL_INTERVAL_S if self.poll() else time.monotonic() - started_s
+        try:
+            while True:
+                await asyncio.sleep(delay_s)
+                started_s = time.monotonic()
+                delay_s = POLL_INTERVAL_S if self.poll() else time.monotonic() - started_s
+        finally:
+            await cancel_all(*(watched.task for watched in self._watched if watched.task))

@@ -114,6 +114,8 @@ class Ledger:
         self, accounts: Iterable[Account] = (), holds: Iterable[Hold] = (), last_sequence: int = 0
     ) -> None:
         self.accounts = {account.name: account for account in accounts}
+        self.own_accounts = {name: each for name, each in self.accounts.items() if not each.is_customer}
+        """The clearing and paid-in accounts, as of the last `take_changes`."""
         self.holds: dict[PaymentKey, Hold] = {hold.key: hold for hold in holds}
         self.last_sequence = last_sequence
         self._changed: dict[str, Account] = {}
@@ -163,9 +165,10 @@ class Ledger:
         accounts, holds = list(self._changed.values()), list(self._placed.values())
         changes = LedgerChanges(accounts, holds, self._released, self._entries)
         self._changed, self._placed, self._released, self._entries = {}, {}, [], []
+        self.own_accounts |= {account.name: account for account in accounts if not account.is_customer}
         if len(self.accounts) > self._CACHED_ACCOUNTS_MAX + 2 * len(self.holds):
-            kept = (each for each in self.accounts.values() if each.held or each.incoming or not each.is_customer)
-            self.accounts = {account.name: account for account in kept}
+            held = {name: each for name, each in self.accounts.items() if each.held or each.incoming}
+            self.accounts = held | self.own_accounts
         return changes
 
     def _end_hold(self, hold: Hold, posted_minor: int) -> None:

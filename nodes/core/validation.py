@@ -18,7 +18,7 @@ from interbank.names import (
     split_account,
 )
 from interbank.sanitize import validate_memo
-from nodes.core.models import PAYMENT_ID_BYTES, Payment, Prepare, TransactionRecord
+from nodes.core.models import PAYMENT_ID_BYTES, Payment, PaymentKey, Prepare, TransactionRecord
 
 EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
@@ -138,7 +138,12 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
         raise ProtocolError("currency: must be an ISO 4217 code in upper case")
     if [each for each in payments if each.payer == each.payee and each.payer_bank == each.payee_bank]:
         raise ProtocolError("payee: must not be the payer's account")
-    for payment_id, payer in [each.reference for each in payments if each.reference]:
+    validate_references([each.reference for each in payments if each.reference])
+
+
+def validate_references(references: Iterable[PaymentKey]) -> None:
+    """Raise `ProtocolError` unless every reference to an earlier transaction is a valid payment key."""
+    for payment_id, payer in references:
         if len(payment_id) != PAYMENT_ID_BYTES or not is_user_name(payer):
             raise ProtocolError("references: must each have a valid payment id and payer")
 

@@ -14,8 +14,8 @@ from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank
 from nodes.core.models import Outcome
-from nodes.core.validation import ProtocolError, validate_keys
-from nodes.wire.codec import head_from_proto, keys_from_proto
+from nodes.core.validation import ProtocolError, validate_keys, validate_references
+from nodes.wire.codec import head_from_proto, hold_from_proto, keys_from_proto
 
 _COUNTERPARTIES_MAX = 1000
 _YEAR_9999_US = 253_370_764_800_000_000
@@ -50,9 +50,10 @@ def validate_transactions(response: pb.GetTransactionsResponse) -> None:
     keys_from_proto(transaction.key for transaction in response.transactions)
     for transaction in response.transactions:
         _validate_time(transaction.at_us)
+        _validate_time(transaction.held_at_us)
         _validate_reason(transaction.reason)
         if transaction.state in (pb.TRANSACTION_STATE_PREPARED, pb.TRANSACTION_STATE_COMMITTED):
-            _validate_transfer(transaction)
+            _validate_transfer(hold_from_proto(transaction))
         elif transaction.state != pb.TRANSACTION_STATE_ABORTED:
             raise ProtocolError("transactions: must each be prepared, committed or aborted")
 
@@ -62,12 +63,13 @@ def validate_holds(response: pb.ListInDoubtResponse) -> None:
     keys_from_proto(hold.key for hold in response.holds)
     for hold in response.holds:
         _validate_time(hold.at_us)
-        _validate_transfer(hold)
+        _validate_time(hold.held_at_us)
+        _validate_transfer(hold_from_proto(hold))
 
 
 def validate_ledger_records(records: Sequence[Entry | Hold]) -> None:
     """Validate the entries and holds of payments that were read directly from a bank's database."""
-    validate_keys([record[:3] for record in records])
+    validate_keys(records)
     for record in records:
         _validate_time(record.at_us)
         if isinstance(record, Hold) or record.outcome == Outcome.COMMITTED:
@@ -98,13 +100,14 @@ def _validate_time(at_us: int) -> None:
         raise ProtocolError("transactions: must have a time before the year 9999")
 
 
-def _validate_transfer(record: pb.BankTransaction | pb.HoldRecord | Entry | Hold) -> None:
+def _validate_transfer(record: Entry | Hold) -> None:
     _validate_currencies("transactions", [record.currency])
     accounts = record.debit_account, record.credit_account
     if not any(map(is_user_name, accounts)) or not all(_is_account(name, record.currency) for name in accounts):
         raise ProtocolError("transactions: must debit and credit accounts, one of them a customer's")
     if record.amount_minor <= 0:
         raise ProtocolError("transactions: must have an amount")
+    validate_references([record.reference] if record.reference else [])
 
 
 def _is_account(name: str, currency: str) -> bool:

@@ -2,42 +2,55 @@
 
 import copy
 import shutil
+from collections.abc import Coroutine
+from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 from uuid import UUID, uuid4
 
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Coordinator
+from nodes.core.coordinator import Request
 from nodes.core.heuristic import Resolution, TransactionState, heuristic_decision
-from nodes.core.ledger import Ledger
+from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Payment
-from nodes.core.participant import Participant
 from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_databases
+from nodes.storage import database_at
+from nodes.storage.interface import GatewayChanges
 
 BANKS = ("HDFC", "ICICI", "SBI")
 OPENING_MINOR = 1000
 
 
+def complete(coroutine: Coroutine) -> Any:
+    """Return the result of a coroutine that never suspends, such as a call of a SQLite store."""
+    try:
+        coroutine.send(None)
+    except StopIteration as returned:
+        return returned.value
+    raise AssertionError("the coroutine suspended")
+
+
 class InProcessCluster:
-    """Call `pay`, then `stop`. The files are then as processes would have left them."""
+    """Call `pay`, then `stop`. The files are then as processes would have left them.
+
+    ``gateway`` is a `GatewayState`, and ``banks`` has a `BankState` for each name.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.paths = {name: folder / f"{name}.db" for name in ("gateway", *BANKS)}
-        self.gateway = GatewayStore.open(self.paths["gateway"])
-        epoch = self.gateway.begin_epoch()
-        self.coordinator = Coordinator(epoch=epoch, last_sequence=self.gateway.last_sequence(), timeout_ms=1000)
-        self.banks = {name: BankStore.open(self.paths[name], name) for name in BANKS}
-        self.participants = {}
-        for name, store in self.banks.items():
-            store.open_accounts(dict.fromkeys(("alice", "bob"), OPENING_MINOR), "INR", now_us=1)
-            self.participants[name] = Participant(name, Ledger(store.load_account, store.holds()))
-            self.coordinator.connect(name, [], {})
-        self.coordinator.restore_unresolved(self.gateway.contradictions())
-        self.coordinator.take_effects()
+        store = complete(database_at(self.paths["gateway"]).open_gateway())
+        self.gateway = complete(gateway_batch.begin_epoch(store, timeout_ms=1000))
+        self.banks = {}
+        for name in BANKS:
+            ledger = complete(database_at(self.paths[name]).open_bank(name))
+            self.banks[name] = bank = complete(bank_batch.load_state(name, ledger))
+            complete(
+                bank_batch.open_accounts(bank, dict.fromkeys(("alice", "bob"), OPENING_MINOR), "INR", now_us=1)
+            )
+            self.gateway.coordinator.connect(name, [], {})
+        self.gateway.coordinator.take_effects()
         self.now_us = 10_000_000
         self.clock_lag_us = dict.fromkeys(BANKS, 0)
         """How far each bank's clock is behind."""
@@ -60,9 +73,9 @@ class InProcessCluster:
         payment_id = uuid4()
         payee = "bob" if payer == "alice" else "alice"
         payment = Payment(payment_id.bytes, payer, payer_bank, payee, payee_bank, amount_minor, "INR", "")
-        effects = self.process_batch([gateway_batch.Begin(payment, None)])
+        effects = self.process_batch([gateway_batch.Begin([Request(payment, None)])])
         votes = [
-            gateway_batch.Voted(bank, self.send(bank, prepares, []), [])
+            gateway_batch.Voted(bank, self.send(bank, prepares, []), [], self.now_us)
             for bank, prepares in effects.prepares.items()
             if bank != unavailable
         ]
@@ -74,7 +87,8 @@ class InProcessCluster:
     def resolve(self, payment_id: UUID, *, commit: bool, payer: str = "alice", missed_by: str = "") -> str:
         """Have an operator resolve a payment that is in doubt. Return the error, or an empty string."""
         key = payment_id.bytes, payer
-        holds = {name: hold for name, each in self.participants.items() if (hold := each.ledger.holds.get(key))}
+        ledgers = {name: bank.participant.ledger for name, bank in self.banks.items()}
+        holds = {name: ledger.holds[key] for name, ledger in ledgers.items() if key in ledger.holds}
         [epoch] = {hold.epoch for hold in holds.values()}
         resolution = Resolution(*key, epoch, commit, "eve", "the shop has delivered", self.now_us)
         states = dict.fromkeys(holds, TransactionState.PREPARED)
@@ -93,17 +107,19 @@ class InProcessCluster:
         """Run one batch of a bank, with every prepare authorized, and return its votes."""
         event = bank_batch.Received(prepares, [True] * len(prepares), decisions, None, 1)
         now_us = self.now_us - self.clock_lag_us[bank]
-        [response] = bank_batch.process_batch(self.participants[bank], self.banks[bank], [event], now_us)
+        responses = []
+        complete(bank_batch.process_batch(self.banks[bank], [event], now_us, responses.append))
         self.gateway.chain.add_checkpoint(bank, self.banks[bank].chain.head)
-        return response.votes
+        return responses[0].votes
 
     def _run(self, events):
         self.now_us += 10_000_000
         now = gateway_batch.Now(self.now_us // 1000, self.now_us)
-        result = gateway_batch.process_batch(self.coordinator, self.gateway, events, now)
+        results = []
+        complete(gateway_batch.process_batch(self.gateway, events, now, results.append))
         for bank in self.banks.values():
             bank.chain.add_checkpoint("gateway", self.gateway.chain.head)
-        return result
+        return results[0]
 
     def _send_decisions(self, effects, *, skipped):
         for bank, decisions in effects.decision_messages.items():
@@ -116,11 +132,23 @@ class InProcessCluster:
         copied.paths = {name: Path(shutil.copy(path, folder)) for name, path in self.paths.items()}
         return copied
 
-    def stop(self) -> None:
-        for store in (self.gateway, *self.banks.values()):
-            store.close()
+    def copy_database(self, node: str, path: Path) -> None:
+        """Copy the database of a node that is running, as a careless backup would."""
+        (self.gateway if node == "gateway" else self.banks[node]).store.copy_to(path)
+
+    def stop(self, *, flush_checkpoints: bool = True) -> None:
+        """Close the databases. Without ``flush_checkpoints`` they are as after a crash."""
+        if flush_checkpoints:
+            self.gateway.chain.flush_checkpoints()
+            complete(self.gateway.store.commit(GatewayChanges(chain=self.gateway.chain.take_changes())))
+            for bank in self.banks.values():
+                bank.chain.flush_checkpoints()
+                complete(bank.store.commit(LedgerChanges(), bank.chain.take_changes()))
+        for node in (self.gateway, *self.banks.values()):
+            complete(node.store.close())
 
     def audit(self, receipts: tuple[ClientReceipt, ...] = ()) -> AuditReport:
-        banks = {name: self.paths[name] for name in BANKS}
-        with open_databases(self.paths["gateway"], banks) as (gateway, ledgers):
+        with ExitStack() as stack:
+            gateway = stack.enter_context(database_at(self.paths["gateway"]).read_gateway())
+            ledgers = [stack.enter_context(database_at(self.paths[name]).read_bank(name)) for name in BANKS]
             return audit(gateway, ledgers, receipts)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from nodes.storage.sqlite.chain_table import ChainTable
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.running_nodes import RunningNodes, read_lines
 from tests.support.timing import wait_until
@@ -11,14 +10,12 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize("has_checkpoints", [True, False])
-def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, monkeypatch, has_checkpoints):
+def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, has_checkpoints):
     """Without durable peer checkpoints, only the bank that has posted the payment detects the stale database."""
     cluster = InProcessCluster(tmp_path)
-    cluster.gateway.copy_to(tmp_path / "copy.db")
+    cluster.copy_database("gateway", tmp_path / "copy.db")
     cluster.pay(missed_by="ICICI")
-    if not has_checkpoints:
-        monkeypatch.setattr(ChainTable, "flush_checkpoints", lambda _: None)
-    cluster.stop()
+    cluster.stop(flush_checkpoints=has_checkpoints)
     (tmp_path / "copy.db").replace(cluster.paths["gateway"])
     with RunningNodes(tmp_path) as nodes:
         for bank in ("HDFC", "ICICI"):

@@ -4,9 +4,8 @@ import pytest
 
 from interbank.v1 import payment_pb2
 from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
 from tests.support.databases import alter
+from tests.support.in_process_cluster import InProcessCluster
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 
 pytestmark = pytest.mark.cluster
@@ -25,14 +24,8 @@ pytestmark = pytest.mark.cluster
 )
 def test_a_node_refuses_to_serve_a_tampered_database(tmp_path, name, statement, message):
     with RunningNodes(tmp_path) as nodes:
-        database = tmp_path / f"{name}.db"
-        if name == "gateway":
-            GatewayStore.open(database).close()
-        else:
-            store = BankStore.open(database, name)
-            store.open_accounts({"alice": 1000, "bob": 50}, "INR", now_us=1)
-            store.close()
-        alter(database, statement)
+        InProcessCluster(tmp_path).stop()
+        alter(tmp_path / f"{name}.db", statement)
         assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_CONFIG
         assert message in nodes.stderr(name)
         assert "refuses to serve it" in nodes.stderr(name)

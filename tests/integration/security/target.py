@@ -16,15 +16,15 @@ from typing import Any, NamedTuple
 import grpc
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from interbank.names import Identity, PeerKind, parse_identity
 from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
-from nodes.core.authorization import PayerAuthorization, fingerprint
-from nodes.core.models import DecisionMessage, Prepare
-from nodes.gateway.codec import prepares_to_proto
+from nodes.core.authorization import fingerprint
+from nodes.core.models import DecisionMessage, PayerAuthorization, Prepare
 from nodes.security.signing_keys import public_key_to_pem
-from nodes.wire.codec import rows_to_proto
+from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.support.running_nodes import RunningNodes
 
 CODE = grpc.StatusCode
@@ -91,8 +91,8 @@ class AttackTarget:
     def authorize(self, prepare: Prepare, user: str = "alice", **wrong: Any) -> Prepare:
         """Return a prepare that is authorized by ``user``, except for what is ``wrong`` about it."""
         token = dict(self.as_user(user))["authorization"].removeprefix("Bearer ")
-        right = PayerAuthorization(token, fingerprint((*prepare[:2], *prepare[3:8])), time.time_ns() // 1000)
-        return prepare._replace(authorization=right._replace(**wrong))
+        right = PayerAuthorization(token, fingerprint(prepare.payment), time.time_ns() // 1000)
+        return replace(prepare, authorization=replace(right, **wrong))
 
     # -- calls ------------------------------------------------------------------
 
@@ -221,7 +221,7 @@ def transact_request(
     return bank_pb2.TransactRequest(
         epoch=prepares[0].epoch if prepares else 0,
         prepares=prepares_to_proto(prepares),
-        decisions=rows_to_proto(bank_pb2.Decisions, decisions),
+        decisions=decisions_to_proto(decisions),
         number=number,
         token_keys=[public_key_to_pem(key.public_key()) for key in keys],
     )

@@ -26,7 +26,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2, registry_pb2
-from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.models import DecisionMessage
 from tests.integration.security.target import (
     CODE,
     AttackTarget,
@@ -38,6 +38,7 @@ from tests.integration.security.target import (
     votes_from_proto,
 )
 from tests.support.credentials import CLUSTER, Authority, encode_part, read_token, sign_token
+from tests.support.prepares import altered, make_prepare
 from tests.support.raw_http2 import (
     END_HEADERS,
     END_STREAM,
@@ -287,7 +288,7 @@ def test_replayed_prepares_and_decisions_change_nothing(target):
     assert target.call(PAY, paid, metadata=target.as_user()).code is CODE.OK
     before = target.state()
     payment_id, epoch = bytes.fromhex(paid.payment_id.replace("-", "")), before[1].epoch
-    prepare = Prepare(payment_id, "alice", epoch, "ICICI", "bob", "HDFC", 1234, "INR")
+    prepare = make_prepare(payment_id=payment_id, epoch=epoch, amount_minor=1234)
     captured = transact_request([prepare], [DecisionMessage(payment_id, "alice", epoch, commit=True)])
     for bank in ("ICICI", "HDFC"):
         result = target.stream("BankService/Transact", [captured], node=bank, files=target.leaf(GATEWAY))
@@ -296,11 +297,11 @@ def test_replayed_prepares_and_decisions_change_nothing(target):
 
 
 def test_a_prepare_of_an_older_epoch_than_the_held_one_gets_no_vote(target):
-    newer = target.authorize(Prepare(uuid4().bytes, "alice", 1000, "ICICI", "bob", "HDFC", 1, "INR"))
-    undo = DecisionMessage(newer.payment_id, "alice", 1000, commit=False)
+    newer = target.authorize(make_prepare(epoch=1000))
+    undo = DecisionMessage(*newer.payment.key, 1000, commit=False)
     requests = [
         transact_request([newer], keys=[target.token_key]),
-        transact_request([newer._replace(epoch=999)], number=2),
+        transact_request([altered(newer, epoch=999)], number=2),
         transact_request(decisions=[undo], number=3),
     ]
     before = target.state()

@@ -6,11 +6,13 @@ from uuid import uuid4
 
 import pytest
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2, registry_pb2
-from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.models import DecisionMessage
 from tests.integration.security.target import CODE, AttackTarget, CallResult, transact_request
+from tests.support.prepares import make_prepare
 
 pytestmark = pytest.mark.cluster
 
@@ -63,13 +65,12 @@ def inquire(count: int = 1, **fields: Any) -> Attack:
 
 def prepare(**fields: Any) -> Attack:
     """Prepare at ICICI with the gateway's certificate, correctly except for the given fields."""
-    valid = Prepare(uuid4().bytes, "alice", 1, "ICICI", "bob", "HDFC", 100, "INR")
-    return transact(transact_request([valid._replace(**fields)]))
+    return transact(transact_request([make_prepare(**fields)]))
 
 
 def decide(**fields: Any) -> Attack:
     return transact(
-        transact_request(decisions=[DecisionMessage(uuid4().bytes, "alice", 1, commit=False)._replace(**fields)])
+        transact_request(decisions=[replace(DecisionMessage(uuid4().bytes, "alice", 1, commit=False), **fields)])
     )
 
 
@@ -161,6 +162,7 @@ READS: list[tuple[str, Attack, Any]] = [
 BANKS: list[tuple[str, Attack, Any]] = [
     ("Prepare for other banks", prepare(payer_bank="SBI", payee_bank="HDFC"), INVALID),
     ("Prepare for the bank's own account", prepare(payer="@paid-in/INR"), INVALID),
+    ("Prepare of an unknown kind", prepare(kind=99), INVALID),
     ("Prepare of an epoch beyond int64", prepare(epoch=OUT_OF_INT64), INVALID),
     ("Decide of an epoch beyond int64", decide(epoch=OUT_OF_INT64), INVALID),
     ("columns that are not equally long", unequal_columns(), INVALID),

@@ -1,15 +1,15 @@
 """A compromised gateway, with its own certificate and key, sends banks payments that no payer authorized."""
 
 import time
-from uuid import uuid4
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.models import DecisionMessage
 from tests.integration.security.target import transact_request
+from tests.support.prepares import altered, make_prepare
 
 pytestmark = pytest.mark.cluster
 HOUR_US = 3_600_000_000
@@ -17,7 +17,7 @@ HOUR_US = 3_600_000_000
 
 def vote_on(target, bank, prepare, *, keys=None):
     """Send a prepare as the gateway, and then its abort; return the bank's vote, as (kind, reason)."""
-    abort = DecisionMessage(prepare.payment_id, prepare.payer, prepare.epoch, commit=False)
+    abort = DecisionMessage(*prepare.payment.key, prepare.epoch, commit=False)
     requests = [
         transact_request([prepare], keys=[target.token_key] if keys is None else keys),
         transact_request(decisions=[abort], number=2),
@@ -28,20 +28,16 @@ def vote_on(target, bank, prepare, *, keys=None):
     return vote
 
 
-def payment(**fields):
-    return Prepare(uuid4().bytes, "alice", 1, "ICICI", "bob", "HDFC", 100, "INR")._replace(**fields)
-
-
 YES = bank_pb2.VOTE_KIND_YES, payment_pb2.DECLINE_REASON_UNSPECIFIED
 NO = bank_pb2.VOTE_KIND_NO, payment_pb2.DECLINE_REASON_NOT_AUTHORIZED
 NOW_US = time.time_ns() // 1000
 
 UNAUTHORIZED = [
-    ("no token", lambda target: payment()),
-    ("another amount", lambda target: target.authorize(payment())._replace(amount_minor=101)),
+    ("no token", lambda target: make_prepare()),
+    ("another amount", lambda target: altered(target.authorize(make_prepare()), amount_minor=101)),
     (
         "accepted after the token expired",
-        lambda target: target.authorize(payment(), accepted_at_us=NOW_US + 2 * HOUR_US),
+        lambda target: target.authorize(make_prepare(), accepted_at_us=NOW_US + 2 * HOUR_US),
     ),
 ]
 
@@ -56,12 +52,12 @@ def test_each_bank_votes_no_on_a_payment_that_nobody_authorized(target, make, ba
 
 @pytest.mark.parametrize("bank", ["ICICI", "HDFC"])
 def test_each_bank_votes_yes_on_a_payment_that_was_authorized(target, bank):
-    assert vote_on(target, bank, target.authorize(payment())) == YES
+    assert vote_on(target, bank, target.authorize(make_prepare())) == YES
 
 
 def test_a_token_is_checked_only_with_the_keys_that_the_gateway_sent_last(target):
-    prepare = target.authorize(payment())
+    prepare = target.authorize(make_prepare())
     stranger = ec.generate_private_key(ec.SECP256R1())
     assert vote_on(target, "ICICI", prepare, keys=[stranger]) == NO
     # Only the current keys count, so that a retired key is gone for good.
-    assert vote_on(target, "ICICI", target.authorize(payment())) == YES
+    assert vote_on(target, "ICICI", target.authorize(make_prepare())) == YES

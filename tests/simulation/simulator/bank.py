@@ -2,9 +2,10 @@
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from nodes.bank.codec import snapshot_to_proto
+
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
-from nodes.bank.codec import snapshot_to_proto
 from nodes.core import authorization
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.ledger import Ledger

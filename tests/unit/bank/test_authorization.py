@@ -8,18 +8,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodes.bank.authorization import TokenVerifier
-from nodes.core.authorization import PayerAuthorization, fingerprint
-from nodes.core.models import Prepare
+from nodes.core.authorization import fingerprint
+from nodes.core.models import PayerAuthorization
 from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import RetiredKey, TokenKeys, public_key_to_pem
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role
+from tests.support.prepares import altered, make_prepare
 
 NOW = 1_800_000_000
 KEY, OTHER = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
 
-PREPARE = Prepare(bytes(16), "alice", 1, "HDFC", "bob", "ICICI", 100, "INR")
+PREPARE = make_prepare()
 
 
 def issue(key=KEY, cluster="payments.test", role=Role.CUSTOMER):
@@ -27,8 +28,8 @@ def issue(key=KEY, cluster="payments.test", role=Role.CUSTOMER):
 
 
 def ordered(token, at_s=NOW):
-    authorization = PayerAuthorization(token, fingerprint(PREPARE.payment_fields), at_s * 1_000_000)
-    return PREPARE._replace(authorization=authorization)
+    authorization = PayerAuthorization(token, fingerprint(PREPARE.payment), at_s * 1_000_000)
+    return altered(PREPARE, authorization=authorization)
 
 
 def trusting(*keys):
@@ -46,9 +47,12 @@ def test_a_prepare_without_an_authorization_is_not_authorized():
     assert not trusting(KEY).authorize(PREPARE)
 
 
-@pytest.mark.parametrize("change", [{"payer": "bob"}, {"payee": "eve"}, {"amount_minor": 101}])
+@pytest.mark.parametrize(
+    "change",
+    [{"payer": "bob"}, {"payee": "eve"}, {"amount_minor": 101}, {"kind": 2}, {"reference": (bytes(16), "bob")}],
+)
 def test_an_authorization_covers_only_the_payment_that_was_ordered(change):
-    assert not trusting(KEY).authorize(ordered(issue())._replace(**change))
+    assert not trusting(KEY).authorize(altered(ordered(issue()), **change))
 
 
 @pytest.mark.parametrize(

@@ -1,22 +1,36 @@
-"""The bank's engine, from the gateway's protobuf message to the response: authorization fails closed."""
+"""The bank's engine: authorization fails closed, and nobody sees what is not durable."""
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from interbank.v1 import audit_pb2
 from interbank.v1 import bank_pb2 as pb
+from nodes.audit.service import BankAuditService
 from nodes.bank.authorization import TokenVerifier
 from nodes.bank.engine import BankEngine
-from nodes.core.authorization import PayerAuthorization, fingerprint
-from nodes.core.models import Prepare, Reason, VoteKind
+from nodes.bank.gateway_client import GatewayClient
+from nodes.bank.service import BankService
+from nodes.core.authorization import fingerprint
+from nodes.core.models import DecisionMessage, Kind, PayerAuthorization, Reason, VoteKind
 from nodes.core.validation import ProtocolError
-from nodes.gateway.codec import prepares_to_proto, votes_from_proto
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role
-from tests.support.databases import make_bank_store
+from nodes.wire.codec import (
+    decisions_to_proto,
+    head_from_proto,
+    hold_from_proto,
+    prepares_to_proto,
+    votes_from_proto,
+)
+from tests.support.banks import open_bank
+from tests.support.logs import SILENT
+from tests.support.prepares import altered, make_prepare
+from tests.support.timing import run_ready_tasks
 
 CLUSTER = "payments.test"
 ISSUER = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)
@@ -26,24 +40,30 @@ TOKENS = {
 }
 
 
-def prepare(number, payer, token_of):
-    unauthorized = Prepare(bytes([number]) * 16, payer, 3, "HDFC", "carol", "ICICI", 5, "INR")
+def prepare(number, payer="alice", token_of="alice", **fields):
+    unauthorized = make_prepare(
+        payment_id=bytes([number]) * 16,
+        payer=payer,
+        payer_bank="HDFC",
+        payee_bank="ICICI",
+        amount_minor=5,
+        **fields,
+    )
     if token_of is None:
         return unauthorized
-    authorization = PayerAuthorization(TOKENS[token_of], fingerprint(unauthorized.payment_fields), NOW * 10**6)
-    return unauthorized._replace(authorization=authorization)
+    authorization = PayerAuthorization(TOKENS[token_of], fingerprint(unauthorized.payment), NOW * 10**6)
+    return altered(unauthorized, authorization=authorization)
 
 
-def request(*prepares):
-    return pb.TransactRequest(epoch=3, prepares=prepares_to_proto(prepares), token_keys=ISSUER.public_keys())
-
-
-@pytest.fixture
-async def engine():
-    engine = BankEngine("HDFC", make_bank_store(alice=100, bob=100), TokenVerifier(CLUSTER), report=pytest.fail)
-    running = asyncio.create_task(engine.run())
-    yield engine
-    running.cancel()
+def request(*prepares, commits=(), **fields):
+    decisions = decisions_to_proto([DecisionMessage(*each.payment.key, 3, commit=True) for each in commits])
+    return pb.TransactRequest(
+        epoch=3,
+        prepares=prepares_to_proto(prepares),
+        decisions=decisions,
+        token_keys=ISSUER.public_keys(),
+        **fields,
+    )
 
 
 async def votes_on(engine, message):
@@ -60,7 +80,7 @@ async def test_only_prepares_with_their_own_payers_token_get_a_yes(engine):
     message = request(*(prepare(number, *case) for number, case in enumerate(cases)))
     assert list(message.prepares.tokens) == [*TOKENS.values(), ""], "each token is sent once"
     assert await votes_on(engine, message) == [YES, YES, YES, NOT_AUTHORIZED, NOT_AUTHORIZED]
-    assert len(engine.ledger.holds) == 3
+    assert len(await engine.holds()) == 3
 
 
 async def test_nothing_is_authorized_before_the_gateway_has_sent_its_keys(engine):
@@ -76,9 +96,126 @@ async def test_a_prepare_that_refers_to_a_missing_token_is_a_protocol_error(engi
         engine.receive(message, pytest.fail)
 
 
-@pytest.mark.parametrize("column", ["payers", "token_indexes", "fingerprints", "accepted_at_us"])
+@pytest.mark.parametrize("column", ["payers", "kinds", "token_indexes", "fingerprints", "accepted_at_us"])
 async def test_a_message_with_a_short_column_is_rejected(engine, column):
     message = request(prepare(1, "alice", "alice"), prepare(2, "alice", "alice"))
     del getattr(message.prepares, column)[1:]
     with pytest.raises(ValueError, match=r"shorter|longer|length"):
         engine.receive(message, pytest.fail)
+
+
+# -- kinds and references -------------------------------------------------------
+
+
+async def test_kind_and_reference_reach_the_hold_and_the_journal(engine, state):
+    reference = bytes(16), "bob"
+    plain, referring = prepare(1), prepare(2, reference=reference)
+    assert await votes_on(engine, request(plain, referring)) == [YES, YES]
+    expected = [(Kind.PAYMENT, None), (Kind.PAYMENT, reference)]
+    assert [(hold.kind, hold.reference) for hold in await state.store.holds()] == expected
+    await votes_on(engine, request(commits=[plain, referring]))
+    assert [(entry.kind, entry.reference) for entry in await state.store.read_entries(2, 4)] == expected
+    query = pb.GetTransactionsRequest(payment_id=referring.payment.payment_id)
+    [posted] = (await BankService("HDFC", engine, None).GetTransactions(query, None)).transactions
+    assert hold_from_proto(posted).reference == reference
+
+
+@pytest.mark.parametrize(
+    "fields", [{"kind": 0}, {"kind": 99}, {"reference": (b"short", "bob")}, {"reference": (bytes(16), "@paid-in")}]
+)
+async def test_an_unknown_kind_or_an_invalid_reference_is_a_protocol_error(engine, fields):
+    with pytest.raises(ProtocolError, match=next(iter(fields))):
+        engine.receive(request(prepare(1, **fields)), pytest.fail)
+
+
+# -- a store that suspends ------------------------------------------------------
+
+
+@pytest.fixture
+def commits(state, monkeypatch):
+    """Make each commit wait, before it writes, while ``allowed`` is clear."""
+    commit, allowed, waiting = state.store.commit, asyncio.Event(), asyncio.Event()
+
+    async def slow_commit(*changes):
+        if not allowed.is_set():
+            waiting.set()
+        await allowed.wait()
+        await commit(*changes)
+
+    allowed.set()
+    monkeypatch.setattr(state.store, "commit", slow_commit)
+    return SimpleNamespace(allowed=allowed, waiting=waiting)
+
+
+async def suspend(engine, commits, message, respond):
+    commits.allowed.clear()
+    engine.receive(message, respond)
+    await commits.waiting.wait()
+
+
+READS = {
+    "GetBalances": pb.GetBalancesRequest(user="alice"),
+    "GetTransactions": pb.GetTransactionsRequest(payment_id=bytes([2]) * 16),
+    "ListInDoubt": pb.ListInDoubtRequest(),
+    "CompareHeads": pb.CompareHeadsRequest(number=2),
+    "GetTotals": pb.GetTotalsRequest(),
+    "ReadRecords": audit_pb2.ReadRecordsRequest(until=9),
+    "ReadChain": audit_pb2.ReadChainRequest(until=9),
+}
+
+
+@pytest.mark.parametrize("method", READS)
+async def test_a_read_during_a_commit_waits_and_then_shows_it(engine, commits, method):
+    is_audit = method.startswith("Read")
+    service = BankAuditService(engine.query, engine.snapshots) if is_audit else BankService("HDFC", engine, None)
+    await votes_on(engine, request(prepare(1)))
+    before = await getattr(service, method)(READS[method], None)
+    await suspend(engine, commits, request(prepare(2), commits=[prepare(1)]), lambda _: None)
+    read = asyncio.create_task(getattr(service, method)(READS[method], None))
+    await run_ready_tasks()
+    is_early = read.done()
+    commits.allowed.set()
+    assert not is_early
+    assert before != await read == await getattr(service, method)(READS[method], None)
+
+
+async def test_a_hold_is_not_inquired_about_before_it_is_durable(engine, commits):
+    await suspend(engine, commits, request(prepare(1)), lambda _: None)
+    # The client has no server, so it fails as soon as it tries to call the gateway.
+    inquiry = asyncio.create_task(GatewayClient("localhost:1", None, engine, SILENT).inquire())
+    await run_ready_tasks()
+    is_early = inquiry.done()
+    commits.allowed.set()
+    assert not is_early
+    with pytest.raises(AttributeError, match="tls"):
+        await inquiry
+
+
+async def test_during_a_commit_the_status_is_that_of_the_last_one_and_nothing_is_sent(engine, state, commits):
+    await votes_on(engine, request(prepare(1), prepare(2)))
+    before, responses = engine.status, asyncio.Queue()
+    await suspend(engine, commits, request(commits=[prepare(1)]), responses.put_nowait)
+    engine.open_stream(responses.put_nowait)
+    await run_ready_tasks()
+    status, sent = engine.status, responses.qsize()
+    commits.allowed.set()
+    assert (status, status.in_doubt, status.own_balances["@ICICI/INR"], sent) == (before, 2, 0, 0)
+    assert head_from_proto((await responses.get()).head) == await state.store.chain_head()
+    assert len((await responses.get()).in_doubt) == 1
+    assert (engine.status.in_doubt, engine.status.own_balances["@ICICI/INR"]) == (1, 5)
+
+
+async def test_a_shutdown_during_a_commit_finishes_it_and_stores_the_gateways_newest_head(
+    state, commits, tmp_path
+):
+    engine, responses = BankEngine(state, TokenVerifier(CLUSTER), report=pytest.fail), []
+    running = asyncio.create_task(engine.run())
+    await suspend(engine, commits, request(prepare(1)), responses.append)
+    engine.receive(request(prepare(2), head=pb.ChainHead(number=7, hash=bytes(32))), responses.append)
+    engine.stop()
+    commits.allowed.set()
+    await running
+    restarted = await open_bank(tmp_path)
+    assert len(restarted.participant.in_doubt()) == len(responses) == 2
+    assert (await restarted.store.newest_checkpoint("gateway")).number == 7
+    await restarted.store.close()

@@ -51,8 +51,11 @@ def gateway(monkeypatch):
 
 
 def client_with(*holds, receive_decisions=None, server=None):
-    ledger = SimpleNamespace(holds={each.key: each for each in holds})
-    engine = SimpleNamespace(ledger=ledger, receive_decisions=receive_decisions or Mock())
+    engine = SimpleNamespace(
+        status=SimpleNamespace(in_doubt=len(holds)),
+        holds=AsyncMock(return_value=holds),
+        receive_decisions=receive_decisions or Mock(),
+    )
     return GatewayClient("localhost:2", server or SimpleNamespace(tls=certificate()), engine, SILENT)
 
 

@@ -6,8 +6,9 @@ import pytest
 
 from nodes.bank import provisioning
 from nodes.bank.provisioning import AccountsMismatch, load_accounts, open_accounts, verify_openings
+from nodes.bank.service import BankService
 from nodes.common.errors import ConfigError
-from tests.support.databases import make_bank_store
+from tests.support.banks import open_bank
 
 MANY = {f"user-{number}": number % 3 for number in range(1_000)}
 
@@ -19,8 +20,8 @@ def path(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def store():
-    return make_bank_store()
+async def state(tmp_path):
+    return await open_bank(tmp_path)
 
 
 def write(path, accounts, currency="INR"):
@@ -28,10 +29,11 @@ def write(path, accounts, currency="INR"):
     return load_accounts(path)
 
 
-def reload(store, accounts):
+async def reload(engine, accounts):
     """Open and verify accounts; return how many were opened."""
-    opened = sum(open_accounts(store, accounts))
-    list(verify_openings(store, accounts))
+    opened = sum([count async for count in open_accounts(engine, accounts)])
+    async for _ in verify_openings(engine, accounts):
+        pass
     return opened
 
 
@@ -67,13 +69,14 @@ def test_an_error_names_the_file_and_the_field(path, content, message):
     assert path.name in str(caught.value)
 
 
-def test_new_accounts_are_opened_in_small_steps_and_only_once(path, store):
-    opened = list(open_accounts(store, write(path, MANY)))
-    assert sum(opened) == store.count_customers() == len(MANY)
+async def test_new_accounts_are_opened_in_small_steps_and_only_once(path, engine, state):
+    opened = [count async for count in open_accounts(engine, write(path, MANY))]
+    assert sum(opened) == await state.store.count_customers() == len(MANY)
     assert max(opened) < 100
-    assert reload(store, write(path, {**MANY, "carol": 7})) == 1
-    assert store.load_account("carol").posted == 7
-    assert store.check_ledger() == []
+    assert await reload(engine, write(path, {**MANY, "carol": 7})) == 1
+    assert [account.posted for account in await state.store.load_accounts(["carol"])] == [7]
+    totals = await BankService("HDFC", engine, None).GetTotals(None, None)
+    assert (totals.totals[0].paid_in_minor, totals.discrepancies) == (sum(MANY.values()) + 7, [])
 
 
 @pytest.mark.parametrize(
@@ -85,16 +88,16 @@ def test_new_accounts_are_opened_in_small_steps_and_only_once(path, store):
     ],
     ids=["raised", "lowered", "removed"],
 )
-def test_an_edited_opening_balance_is_reported_until_it_is_restored(path, store, accounts, message):
-    reload(store, write(path, MANY))
+async def test_an_edited_opening_balance_is_reported_until_it_is_restored(path, engine, accounts, message):
+    await reload(engine, write(path, MANY))
     for _ in range(2):
         with pytest.raises(AccountsMismatch, match=message):
-            reload(store, write(path, accounts))
-    reload(store, write(path, MANY))
+            await reload(engine, write(path, accounts))
+    await reload(engine, write(path, MANY))
 
 
-def test_no_account_is_opened_in_a_second_currency(path, store):
-    reload(store, write(path, {"alice": 5}))
+async def test_no_account_is_opened_in_a_second_currency(path, engine, state):
+    await reload(engine, write(path, {"alice": 5}))
     with pytest.raises(AccountsMismatch, match=r"are in INR, but cluster\.yaml has EUR"):
-        reload(store, write(path, {"alice": 5, "bob": 5}, "EUR"))
-    assert store.count_customers() == 1
+        await reload(engine, write(path, {"alice": 5, "bob": 5}, "EUR"))
+    assert await state.store.count_customers() == 1

@@ -1,6 +1,7 @@
 """A bank's Transact stream: every request is acknowledged, and a closed stream leaves nothing behind."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -9,23 +10,18 @@ import pytest
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import engine as engine_module
 from nodes.bank import service as service_module
-from nodes.bank.authorization import TokenVerifier
-from nodes.bank.engine import BankEngine
+from nodes.bank.batch import open_accounts
 from nodes.bank.service import BankService, merge_responses
-from nodes.common.tasks import cancel_all
+from nodes.core.hash_chain import ChainPage
+from nodes.core.ledger import Account, LedgerChanges
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.errors import InvalidArgument, Unavailable
-from tests.support.databases import make_bank_store
 
 
 @pytest.fixture
-async def service():
-    store = make_bank_store(alice=100)
-    engine = BankEngine("HDFC", store, TokenVerifier("payments.test"), report=pytest.fail)
-    running = asyncio.create_task(engine.run())
+def service(engine):
     gateway = SimpleNamespace(inquire=AsyncMock(side_effect=ConnectionError("the gateway is unavailable")))
-    yield BankService("HDFC", engine, store, gateway)
-    await cancel_all(running)
+    return BankService("HDFC", engine, gateway)
 
 
 def abort(epoch=1):
@@ -87,6 +83,29 @@ async def test_an_abort_of_an_unknown_transaction_is_recorded(service):
     await transact(service, {"decisions": abort()})
     [record] = (await service.GetTransactions(pb.GetTransactionsRequest(payment_id=bytes(16)), None)).transactions
     assert record.state == pb.TRANSACTION_STATE_ABORTED
+
+
+async def test_totals_are_those_of_one_moment_while_the_ledger_changes_between_pages(service, engine, monkeypatch):
+    monkeypatch.setattr(service_module, "RECORDS_PAGE", 1)
+    totals = asyncio.create_task(service.GetTotals(pb.GetTotalsRequest(), None))
+    await asyncio.sleep(0)
+    opened = 0
+    while not totals.done():
+        opened += await engine.query(
+            partial(open_accounts, opening_minor={f"al{opened}": 5}, currency="INR", now_us=1)
+        )
+    assert opened > 2
+    assert list(totals.result().totals) == [
+        pb.CurrencyTotals(currency="INR", customers_minor=200, paid_in_minor=200)
+    ]
+    assert not totals.result().discrepancies
+
+
+async def test_totals_report_a_balance_that_the_journal_does_not_explain(service, engine):
+    changes = LedgerChanges(accounts=[Account("alice", "INR", 150), Account("bob", "INR", 50)])
+    await engine.query(lambda state: state.store.commit(changes, ChainPage()))
+    totals = await service.GetTotals(pb.GetTotalsRequest(), None)
+    assert [each.split()[1] for each in totals.discrepancies] == ["alice", "bob"]
 
 
 async def test_an_inquiry_fails_with_unavailable_while_the_gateway_is(service):

@@ -34,20 +34,17 @@ def totals(bank="HDFC", *currencies):
     return pb.GetTotalsResponse(bank=bank, totals=[pb.CurrencyTotals(currency=each) for each in currencies])
 
 
-def transaction(debit="alice", credit="@SBI/INR", state=pb.TRANSACTION_STATE_PREPARED, **fields):
-    defaults = {"key": KEY, "debit_account": debit, "credit_account": credit, "amount_minor": 5, "currency": "INR"}
-    return pb.GetTransactionsResponse(transactions=[pb.BankTransaction(state=state, **defaults | fields)])
+def record(debit="alice", credit="@SBI/INR", state=pb.TRANSACTION_STATE_PREPARED, **fields):
+    defaults = {"key": KEY, "amount_minor": 5, "currency": "INR", "kind": pb.TRANSACTION_KIND_PAYMENT}
+    return pb.BankTransaction(state=state, debit_account=debit, credit_account=credit, **defaults | fields)
+
+
+def transaction(*accounts, **fields):
+    return pb.GetTransactionsResponse(transactions=[record(*accounts, **fields)])
 
 
 def hold(**fields):
-    defaults = {
-        "key": KEY,
-        "debit_account": "alice",
-        "credit_account": "bob",
-        "amount_minor": 5,
-        "currency": "INR",
-    }
-    return pb.ListInDoubtResponse(holds=[pb.HoldRecord(**defaults | fields)])
+    return pb.ListInDoubtResponse(holds=[record(**fields)])
 
 
 VALID = [
@@ -80,6 +77,11 @@ INVALID = [
     (validate_holds, (hold(key=pb.TransactionKey(payment_id=b"short", payer="alice", epoch=1)),)),
     (validate_holds, (hold(currency="ZZZ"),)),
     (validate_holds, (hold(at_us=2**62),)),
+    (validate_holds, (hold(held_at_us=2**62),)),
+    (validate_holds, (hold(kind=99),)),
+    (validate_holds, (hold(reference=pb.PaymentKey(payment_id=bytes(16), payer="\x1b[2J")),)),
+    (validate_transactions, (transaction(held_at_us=-1),)),
+    (validate_transactions, (transaction(kind=99),)),
     (validate_bank_snapshot, ("HDFC", snapshot(bank="SBI"))),
     (validate_bank_snapshot, ("HDFC", snapshot(bank=""))),
     (validate_bank_snapshot, ("HDFC", snapshot(currency="ZZZ"))),
