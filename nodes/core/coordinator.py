@@ -47,6 +47,7 @@ from nodes.core.heuristic import (
     InDoubtStatus,
     Resolution,
     TransactionState,
+    as_inferred,
     check_resolution,
     in_doubt_status,
 )
@@ -483,7 +484,7 @@ class Coordinator:
 def _check_idempotency(original: Payment, retry: Payment) -> IdempotencyConflict | None:
     """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
     if original.memo == LOST_MEMO:
-        retry = replace(retry, memo=LOST_MEMO)
+        retry = as_inferred(retry)
     if original.payee == UNKNOWN_USER:
         return None
     if original == retry:

@@ -136,11 +136,21 @@ def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Dec
 def infer_payment(key: PaymentKey, records: Mapping[str, Entry | Hold]) -> Payment:
     """Reconstruct a payment from its banks' records, by bank.
 
-    The memo is `LOST_MEMO`. The payee is `UNKNOWN_USER` without a record from the payee's bank.
+    The memo is `LOST_MEMO`, and other fields that banks do not store have their defaults. The payee
+    is `UNKNOWN_USER` without a record from the payee's bank.
     """
     bank, first = next(iter(records.items()))
     payer_bank = counterparty_bank(first.debit_account) or bank
     payee_bank = counterparty_bank(first.credit_account) or bank
     payee = records[payee_bank].credit_account if payee_bank in records else UNKNOWN_USER
     amount = first.amount_minor, first.currency
-    return Payment(*key, payer_bank, payee, payee_bank, *amount, LOST_MEMO, first.kind, first.reference)
+    return Payment(
+        *key, payer_bank, payee, payee_bank, *amount, LOST_MEMO, kind=first.kind, reference=first.reference
+    )
+
+
+def as_inferred(payment: Payment) -> Payment:
+    """Return what `infer_payment` restores of a payment: the fields that its banks store."""
+    accounts = payment.payer_bank, payment.payee, payment.payee_bank
+    amount = payment.amount_minor, payment.currency
+    return Payment(*payment.key, *accounts, *amount, LOST_MEMO, kind=payment.kind, reference=payment.reference)

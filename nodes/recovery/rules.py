@@ -35,6 +35,8 @@ from itertools import chain, groupby
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from interbank.money import format_amount
 from nodes.core.heuristic import infer_payment
 from nodes.core.ledger import Entry, Hold, counterparty_bank
@@ -108,7 +110,7 @@ def rebuild_decisions(
             yield decision
 
     decisions = sort(decide(), key=attrgetter("sequence"))
-    numbered = (each._replace(sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
+    numbered = (replace(each, sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
     return RebuiltRecords(numbered, ended, unknown, max(epochs))
 
 

@@ -1,11 +1,15 @@
 """A payment is authorized if its payer requested exactly these fields, with a token valid at that moment."""
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.core.authorization import PayerAuthorization, TokenClaims, fingerprint, is_authorized
+from nodes.core.authorization import TokenClaims, fingerprint, is_authorized
+from nodes.core.models import PayerAuthorization, Payment
 
-FIELDS = (bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR")
-FINGERPRINT = fingerprint(FIELDS)
+PAYMENT = Payment(
+    bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "rent", reference=(bytes(16), "bob")
+)
+FINGERPRINT = fingerprint(PAYMENT)
 CLAIMS = TokenClaims("alice", 1_000, 2_000)
 
 CASES = {
@@ -16,34 +20,38 @@ CASES = {
     "token expired": (CLAIMS, 2_001, FINGERPRINT, False),
     "wrong fingerprint": (CLAIMS, 1_500, FINGERPRINT + 1, False),
     "no fingerprint": (CLAIMS, 1_500, 0, False),
-    "another user's token": (CLAIMS._replace(user="bob"), 1_500, FINGERPRINT, False),
+    "another user's token": (replace(CLAIMS, user="bob"), 1_500, FINGERPRINT, False),
     "invalid token": (None, 1_500, FINGERPRINT, False),
 }
-
-
-def change(position, value):
-    return (*FIELDS[:position], value, *FIELDS[position + 1 :])
 
 
 @pytest.mark.parametrize(("claims", "accepted_at_us", "checksum", "expected"), CASES.values(), ids=CASES)
 def test_a_payment_needs_its_own_fingerprint_and_a_valid_token_of_the_payer(
     claims, accepted_at_us, checksum, expected
 ):
-    assert is_authorized(FIELDS, PayerAuthorization("token", checksum, accepted_at_us), claims) is expected
+    assert is_authorized(PAYMENT, PayerAuthorization("token", checksum, accepted_at_us), claims) is expected
 
 
 @pytest.mark.parametrize(
-    "other",
+    "changed",
     [
-        change(0, bytes(16)),
-        change(1, "alic"),
-        change(2, "SBI"),
-        change(3, "bo"),
-        change(4, "SBI"),
-        change(5, 101),
-        change(6, "JPY"),
-        (FIELDS[0], "alice", "ICICI", "bobHDFC", "", 100, "INR"),
+        {"payment_id": bytes(16)},
+        {"payer": "alic"},
+        {"payer_bank": "SBI"},
+        {"payee": "bo"},
+        {"payee_bank": "SBI"},
+        {"amount_minor": 101},
+        {"currency": "JPY"},
+        {"kind": 2},
+        {"reference": None},
+        {"reference": (b"x" * 16, "bob")},
+        {"reference": (bytes(16), "eve")},
+        {"payee": "bobHDFC", "payee_bank": ""},
     ],
 )
-def test_a_change_to_any_field_changes_the_fingerprint(other):
-    assert fingerprint(other) != FINGERPRINT
+def test_a_change_to_any_field_that_banks_receive_changes_the_fingerprint(changed):
+    assert fingerprint(replace(PAYMENT, **changed)) != FINGERPRINT
+
+
+def test_a_bank_computes_the_same_fingerprint_without_the_memo():
+    assert fingerprint(replace(PAYMENT, memo="")) == FINGERPRINT

@@ -1,6 +1,7 @@
 """The coordinator: what it decides, when, and which messages it sends."""
 
 import pytest
+from msgspec.structs import asdict, replace
 
 from nodes.core import coordinator as coordinator_module
 from nodes.core.coordinator import (
@@ -12,8 +13,10 @@ from nodes.core.coordinator import (
     IdempotencyConflict,
     Overloaded,
     RecordConflict,
+    Request,
 )
-from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
+from nodes.core.heuristic import Resolution, ResolutionError, TransactionState, infer_payment
+from nodes.core.ledger import Hold
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
@@ -23,6 +26,7 @@ from nodes.core.models import (
     Outcome,
     Payment,
     Reason,
+    TransactionKey,
     Vote,
     VoteKind,
 )
@@ -30,6 +34,7 @@ from nodes.core.models import (
 ID = bytes(range(16))
 PAYMENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 KEY = (ID, "alice")
+EARLIER = (b"e" * 16, "bob")
 TIMEOUT_MS = 2000
 COMMITTED, DECLINED = Outcome.COMMITTED, Outcome.DECLINED
 
@@ -54,13 +59,13 @@ class Gateway:
         return effects
 
     def begin(self, payment: Payment = PAYMENT, caller: str = "caller") -> Effects:
-        self.coordinator.begin(payment, caller, self.disk.get(payment.key))
+        self.coordinator.begin(Request(payment, caller), self.disk)
         return self.end_batch()
 
     def vote(
         self, bank: str, kind: VoteKind = VoteKind.YES, reason: Reason = Reason.NONE, epoch: int = 5
     ) -> Effects:
-        self.coordinator.count_vote(bank, Vote(*KEY, epoch, kind, reason))
+        self.coordinator.count_vote(bank, Vote(*KEY, epoch, kind, reason), self.now_ms * 1000)
         return self.end_batch()
 
     def commit(self) -> None:
@@ -75,7 +80,7 @@ class Gateway:
         return self.end_batch()
 
     def inquire(self, bank: str, epoch: int = 5) -> list[DecisionMessage]:
-        answers = self.coordinator.answer_inquiry(bank, [(*KEY, epoch)], self.disk)
+        answers = self.coordinator.answer_inquiry(bank, [TransactionKey(*KEY, epoch)], self.disk)
         self.end_batch()
         return answers
 
@@ -93,9 +98,20 @@ class Gateway:
         return (decision.outcome, decision.reason) if decision else None
 
 
+def answers(effects: Effects) -> list:
+    return [(caller, answer) for caller, answered in effects.answers.items() for _, answer in answered]
+
+
+def only_answer(effects: Effects) -> tuple:
+    """Return the caller and the answer of a batch that has no other effect."""
+    assert effects == Effects(answers=effects.answers)
+    [answer] = answers(effects)
+    return answer
+
+
 def heuristic(commit: bool, epoch: int) -> Decision:
     outcome = (COMMITTED, Reason.NONE) if commit else (DECLINED, Reason.ABORTED_BY_BANK)
-    return Decision(0, epoch, PAYMENT._replace(memo=LOST_MEMO), *outcome, 1, 1)
+    return Decision(0, epoch, replace(PAYMENT, memo=LOST_MEMO), *outcome, 1, 1)
 
 
 def decide(commit: bool, epoch: int = 5) -> DecisionMessage:
@@ -107,15 +123,15 @@ def test_a_new_payment_is_prepared_at_both_banks_and_nothing_is_written():
     assert sorted(effects.prepares) == ["HDFC", "ICICI"]
     assert effects.prepares["HDFC"][0].epoch == 5
     assert not effects.decisions
-    assert not effects.answers
+    assert not answers(effects)
 
 
 def test_the_second_yes_vote_commits_and_answers_the_caller():
     gateway = Gateway()
     gateway.begin()
-    assert not gateway.vote("HDFC").answers
+    assert not answers(gateway.vote("HDFC"))
     effects = gateway.vote("ICICI")
-    [(caller, answer)] = effects.answers
+    [(caller, answer)] = answers(effects)
     assert (caller, answer.replayed) == ("caller", False)
     assert answer.decision == Decision(1, 5, PAYMENT, COMMITTED, Reason.NONE, 0, 0)
     assert effects.decision_messages == {"HDFC": [decide(True)], "ICICI": [decide(True)]}
@@ -123,7 +139,7 @@ def test_the_second_yes_vote_commits_and_answers_the_caller():
 
 def test_a_payment_within_one_bank_commits_with_one_vote():
     gateway = Gateway()
-    effects = gateway.begin(PAYMENT._replace(payee_bank="HDFC"))
+    effects = gateway.begin(replace(PAYMENT, payee_bank="HDFC"))
     assert list(effects.prepares) == ["HDFC"]
     assert gateway.vote("HDFC").decision_messages == {"HDFC": [decide(True)]}
 
@@ -161,7 +177,7 @@ def test_a_vote_and_a_deadline_in_the_same_batch_decide_once():
     gateway.begin()
     gateway.vote("HDFC")
     gateway.coordinator.set_clock(TIMEOUT_MS, 0)
-    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
+    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE), 0)
     gateway.coordinator.expire()
     assert [d.outcome for d in gateway.end_batch().decisions.values()] == [COMMITTED]
 
@@ -197,7 +213,7 @@ def test_a_repeated_request_gets_the_recorded_outcome(outcome):
     gateway.vote("HDFC")
     gateway.vote("ICICI", VoteKind.YES if outcome is COMMITTED else VoteKind.NO)
     effects = gateway.begin(caller="again")
-    [(caller, answer)] = effects.answers
+    [(caller, answer)] = answers(effects)
     assert (caller, answer.decision.outcome, answer.replayed) == ("again", outcome, True)
     assert not effects.prepares
 
@@ -207,8 +223,7 @@ def test_a_repeated_request_joins_the_payment_in_flight():
     gateway.begin(caller="first")
     assert gateway.begin(caller="second") == Effects()
     gateway.vote("HDFC")
-    answers = gateway.vote("ICICI").answers
-    assert [caller for caller, _ in answers] == ["first", "second"]
+    assert [caller for caller, _ in answers(gateway.vote("ICICI"))] == ["first", "second"]
 
 
 @pytest.mark.parametrize(
@@ -220,6 +235,8 @@ def test_a_repeated_request_joins_the_payment_in_flight():
         ({"amount_minor": 101}, "amount_minor"),
         ({"currency": "EUR"}, "currency"),
         ({"memo": "rents"}, "memo"),
+        ({"kind": 2}, "kind"),
+        ({"reference": EARLIER}, "reference"),
     ],
 )
 @pytest.mark.parametrize("is_decided", [False, True])
@@ -229,75 +246,78 @@ def test_a_reused_idempotency_key_is_a_conflict_that_names_the_differing_field(c
     if is_decided:
         gateway.vote("HDFC")
         gateway.vote("ICICI")
-    effects = gateway.begin(PAYMENT._replace(**changed), "other")
-    assert effects == Effects(answers=[("other", IdempotencyConflict(field))])
+    effects = gateway.begin(replace(PAYMENT, **changed), "other")
+    assert only_answer(effects) == ("other", IdempotencyConflict(field))
 
 
 def test_a_retry_in_the_batch_of_the_decision_gets_that_decision():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC")
-    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
-    gateway.coordinator.begin(PAYMENT, "late", None)
+    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE), 0)
+    gateway.coordinator.begin(Request(PAYMENT, "late"), {})
     effects = gateway.end_batch()
-    assert [(caller, answer.replayed) for caller, answer in effects.answers] == [("caller", False), ("late", True)]
+    assert [(caller, answer.replayed) for caller, answer in answers(effects)] == [
+        ("caller", False),
+        ("late", True),
+    ]
     assert not effects.prepares
 
 
 def test_two_users_may_use_the_same_payment_id():
     gateway = Gateway()
     gateway.begin()
-    effects = gateway.begin(PAYMENT._replace(payer="eve"))
-    assert effects.prepares["HDFC"][0].payer == "eve"
+    effects = gateway.begin(replace(PAYMENT, payer="eve"))
+    assert effects.prepares["HDFC"][0].payment.payer == "eve"
 
 
 def test_no_payment_starts_while_its_bank_is_unavailable():
     gateway = Gateway()
     gateway.coordinator.disconnect("ICICI")
-    assert gateway.begin() == Effects(answers=[("caller", BankUnavailable("ICICI"))])
+    assert only_answer(gateway.begin()) == ("caller", BankUnavailable("ICICI"))
 
 
 def test_a_payment_with_an_unknown_bank_is_rejected_and_names_the_account():
-    effects = Gateway().begin(PAYMENT._replace(payee_bank="NOWHERE"))
-    assert effects == Effects(answers=[("caller", BankUnknown("NOWHERE", "payee_account"))])
+    effects = Gateway().begin(replace(PAYMENT, payee_bank="NOWHERE"))
+    assert only_answer(effects) == ("caller", BankUnknown("NOWHERE", "payee_account"))
 
 
 def test_no_payment_starts_beyond_capacity():
     gateway = Gateway(capacity=1)
     gateway.begin()
-    effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16), "second")
-    assert effects == Effects(answers=[("second", Overloaded())])
+    effects = gateway.begin(replace(PAYMENT, payment_id=b"z" * 16), "second")
+    assert only_answer(effects) == ("second", Overloaded())
 
 
 def test_retries_are_answered_even_at_capacity():
     gateway = Gateway(capacity=1)
-    other = PAYMENT._replace(payment_id=b"z" * 16)
+    other = replace(PAYMENT, payment_id=b"z" * 16)
     gateway.begin()
     assert gateway.begin(caller="joins") == Effects()
     gateway.vote("HDFC", VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
     gateway.begin(other)
-    [(caller, answer)] = gateway.begin(caller="retry").answers
+    [(caller, answer)] = answers(gateway.begin(caller="retry"))
     assert (caller, answer.replayed) == ("retry", True)
 
 
 def test_an_unresponsive_bank_fills_only_its_own_capacity():
     gateway = Gateway(bank_capacity=1)
     gateway.coordinator.connect("SBI", [], {})
-    gateway.begin(PAYMENT._replace(payee_bank="SBI"))
-    among_others = PAYMENT._replace(payment_id=b"y" * 16, payer_bank="ICICI")
-    effects = gateway.begin(PAYMENT._replace(payment_id=b"z" * 16, payer_bank="SBI"), "rejected")
-    assert effects == Effects(answers=[("rejected", Overloaded())])
-    assert not gateway.begin(among_others).answers
+    gateway.begin(replace(PAYMENT, payee_bank="SBI"))
+    among_others = replace(PAYMENT, payment_id=b"y" * 16, payer_bank="ICICI")
+    effects = gateway.begin(replace(PAYMENT, payment_id=b"z" * 16, payer_bank="SBI"), "rejected")
+    assert only_answer(effects) == ("rejected", Overloaded())
+    assert not answers(gateway.begin(among_others))
 
 
 def test_a_payment_stops_using_a_banks_capacity_once_that_bank_has_voted():
     gateway = Gateway(bank_capacity=1)
     gateway.coordinator.connect("SBI", [], {})
-    gateway.begin(PAYMENT._replace(payee_bank="SBI"))
-    next_one = PAYMENT._replace(payment_id=b"z" * 16)
-    assert gateway.begin(next_one).answers
+    gateway.begin(replace(PAYMENT, payee_bank="SBI"))
+    next_one = replace(PAYMENT, payment_id=b"z" * 16)
+    assert answers(gateway.begin(next_one))
     gateway.vote("HDFC")
-    assert not gateway.begin(next_one).answers
+    assert not answers(gateway.begin(next_one))
 
 
 @pytest.mark.parametrize(
@@ -313,7 +333,7 @@ def test_a_payment_that_has_ended_frees_its_capacity(end):
     gateway = Gateway(bank_capacity=1)
     gateway.begin()
     end(gateway)
-    assert not gateway.begin(PAYMENT._replace(payment_id=b"z" * 16)).answers
+    assert not answers(gateway.begin(replace(PAYMENT, payment_id=b"z" * 16)))
 
 
 def test_a_bank_cannot_fill_the_memory_with_payments_that_have_no_outcome(monkeypatch):
@@ -321,9 +341,9 @@ def test_a_bank_cannot_fill_the_memory_with_payments_that_have_no_outcome(monkey
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC", VoteKind.COMMITTED)
-    another = PAYMENT._replace(payment_id=b"z" * 16)
-    assert gateway.begin(another).answers == [("caller", Overloaded())]
-    assert not gateway.begin(another._replace(payer_bank="ICICI")).answers
+    another = replace(PAYMENT, payment_id=b"z" * 16)
+    assert answers(gateway.begin(another)) == [("caller", Overloaded())]
+    assert not answers(gateway.begin(replace(another, payer_bank="ICICI")))
 
 
 def test_an_inquiry_gets_the_decision_of_its_epoch():
@@ -368,8 +388,8 @@ def test_a_resolution_answers_everyone_and_cannot_be_reversed(commit):
     assert error == ""
     assert effects.decision_messages == {bank: [decide(commit, epoch=9)] for bank in ("HDFC", "ICICI")}
     assert gateway.inquire("HDFC", epoch=9) == [decide(commit, epoch=9)]
-    decision = heuristic(commit, 9)._replace(sequence=1)
-    assert gateway.begin().answers == [("caller", Decided(decision, replayed=True))]
+    decision = replace(heuristic(commit, 9), sequence=1)
+    assert answers(gateway.begin()) == [("caller", Decided(decision, replayed=True))]
     assert "contradicts" in gateway.resolve(not commit, 9)[0]
     assert "nothing to resolve" in gateway.resolve(commit, 9)[0]
 
@@ -403,7 +423,7 @@ def test_a_resolution_in_the_batch_of_a_decision_does_not_replace_it():
     gateway = Gateway()
     gateway.begin()
     for bank in ("HDFC", "ICICI"):
-        gateway.coordinator.count_vote(bank, Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
+        gateway.coordinator.count_vote(bank, Vote(*KEY, 5, VoteKind.YES, Reason.NONE), 0)
     error, effects = gateway.resolve(False, 9)
     assert (error, effects.decisions[KEY].outcome) == ("", COMMITTED)
 
@@ -413,16 +433,18 @@ def test_nothing_is_presumed_aborted_while_records_may_be_missing():
     gateway.coordinator.may_lack_records = True
     for epoch in (4, 5):
         assert gateway.inquire("HDFC", epoch) == []
-        assert gateway.coordinator.in_doubt_status((*KEY, epoch), None).commit is None
+        assert gateway.coordinator.in_doubt_status(TransactionKey(*KEY, epoch), None).commit is None
     gateway.begin()
-    assert gateway.coordinator.in_doubt_status((*KEY, 5), None).is_in_flight, "an operator may not resolve it"
+    assert gateway.coordinator.in_doubt_status(TransactionKey(*KEY, 5), None).is_in_flight, (
+        "an operator may not resolve it"
+    )
     gateway.coordinator.may_lack_records = False
     assert gateway.inquire("HDFC", 4) == [DecisionMessage(*KEY, 4, commit=False)]
 
 
 def test_an_inquiry_about_a_later_epoch_is_reported_and_gets_no_answer():
     gateway = Gateway()
-    assert gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {}) == []
+    assert gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 6)], {}) == []
     [contradiction] = gateway.end_batch().contradictions
     assert (contradiction.payment_id, contradiction.epoch) == (ID, 6)
 
@@ -430,16 +452,16 @@ def test_an_inquiry_about_a_later_epoch_is_reported_and_gets_no_answer():
 def test_a_repeated_contradiction_is_reported_once():
     gateway = Gateway()
     found = Contradiction(*KEY, 3, "commit", "HDFC: aborted")
-    other = found._replace(received="abort")
+    other = replace(found, received="abort")
     for _ in range(3):
-        gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
-        gateway.coordinator.connect("HDFC", [(*KEY, 6), (*KEY, 7)], {})
+        gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 6)], {})
+        gateway.coordinator.connect("HDFC", [TransactionKey(*KEY, 6), TransactionKey(*KEY, 7)], {})
         gateway.coordinator.report_contradiction("HDFC", found)
         gateway.coordinator.report_contradiction("HDFC", other)
     reported = gateway.end_batch().contradictions
     assert [contradiction.epoch for contradiction in reported] == [6, 7, 3, 3]
-    gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
-    gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("ICICI", [TransactionKey(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 6)], {})
     assert [contradiction.received for contradiction in gateway.end_batch().contradictions] == [
         "ICICI holds a transaction of epoch 6"
     ]
@@ -448,9 +470,9 @@ def test_a_repeated_contradiction_is_reported_once():
 def test_invented_contradictions_neither_fill_the_disk_nor_hide_those_of_other_banks(monkeypatch):
     monkeypatch.setattr(coordinator_module, "_CONTRADICTIONS_MAX", 3)
     gateway = Gateway()
-    gateway.coordinator.answer_inquiry("HDFC", [(*KEY, epoch) for epoch in range(6, 99)], {})
+    gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, epoch) for epoch in range(6, 99)], {})
     assert len(gateway.end_batch().contradictions) == 3
-    gateway.coordinator.answer_inquiry("ICICI", [(*KEY, 6)], {})
+    gateway.coordinator.answer_inquiry("ICICI", [TransactionKey(*KEY, 6)], {})
     assert len(gateway.end_batch().contradictions) == 1
 
 
@@ -459,12 +481,12 @@ def test_a_payment_with_lost_records_waits_for_an_operator():
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     assert gateway.inquire("HDFC", epoch=3) == []
     assert gateway.inquire("HDFC", epoch=2) == [DecisionMessage(*KEY, 2, commit=False)]
-    assert gateway.begin().answers == [("caller", RecordConflict("HDFC"))]
+    assert answers(gateway.begin()) == [("caller", RecordConflict("HDFC"))]
     assert gateway.resolve(False, 3)[0] == ""
     assert "contradicts" in gateway.resolve(True, 3)[0]
     assert "nothing to resolve" in gateway.resolve(False, 3)[0]
     assert gateway.inquire("HDFC", epoch=3) == [DecisionMessage(*KEY, 3, commit=False)]
-    [(_, answer)] = gateway.begin().answers
+    [(_, answer)] = answers(gateway.begin())
     assert answer.decision.outcome is DECLINED
 
 
@@ -473,28 +495,29 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
     gateway.commit()
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     gateway.coordinator.may_lack_records = True
-    not_decided, aborted = (b"x" * 16, "alice", 4), (*KEY, 2)
-    in_doubt = [(*KEY, 3), not_decided, (*KEY, 5), aborted]
-    assert gateway.coordinator.answer_inquiry("SBI", in_doubt, gateway.disk) == [
-        DecisionMessage(*aborted, commit=False)
-    ]
+    not_decided, aborted = TransactionKey(b"x" * 16, "alice", 4), TransactionKey(*KEY, 2)
+    in_doubt = [TransactionKey(*KEY, 3), not_decided, TransactionKey(*KEY, 5), aborted]
+    assert gateway.coordinator.answer_inquiry("SBI", in_doubt, gateway.disk) == [decide(False, epoch=2)]
     assert gateway.coordinator.in_doubt_status(aborted, gateway.disk[KEY]).commit is False
 
 
 @pytest.mark.parametrize(
     ("original", "retry", "conflict"),
     [
-        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT, None),
-        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(memo="other"), None),
-        (PAYMENT._replace(memo=LOST_MEMO), PAYMENT._replace(amount_minor=5), IdempotencyConflict("amount_minor")),
-        (PAYMENT._replace(memo=LOST_MEMO, payee=UNKNOWN_USER, amount_minor=0), PAYMENT, None),
+        (replace(PAYMENT, memo=LOST_MEMO), PAYMENT, None),
+        (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, memo="other"), None),
+        (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, amount_minor=5), IdempotencyConflict("amount_minor")),
+        (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, kind=2), IdempotencyConflict("kind")),
+        (replace(PAYMENT, memo=LOST_MEMO, reference=EARLIER), PAYMENT, IdempotencyConflict("reference")),
+        (replace(PAYMENT, memo=LOST_MEMO, reference=EARLIER), replace(PAYMENT, reference=EARLIER), None),
+        (replace(PAYMENT, memo=LOST_MEMO, payee=UNKNOWN_USER, amount_minor=0), PAYMENT, None),
     ],
 )
 def test_only_the_known_fields_of_a_recovered_payment_are_compared(original, retry, conflict):
     gateway = Gateway()
     decision = Decision(1, 3, original, DECLINED, Reason.ABORTED_BY_BANK, 5, 6)
-    gateway.coordinator.begin(retry, "caller", decision)
-    [(_, answer)] = gateway.end_batch().answers
+    gateway.coordinator.begin(Request(retry, "caller"), {KEY: decision})
+    [(_, answer)] = answers(gateway.end_batch())
     assert answer == (conflict or Decided(decision, replayed=True))
 
 
@@ -502,21 +525,21 @@ def test_an_inquiry_in_the_batch_of_the_decision_gets_that_decision():
     gateway = Gateway()
     gateway.begin()
     gateway.vote("HDFC")
-    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE))
-    assert gateway.coordinator.answer_inquiry("HDFC", [(*KEY, 5)], {}) == [decide(True)]
+    gateway.coordinator.count_vote("ICICI", Vote(*KEY, 5, VoteKind.YES, Reason.NONE), 0)
+    assert gateway.coordinator.answer_inquiry("HDFC", [TransactionKey(*KEY, 5)], {}) == [decide(True)]
 
 
 def test_a_reconnected_bank_gets_its_decisions_and_the_prepares_it_has_not_voted_on():
     gateway = Gateway()
-    old = PAYMENT._replace(payment_id=b"o" * 16)
+    old = replace(PAYMENT, payment_id=b"o" * 16)
     gateway.begin()
     gateway.coordinator.disconnect("HDFC")
-    gateway.coordinator.connect("HDFC", [(old.payment_id, "alice", 3)], {})
+    gateway.coordinator.connect("HDFC", [TransactionKey(*old.key, 3)], {})
     effects = gateway.end_batch()
     assert effects.decision_messages["HDFC"] == [DecisionMessage(old.payment_id, "alice", 3, False)]
-    assert [p.payment_id for p in effects.prepares["HDFC"]] == [ID]
+    assert [each.payment for each in effects.prepares["HDFC"]] == [PAYMENT]
     gateway.vote("HDFC")
-    gateway.coordinator.connect("HDFC", [(*KEY, 5)], {})
+    gateway.coordinator.connect("HDFC", [TransactionKey(*KEY, 5)], {})
     effects = gateway.end_batch()
     assert effects.prepares["HDFC"] == []
     assert effects.decision_messages["HDFC"] == []
@@ -527,10 +550,10 @@ def test_a_payment_that_a_bank_has_already_committed_is_reported_and_has_no_outc
     gateway.begin()
     gateway.vote("ICICI")
     effects = gateway.vote("HDFC", VoteKind.COMMITTED)
-    assert effects.answers == [("caller", RecordConflict("HDFC"))]
+    assert answers(effects) == [("caller", RecordConflict("HDFC"))]
     assert effects.contradictions
     assert gateway.recorded() is None
-    assert gateway.begin(caller="again").answers == [("again", RecordConflict("HDFC"))]
+    assert answers(gateway.begin(caller="again")) == [("again", RecordConflict("HDFC"))]
 
 
 def test_an_abort_on_record_at_a_bank_declines_the_payment():
@@ -545,7 +568,53 @@ def test_the_next_deadline_is_that_of_the_oldest_payment_in_flight():
     assert gateway.coordinator.next_deadline_ms() is None
     gateway.begin()
     gateway.wait(500)
-    gateway.begin(PAYMENT._replace(payment_id=b"n" * 16))
+    gateway.begin(replace(PAYMENT, payment_id=b"n" * 16))
     assert gateway.coordinator.next_deadline_ms() == TIMEOUT_MS
     gateway.vote("HDFC", VoteKind.NO)
     assert gateway.coordinator.next_deadline_ms() == TIMEOUT_MS + 500
+
+
+def test_a_decision_records_when_the_vote_of_each_bank_first_arrived():
+    gateway = Gateway()
+    gateway.begin()
+    for bank, arrived_at_us in (("ICICI", 11), ("ICICI", 12), ("HDFC", 13)):
+        gateway.coordinator.count_vote(bank, Vote(*KEY, 5, VoteKind.YES, Reason.NONE), arrived_at_us)
+    decision = gateway.wait(1).decisions[KEY]
+    assert (decision.payer_voted_at_us, decision.payee_voted_at_us) == (13, 11)
+
+
+@pytest.mark.parametrize(
+    ("payee_bank", "kind", "voted_at_us"),
+    [("HDFC", VoteKind.YES, (3000, 3000)), ("ICICI", VoteKind.NO, (3000, 0)), ("ICICI", VoteKind.YES, (3000, 0))],
+    ids=["one bank has both accounts", "declined before the other vote", "the other vote never arrives"],
+)
+def test_only_a_vote_that_arrived_has_a_time(payee_bank, kind, voted_at_us):
+    gateway = Gateway()
+    gateway.begin(replace(PAYMENT, payee_bank=payee_bank))
+    gateway.wait(3)
+    gateway.vote("HDFC", kind)
+    gateway.wait(TIMEOUT_MS)
+    assert (gateway.disk[KEY].payer_voted_at_us, gateway.disk[KEY].payee_voted_at_us) == voted_at_us
+
+
+def test_the_answers_of_one_caller_in_a_batch_are_delivered_together_with_their_requests():
+    gateway = Gateway()
+    requests = [Request(replace(PAYMENT, payment_id=bytes([n]) * 16), "caller", label=str(n)) for n in range(3)]
+    for request in requests:
+        gateway.coordinator.begin(request, {})
+    [answered] = gateway.wait(TIMEOUT_MS).answers.values()
+    assert [(request, answer.decision.payment) for request, answer in answered] == [
+        (request, request.payment) for request in requests
+    ]
+
+
+def test_a_retry_of_a_recovered_payment_is_replayed_whatever_fields_only_the_gateway_stores():
+    class LaterPayment(Payment, frozen=True):
+        invoice: str = ""
+
+    hold = Hold(*KEY, 3, "@HDFC/INR", "bob", 100, "INR", at_us=1, reference=EARLIER)
+    decision = Decision(1, 3, infer_payment(KEY, {"ICICI": hold}), COMMITTED, Reason.NONE, 5, 6)
+    retry = LaterPayment(**asdict(replace(PAYMENT, reference=EARLIER)), invoice="2026-17")
+    gateway = Gateway()
+    gateway.disk[KEY] = decision
+    assert only_answer(gateway.begin(retry)) == ("caller", Decided(decision, replayed=True))

@@ -4,6 +4,7 @@ import re
 from contextlib import nullcontext
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.heuristic import (
     JUSTIFICATION_MAX,
@@ -19,7 +20,7 @@ from nodes.core.models import Decision, Outcome, Payment, Reason
 
 PAYMENT = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
 COMMITTED = Decision(1, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 5, 6)
-DECLINED = COMMITTED._replace(outcome=Outcome.DECLINED, reason=Reason.INSUFFICIENT_FUNDS)
+DECLINED = replace(COMMITTED, outcome=Outcome.DECLINED, reason=Reason.INSUFFICIENT_FUNDS)
 
 STATUSES = [
     ("committed in that epoch", {"recorded": COMMITTED}, 3, InDoubtStatus(True, False, "the gateway's decision: committed")),

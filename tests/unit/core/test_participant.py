@@ -1,9 +1,20 @@
 """The participant's state table, row by row, and the rules for holds."""
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.core.ledger import BALANCE_MAX, Account, Ledger
-from nodes.core.models import Contradiction, DecisionMessage, Outcome, Prepare, Reason, Vote, VoteKind
+from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, Ledger
+from nodes.core.models import (
+    Contradiction,
+    DecisionMessage,
+    Outcome,
+    Payment,
+    Prepare,
+    Reason,
+    TransactionKey,
+    Vote,
+    VoteKind,
+)
 from nodes.core.participant import Participant
 
 ID = bytes(range(16))
@@ -15,24 +26,27 @@ class Bank:
 
     def __init__(self) -> None:
         self.disk = {"alice": Account("alice", "INR", ALICE_MINOR), "bob": Account("bob", "INR")}
-        self.ledger = Ledger(self.disk.get)
+        self.ledger = Ledger()
         self.participant = Participant("HDFC", self.ledger)
         self.journal: list = []
 
-    def process(self, *messages, is_authorized=True):
-        recorded = {(entry.payment_id, entry.payer): entry for entry in self.journal}
-        self.participant.start_batch(recorded, now_us=7)
+    def process(self, *messages, is_authorized=True, now_us=7):
+        missing = self.participant.missing_accounts([m.payment for m in messages if isinstance(m, Prepare)])
+        self.ledger.cache(replace(self.disk[name]) for name in missing if name in self.disk)
+        self.participant.start_batch({entry.key: entry for entry in self.journal}, now_us)
         results = [
             self.participant.prepare(m, is_authorized=is_authorized)
             if isinstance(m, Prepare)
             else self.participant.decide(m)
             for m in messages
         ]
-        self.journal += self.ledger.take_changes().entries
+        changes = self.ledger.take_changes()
+        self.journal += changes.entries
+        self.disk |= {account.name: replace(account) for account in changes.accounts}
         return results[0] if len(results) == 1 else results
 
     def sums(self, name: str) -> tuple[int, int, int]:
-        account = self.ledger.account(name)
+        account = self.disk.get(name)
         return (account.posted, account.held, account.incoming) if account else (0, 0, 0)
 
     def outcomes(self) -> list[tuple[int, Outcome]]:
@@ -40,8 +54,7 @@ class Bank:
 
 
 def prepare(epoch: int = 1, amount_minor: int = 100, **fields) -> Prepare:
-    message = Prepare(ID, "alice", epoch, "HDFC", "bob", "ICICI", amount_minor, "INR")
-    return message._replace(**fields)
+    return Prepare(replace(Payment(ID, "alice", "HDFC", "bob", "ICICI", amount_minor, "INR", ""), **fields), epoch)
 
 
 def commit(epoch: int = 1) -> DecisionMessage:
@@ -133,7 +146,7 @@ def test_a_commit_moves_the_money_to_the_clearing_account_of_the_payees_bank():
 def test_the_payees_bank_is_owed_what_it_credits():
     bank = Bank()
     bank.process(prepare(payer="carol", payer_bank="SBI", payee="bob", payee_bank="HDFC"))
-    bank.process(commit()._replace(payer="carol"))
+    bank.process(replace(commit(), payer="carol"))
     assert bank.sums("@SBI/INR") == (-100, 0, 0)
     assert bank.sums("bob") == (100, 0, 0)
 
@@ -153,7 +166,7 @@ def test_held_money_cannot_be_held_again():
     other = prepare(payment_id=b"x" * 16, amount_minor=400)
     assert bank.process(other) == Vote(b"x" * 16, "alice", 1, NO, NO_FUNDS)
     bank.process(abort())
-    assert bank.process(other._replace(epoch=2)).kind is YES
+    assert bank.process(replace(other, epoch=2)).kind is YES
 
 
 def test_two_users_may_use_the_same_payment_id():
@@ -188,14 +201,13 @@ def test_every_reason_to_decline_is_found_at_prepare(message, reason):
 )
 def test_a_declined_payment_opens_no_account(message):
     bank = Bank()
-    bank.participant.start_batch({}, now_us=7)
-    assert bank.participant.prepare(message, is_authorized=True).kind is NO
-    assert bank.ledger.take_changes().accounts == []
+    assert bank.process(message).kind is NO
+    assert {*bank.disk, *bank.ledger.accounts} == {"alice", "bob"}
 
 
 def test_two_payments_in_one_batch_share_the_account_they_open():
     bank = Bank()
-    bank.process(prepare(amount_minor=1), prepare(amount_minor=2)._replace(payment_id=b"y" * 16))
+    bank.process(prepare(amount_minor=1), prepare(amount_minor=2, payment_id=b"y" * 16))
     assert bank.sums("@ICICI/INR") == (0, 0, 3)
 
 
@@ -204,30 +216,31 @@ def test_a_payment_beyond_the_largest_balance_is_declined_at_prepare():
     bank.disk["bob"].posted = BALANCE_MAX - 150
     incoming = prepare(payer="carol", payer_bank="SBI", payee_bank="HDFC")
     assert bank.process(incoming).kind is YES
-    second = bank.process(incoming._replace(payment_id=b"y" * 16))
+    second = bank.process(Prepare(replace(incoming.payment, payment_id=b"y" * 16), 1))
     assert (second.kind, second.reason) == (NO, Reason.BALANCE_LIMIT_EXCEEDED)
 
 
 def test_pending_payments_count_towards_what_another_bank_may_owe():
     bank = Bank()
-    bank.disk["@SBI/INR"] = Account("@SBI/INR", "INR", 150 - BALANCE_MAX)
+    bank.ledger.cache([Account("@SBI/INR", "INR", 150 - BALANCE_MAX)])
     incoming = prepare(payer="carol", payer_bank="SBI", payee_bank="HDFC")
     assert bank.process(incoming).kind is YES
-    second = bank.process(incoming._replace(payment_id=b"y" * 16))
+    second = bank.process(Prepare(replace(incoming.payment, payment_id=b"y" * 16), 1))
     assert (second.kind, second.reason) == (NO, Reason.BALANCE_LIMIT_EXCEEDED)
 
 
-def test_a_prepare_with_different_fields_under_a_held_id_changes_nothing():
+@pytest.mark.parametrize("changed", [{"amount_minor": 5}, {"kind": 2}, {"reference": (ID, "bob")}])
+def test_a_prepare_with_different_fields_under_a_held_id_changes_nothing(changed):
     bank = Bank()
     bank.process(prepare())
-    assert bank.process(prepare(amount_minor=5)) == contradicts("prepare with different fields", "held")
+    assert bank.process(prepare(**changed)) == contradicts("prepare with different fields", "held")
     assert bank.sums("alice") == (1000, 100, 0)
 
 
 def test_a_hold_is_in_doubt_until_it_is_decided():
     bank = Bank()
     bank.process(prepare())
-    assert bank.participant.in_doubt() == [(ID, "alice", 1)]
+    assert bank.participant.in_doubt() == [TransactionKey(ID, "alice", 1)]
     bank.process(commit())
     assert bank.participant.in_doubt() == []
 
@@ -237,13 +250,13 @@ def test_all_holds_in_doubt_are_listed_oldest_first():
     ids = [bytes([255 - number]) * 16 for number in range(250)]
     for payment_id in ids:
         bank.process(prepare(payment_id=payment_id, amount_minor=1))
-    assert bank.participant.in_doubt() == [(payment_id, "alice", 1) for payment_id in ids]
+    assert bank.participant.in_doubt() == [TransactionKey(payment_id, "alice", 1) for payment_id in ids]
 
 
 def test_a_declined_payment_stays_declined_after_funds_arrive():
     bank = Bank()
     assert bank.process(prepare(amount_minor=1001)).kind is NO
-    bank.disk["alice"].posted = 5000
+    bank.ledger.accounts["alice"].posted = 5000
     again = bank.process(prepare(amount_minor=1001))
     assert (again.kind, again.reason) == (NO, NO_FUNDS)
 
@@ -268,3 +281,52 @@ def test_an_unauthorized_transaction_stays_declined_but_a_new_epoch_may_succeed(
     bank.process(prepare(), is_authorized=False)
     assert bank.process(prepare()) == vote(NO, 1, Reason.NOT_AUTHORIZED)
     assert bank.process(prepare(2)) == vote(YES, 2)
+
+
+def test_a_posted_entry_keeps_the_time_the_kind_and_the_reference_of_its_hold():
+    bank, carried = Bank(), {"kind": 2, "reference": (b"e" * 16, "bob")}
+    transfer = "alice", "@ICICI/INR", 100, "INR"
+    bank.process(prepare(**carried), now_us=10)
+    bank.process(prepare(**carried), now_us=20)
+    assert list(bank.ledger.holds.values()) == [Hold(ID, "alice", 1, *transfer, at_us=10, **carried)]
+    bank.process(commit(), now_us=30)
+    assert bank.journal == [
+        Entry(ID, "alice", 1, 1, COMMITTED, Reason.NONE, 30, *transfer, held_at_us=10, **carried)
+    ]
+
+
+def test_entries_of_every_kind_continue_the_sequence_of_the_journal_without_gaps():
+    bank = Bank()
+    bank.ledger.last_sequence = 40
+    bank.ledger.open_account("carol", "INR", 5, now_us=1)
+    bank.process(abort(1), prepare(2, amount_minor=1001), prepare(3))
+    bank.process(commit(3), commit(3))
+    assert [(entry.sequence, entry.epoch) for entry in bank.journal] == [(41, 0), (42, 1), (43, 2), (44, 3)]
+
+
+def test_an_opening_balance_is_debited_to_the_paid_in_account_and_an_empty_account_has_no_entry():
+    ledger = Ledger([Account("@paid-in/INR", "INR", -1)])
+    for user, opening_minor in (("alice", 70), ("bob", 0), ("carol", 30)):
+        ledger.open_account(user, "INR", opening_minor, now_us=9)
+    changes = ledger.take_changes()
+    balances = {account.name: account.posted for account in changes.accounts}
+    assert balances == {"alice": 70, "bob": 0, "carol": 30, "@paid-in/INR": -101}
+    assert changes.entries == [
+        Entry(b"", "alice", 0, 1, COMMITTED, Reason.NONE, 9, "@paid-in/INR", "alice", 70, "INR"),
+        Entry(b"", "carol", 0, 2, COMMITTED, Reason.NONE, 9, "@paid-in/INR", "carol", 30, "INR"),
+    ]
+    assert not ledger.take_changes()
+
+
+def test_a_full_account_cache_keeps_only_the_banks_own_accounts_and_those_with_holds(monkeypatch):
+    monkeypatch.setattr(Ledger, "_CACHED_ACCOUNTS_MAX", 1)
+    bank, other = Bank(), {"payment_id": b"y" * 16}
+    bank.process(prepare(**other), replace(commit(), **other))
+    for number in range(10):
+        bank.ledger.open_account(f"idle{number}", "INR", 0, now_us=1)
+    bank.process(prepare(payee_bank="HDFC"))
+    assert set(bank.ledger.accounts) == {"alice", "bob", "@ICICI/INR"}
+    bank.process(commit())
+    assert set(bank.ledger.accounts) == {"@ICICI/INR"}
+    assert bank.process(prepare(payment_id=b"z" * 16, amount_minor=801)).reason is NO_FUNDS
+    assert [bank.sums(name) for name in ("alice", "bob", "@ICICI/INR")] == [(800, 0, 0), (100, 0, 0), (100, 0, 0)]

@@ -1,14 +1,16 @@
 """Validation of client requests, and of messages between the gateway and a bank."""
 
 from inspect import signature
+from uuid import UUID
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX, PAYMENT_MAX
 from nodes.core import validation
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.models import DecisionMessage, Payment, Prepare, TransactionKey
 from nodes.core.validation import (
     EPOCH_MAX,
     ProtocolError,
@@ -38,7 +40,7 @@ def violations(**changed) -> list[str]:
 
 def test_a_well_formed_request_is_a_payment():
     payment = parse_payment(**GOOD)
-    assert payment[1:] == ("alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
+    assert payment == Payment(UUID(ID).bytes, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
     assert format_payment_id(payment.payment_id) == ID
 
 
@@ -108,21 +110,25 @@ def test_all_violations_are_reported_at_once():
 # -- messages between the gateway and a bank ------------------------------------
 
 PACKED_ID = bytes(range(16))
-PREPARE = Prepare(PACKED_ID, "alice", 1, "ICICI", "bob", "HDFC", 100, "INR")
+
+
+def prepare(epoch: int = 1, **changed) -> Prepare:
+    return Prepare(replace(Payment(PACKED_ID, "alice", "ICICI", "bob", "HDFC", 100, "INR", ""), **changed), epoch)
 
 
 @pytest.mark.parametrize(
     "good",
     [
-        PREPARE,
-        PREPARE._replace(payer_bank="SBI", payee_bank="ICICI"),
-        PREPARE._replace(payee_bank="ICICI"),
-        PREPARE._replace(payee="alice"),
-        PREPARE._replace(amount_minor=AMOUNT_MAX, epoch=EPOCH_MAX),
+        prepare(),
+        prepare(payer_bank="SBI", payee_bank="ICICI"),
+        prepare(payee_bank="ICICI"),
+        prepare(payee="alice"),
+        prepare(reference=(PACKED_ID, "bob")),
+        prepare(amount_minor=AMOUNT_MAX, epoch=EPOCH_MAX),
     ],
 )
 def test_valid_prepares_are_accepted(good):
-    validate_prepares("ICICI", [PREPARE, good])
+    validate_prepares("ICICI", [prepare(), good])
 
 
 @pytest.mark.parametrize(
@@ -143,13 +149,15 @@ def test_valid_prepares_are_accepted(good):
         ({"amount_minor": -5}, "amount_minor"),
         ({"amount_minor": AMOUNT_MAX + 1}, "amount_minor"),
         ({"currency": "inr"}, "currency"),
+        ({"reference": (b"x", "bob")}, "reference"),
+        ({"reference": (PACKED_ID, "Bob")}, "reference"),
         ({"payee": "alice", "payee_bank": "ICICI"}, "payee"),
     ],
 )
 def test_one_invalid_prepare_fails_its_whole_message_every_time(wrong, field):
     for _ in range(2):
         with pytest.raises(ProtocolError, match=f"^{field}"):
-            validate_prepares("ICICI", [PREPARE, PREPARE._replace(**wrong), PREPARE])
+            validate_prepares("ICICI", [prepare(), prepare(**wrong), prepare()])
 
 
 @pytest.mark.parametrize(
@@ -159,9 +167,9 @@ def test_decisions_and_keys_are_checked_the_same_way(wrong, field):
     good = DecisionMessage(PACKED_ID, "alice", 7, commit=True)
     validate_keys([good])
     with pytest.raises(ProtocolError, match=f"^{field}"):
-        validate_keys([good, good._replace(**wrong)])
+        validate_keys([good, replace(good, **wrong)])
     with pytest.raises(ProtocolError, match=f"^{field}"):
-        validate_keys([good._replace(**wrong)[:3]])
+        validate_keys([replace(good, **wrong).transaction])
 
 
 def test_an_empty_message_is_valid():
@@ -172,5 +180,5 @@ def test_an_empty_message_is_valid():
 def test_the_cache_of_valid_names_is_bounded(monkeypatch):
     monkeypatch.setattr(validation, "_CACHED_USERS_MAX", 3)
     for number in range(20):
-        validate_keys([(PACKED_ID, f"user{number}", 1)])
+        validate_keys([TransactionKey(PACKED_ID, f"user{number}", 1)])
     assert len(validation._valid_users) <= 4

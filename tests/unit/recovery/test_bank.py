@@ -4,6 +4,7 @@ import shutil
 from uuid import uuid4
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
@@ -222,7 +223,7 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
     decided = Decision(1, 2, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)
     again.gateway.commit([decided], [], 7)
     for bank in ("HDFC", "SBI"):
-        again.send(bank, [prepare._replace(epoch=2)], [])
+        again.send(bank, [replace(prepare, epoch=2)], [])
         again.send(bank, [], [DecisionMessage(*prepare[:2], 2, commit=True)])
     again.stop()
     before = read_accounts(cluster)

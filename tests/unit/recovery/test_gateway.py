@@ -4,6 +4,7 @@ import shutil
 from operator import itemgetter
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided, IdempotencyConflict, RecordConflict
@@ -186,10 +187,10 @@ def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(clus
     for bank, checkpoint in recovery.superseded().items():
         assert check("other", checkpoint)
         assert check(bank, checkpoint) == ""
-        assert check(bank, checkpoint._replace(hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
-        assert "was truncated" in check(bank, checkpoint._replace(number=store.chain.head.number + 1))
+        assert check(bank, replace(checkpoint, hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
+        assert "was truncated" in check(bank, replace(checkpoint, number=store.chain.head.number + 1))
         entry = store.chain.head_at(recovery.entry)
-        assert check(bank, checkpoint._replace(number=entry.number, hash=entry.hash)) == ""
+        assert check(bank, replace(checkpoint, number=entry.number, hash=entry.hash)) == ""
     store.close()
 
 
@@ -246,7 +247,7 @@ def test_a_decline_that_reached_no_bank_is_no_finding_after_the_recovery(tmp_pat
     cluster.paths["gateway"].unlink()
     recover(cluster)
     assert cluster.audit((receipt,)).findings == []
-    [found] = cluster.audit((receipt._replace(outcome=Outcome.COMMITTED),)).findings
+    [found] = cluster.audit((replace(receipt, outcome=Outcome.COMMITTED),)).findings
     assert found.message == "the client received committed; on record: no decision"
 
 
@@ -382,7 +383,7 @@ def test_the_old_copy_is_kept_and_nothing_else_is_left_behind(cluster, tmp_path)
     assert preview.previous_file is None
     result = recover(cluster)
     [kept] = files() - {cluster.paths["gateway"]}
-    assert result == preview._replace(previous_file=str(kept))
+    assert result == replace(preview, previous_file=str(kept))
     assert kept.read_bytes() == before
     assert cluster.paths["gateway"].stat().st_mode & 0o077 == 0
 
@@ -435,8 +436,8 @@ def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
     put_back_old_copy(cluster)
     store = GatewayStore.open(cluster.paths["gateway"])
     [first] = store.decisions_since(0)
-    payment = first.payment._replace(payment_id=cluster.second.bytes, amount_minor=7)
-    declined = first._replace(sequence=2, payment=payment, outcome=Outcome.DECLINED)
+    payment = replace(first.payment, payment_id=cluster.second.bytes, amount_minor=7)
+    declined = replace(first, sequence=2, payment=payment, outcome=Outcome.DECLINED)
     store.commit([declined], [], 0)
     store.close()
     with pytest.raises(RecoveryError, match=r"contradict each other: .* the gateway's decision is: declined"):

@@ -1,6 +1,7 @@
 """The two tables of the recovery rules, row by row: rebuilding decisions, and replaying them."""
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.heuristic import Resolution, heuristic_decision
 from nodes.core.ledger import Account, Hold, Ledger
@@ -46,7 +47,7 @@ def ledger(name, *entries, holds=()):
 def rebuild(sbi=(), hdfc=(), *, sbi_holds=(), hdfc_holds=(), known=()):
     found = ledger("SBI", *sbi, holds=sbi_holds), ledger("HDFC", *hdfc, holds=hdfc_holds)
     rebuilt = rebuild_decisions(known, 9, found)
-    return rebuilt._replace(decisions=list(rebuilt.decisions))
+    return replace(rebuilt, decisions=list(rebuilt.decisions))
 
 
 @pytest.mark.parametrize(
@@ -67,7 +68,7 @@ def test_a_payment_posted_at_any_bank_was_committed(records):
 def test_a_payment_within_one_bank_is_recovered_completely():
     inside = (ID, "alice", 3, 2, 0, "alice", "bob", 5, "INR", 7)
     [decision] = rebuild([inside]).decisions
-    assert decision.payment == PAYMENT._replace(payee_bank="SBI")
+    assert decision.payment == replace(PAYMENT, payee_bank="SBI")
 
 
 def test_an_attempt_held_by_all_its_banks_stays_unknown():
@@ -88,7 +89,7 @@ def test_of_several_attempts_only_the_one_held_by_all_its_banks_stays_unknown():
 def test_of_two_attempts_held_by_all_their_banks_the_newer_stays_unknown():
     """The older one was aborted with its epoch, and its banks have not received the abort."""
     debit = Hold(ID, "alice", 4, "alice", "@AXIS/INR", 5, "INR", 6)
-    credit = debit._replace(debit_account="@ICICI/INR", credit_account="bob")
+    credit = replace(debit, debit_account="@ICICI/INR", credit_account="bob")
     older = [ledger("SBI", holds=[HELD]), ledger("HDFC", holds=[HELD_TOO])]
     newer = [ledger("ICICI", holds=[debit]), ledger("AXIS", holds=[credit])]
     for found in ([*older, *newer], [*newer, *older]):
@@ -100,14 +101,14 @@ def test_a_heuristic_decision_takes_its_payment_from_the_holds():
     committed = Decision(0, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 6, 9)
     assert heuristic_decision(resolution, {"SBI": HELD, "HDFC": HELD_TOO}) == committed
     assert heuristic_decision(resolution, {"HDFC": HELD_TOO, "SBI": HELD}) == committed
-    declined = heuristic_decision(resolution._replace(commit=False), {"SBI": HELD})
-    assert declined[2:5] == (PAYMENT._replace(payee=UNKNOWN_USER), Outcome.DECLINED, Reason.ABORTED_BY_BANK)
+    declined = heuristic_decision(replace(resolution, commit=False), {"SBI": HELD})
+    assert declined[2:5] == (replace(PAYMENT, payee=UNKNOWN_USER), Outcome.DECLINED, Reason.ABORTED_BY_BANK)
 
 
 @pytest.mark.parametrize(
     ("records", "epoch", "reason", "payment"),
     [
-        ({"sbi_holds": [held("SBI")]}, 3, Reason.ABORTED_BY_BANK, PAYMENT._replace(payee=UNKNOWN_USER)),
+        ({"sbi_holds": [held("SBI")]}, 3, Reason.ABORTED_BY_BANK, replace(PAYMENT, payee=UNKNOWN_USER)),
         ({"hdfc_holds": [held("HDFC")]}, 3, Reason.ABORTED_BY_BANK, PAYMENT),
         ({"hdfc_holds": [held("HDFC")], "sbi_holds": [held("SBI", 4)]}, 4, Reason.ABORTED_BY_BANK, None),
         ({"hdfc_holds": [held("HDFC")], "sbi": [aborted(3, 1)]}, 3, Reason.INSUFFICIENT_FUNDS, PAYMENT),
@@ -123,7 +124,7 @@ def test_every_other_payment_was_declined(records, epoch, reason, payment):
 
 
 def test_a_payment_aborted_by_a_bank_without_accounts_was_declined():
-    new = ledger("AXIS", aborted(3, Reason.PAYEE_ACCOUNT_NOT_FOUND))._replace(accounts=[])
+    new = replace(ledger("AXIS", aborted(3, Reason.PAYEE_ACCOUNT_NOT_FOUND)), accounts=[])
     [decision] = rebuild_decisions((), 0, [new, ledger("SBI"), ledger("HDFC")]).decisions
     assert (decision.outcome, decision.reason) == (Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)
     assert decision.payment == Payment(*KEY, "AXIS", UNKNOWN_USER, "AXIS", 0, "INR", LOST_MEMO)
@@ -134,7 +135,7 @@ def test_of_two_payments_attempted_under_one_id_the_newer_is_recorded_as_decline
     older, newer = ledger("HDFC", holds=[HELD_TOO]), ledger("ICICI", holds=[other])
     for found in ([ledger("SBI"), older, newer], [newer, older, ledger("SBI")]):
         [decision] = rebuild_decisions((), 0, found).decisions
-        assert decision.payment == PAYMENT._replace(payee="carol", payee_bank="ICICI", amount_minor=7)
+        assert decision.payment == replace(PAYMENT, payee="carol", payee_bank="ICICI", amount_minor=7)
         assert decision.epoch == 4
 
 
@@ -230,7 +231,7 @@ def abort(epoch=3):
     return DecisionMessage(ID, "alice", epoch, commit=False)
 
 
-OLDER = PREPARE._replace(epoch=2)
+OLDER = replace(PREPARE, epoch=2)
 ROWS = [
     ("committed, posted", [PREPARE, commit()], COMMITTED, (False, [], 900, 0)),
     ("committed, held for this attempt", [PREPARE], COMMITTED, (False, [(3, COMMITTED, AT_US)], 900, 0)),
@@ -250,8 +251,8 @@ def test_each_row_of_the_replay_table(before, outcome, expected):
     assert ReplayedBank(*before).replay(decided(outcome)) == expected
 
 
-LATER = PREPARE._replace(epoch=4)
-OTHER = PREPARE._replace(amount_minor=99)
+LATER = replace(PREPARE, epoch=4)
+OTHER = replace(PREPARE, amount_minor=99)
 CONTRADICTIONS = [
     ("committed, aborted", [PREPARE, abort()], COMMITTED, "HDFC has on record: aborted in epoch 3"),
     ("committed, a later attempt", [LATER], COMMITTED, "HDFC has on record: held by epoch 4"),
