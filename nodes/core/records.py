@@ -5,7 +5,7 @@ when called, and yields pages. A tampered record can hold any value, such as a p
 """
 
 import json
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Self, TypeVar
 
@@ -81,19 +81,6 @@ class Recovery(Record, frozen=True):
             f"{bank} has a checkpoint of entry {checkpoint.number},"
             f" which the recovery by {self.actor} did not supersede"
         )
-
-
-class RebuiltRecords(Struct, frozen=True):
-    """The gateway's lost records, as reconstructed from the banks' ledgers."""
-
-    decisions: Iterable[Decision]
-    """Oldest first, with sequences that continue the gateway's. It can be iterated once."""
-    ended: Counter[Outcome]
-    """The number of decisions by outcome. It is complete once ``decisions`` is exhausted."""
-    unknown: Sequence[Contradiction]
-    """The transactions that need a heuristic decision."""
-    epoch: int
-    """The newest epoch that any bank has seen."""
 
 
 def last_gateway_recovery(recoveries: Sequence[Recovery]) -> Recovery | None:

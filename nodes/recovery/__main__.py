@@ -1,10 +1,10 @@
 """The recovery program, which `cluster recover` runs: ``python -m nodes.recovery --help``."""
 
-import json
+import asyncio
 from pathlib import Path
 
-import apsw
 import click
+from msgspec import json
 
 from interbank.names import is_user_name
 from nodes.bank.provisioning import load_accounts
@@ -12,9 +12,10 @@ from nodes.common.errors import ConfigError
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecoveryResult, recover_gateway
+from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
 from nodes.recovery.rules import RecoveryError
-from nodes.storage.sqlite.database import CorruptDatabase
+from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage.interface import CorruptDatabase
 
 _PATH = click.Path(path_type=Path)
 
@@ -44,23 +45,26 @@ def main(  # noqa: PLR0913 - one for each option
         raise click.UsageError("--by must be a name")
     if not is_valid_justification(reason):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
-    databases = dict(banks)
+    decisions, databases = database_at(gateway), {name: database_at(path) for name, path in banks}
     result: GatewayRecoveryResult | BankRecoveryResult
     try:
         if node == GATEWAY and databases:
-            result = recover_gateway(gateway, databases, actor, reason, dry_run=dry_run)
+            with external_sort(gateway.parent) as sort:
+                result = asyncio.run(
+                    recover_gateway(decisions, databases, actor, reason, sort=sort, dry_run=dry_run)
+                )
         elif node in databases and accounts:
             bank = LostBank(node, databases.pop(node), load_accounts(accounts))
-            result = recover_bank(bank, gateway, databases, actor, reason, dry_run=dry_run)
+            result = asyncio.run(recover_bank(bank, decisions, databases, actor, reason, dry_run=dry_run))
         else:
             raise click.UsageError(
                 "the gateway needs --bank for every bank; a bank needs its --bank and --accounts"
             )
     except CorruptDatabase as error:
         raise click.ClickException(f"{error}{error.hint}") from error
-    except (RecoveryError, ConfigError, apsw.Error, OSError) as error:
+    except (RecoveryError, ConfigError, OSError, *STORE_FAILURES) as error:
         raise click.ClickException(str(error)) from error
-    click.echo(json.dumps(result._asdict()))
+    click.echo(json.encode(result))
 
 
 if __name__ == "__main__":

@@ -10,43 +10,47 @@ between, the gateway rejects the bank until the same command is run again.
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import closing, suppress
-from itertools import chain, islice
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from itertools import chain
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from nodes.audit.checks import audit
 from nodes.audit.reconcile import summarize_findings
-from nodes.bank.batch import Received, process_batch
+from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
 from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
-from nodes.core.ledger import Ledger
-from nodes.core.models import Decision, Outcome
-from nodes.core.participant import Participant
-from nodes.core.records import GATEWAY, last_gateway_recovery
-from nodes.gateway.batch import restore_resolutions
+from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
+from nodes.core.ledger import LedgerChanges, paid_in_account
+from nodes.core.models import Decision, Outcome, PaymentKey
+from nodes.core.records import (
+    GATEWAY,
+    RECORDS_LOST,
+    RECORDS_PAGE,
+    GatewayRecords,
+    Recovery,
+    encode_checkpoints,
+    last_gateway_recovery,
+)
+from nodes.recovery.gateway import record_recovery
 from nodes.recovery.rules import RecoveryError, replay
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import DatabaseError
-from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_databases
-from nodes.storage.sqlite.swap import staging_path, swap_in
+from nodes.storage.copy import copy_bank, pages
+from nodes.storage.interface import BankStore, Database, DatabaseError, GatewayStore
 
-_REPLAY_BATCH = 10_000
 _DISCARD_OLD_COPY = "move the bank's database away to rebuild its ledger from the decisions alone"
 
 
-class LostBank(NamedTuple):
+class LostBank(Struct):
     """The bank to recover. Its ``database`` is missing or an old copy."""
 
     name: str
-    database: Path
+    database: Database
     accounts: OpeningAccounts
 
 
-class BankRecoveryResult(NamedTuple):
+class BankRecoveryResult(Struct):
     """The number of payments that were posted, were aborted, and stay in doubt.
 
     ``opened`` counts the accounts whose opening balance only the accounts file confirms. ``paid_in_minor`` is the
@@ -62,8 +66,14 @@ class BankRecoveryResult(NamedTuple):
     previous_file: str | None = None
 
 
-def recover_bank(
-    bank: LostBank, gateway: Path, others: Mapping[str, Path], actor: str, reason: str, *, dry_run: bool = False
+async def recover_bank(
+    bank: LostBank,
+    gateway: Database,
+    others: Mapping[str, Database],
+    actor: str,
+    reason: str,
+    *,
+    dry_run: bool = False,
 ) -> BankRecoveryResult:
     """Replace the bank's database with one rebuilt from the ``gateway``'s database.
 
@@ -74,148 +84,168 @@ def recover_bank(
         raise RecoveryError(
             f"there is no database {gateway}: the gateway's decisions are needed, but are lost too"
         )
-    with staging_path(bank.database) as staging:
-        with closing(GatewayStore.open(gateway)) as decisions:
-            _require_current_gateway(decisions, {**others, bank.name: bank.database})
-            confirmed_sequence = _copy_old(bank, staging, decisions)
-            with closing(BankStore.open(staging, bank.name)) as store:
-                result = _rebuild(bank, store, decisions, confirmed_sequence)
-                head = store.chain.head
-        _audit_result(bank.name, staging, gateway)
+    async with await gateway.open_gateway() as decisions:
+        await _require_current_gateway(decisions, {**others, bank.name: bank.database})
+        checkpoint = await decisions.newest_checkpoint(bank.name)
+    with bank.database.staging() as staged, gateway.read_gateway() as records:
+        if records.file_errors:
+            raise RecoveryError(f"the gateway's database is damaged: {records.file_errors[0]}")
+        async with await staged.open_bank(bank.name) as store:
+            result = await _rebuild(bank, store, records, checkpoint)
+            head = await store.chain_head()
+        _audit_result(bank.name, staged, records)
         if dry_run:
             return result
-        previous = swap_in(staging, bank.database)
-    with closing(GatewayStore.open(gateway)) as decisions:
-        decisions.record_bank_recovery(actor, reason, bank.name, head, time.time_ns() // 1000)
-    return result._replace(previous_file=str(previous) if previous else None)
+        result.previous_file = bank.database.replace_with(staged)
+    async with await gateway.open_gateway() as decisions:
+        follows, superseded = (await decisions.chain_head()).number, encode_checkpoints(filter(None, [checkpoint]))
+        recovery = Recovery(follows + 1, follows, actor, reason, time.time_ns() // 1000, superseded, bank.name)
+        await record_recovery(decisions, recovery, {bank.name: head})
+    return result
 
 
-def _require_current_gateway(gateway: GatewayStore, banks: Mapping[str, Path]) -> None:
+async def open_all_accounts(state: BankState, accounts: OpeningAccounts, at_us: int) -> None:
+    """Open the missing accounts as of ``at_us``, a page at a time."""
+    for page in pages(accounts.opening_minor.items()):
+        await open_accounts(state, dict(page), accounts.currency, at_us)
+
+
+async def _require_current_gateway(gateway: GatewayStore, banks: Mapping[str, Database]) -> None:
     """Reject a gateway database that is older than any bank's checkpoint of it, because it lacks decisions."""
-    recovery = last_gateway_recovery(gateway.recoveries())
+    recovery = last_gateway_recovery(await gateway.recoveries())
     superseded = recovery.superseded() if recovery else {}
-    for bank, path in banks.items():
-        checkpoint = _last_checkpoint(bank, path)
+    for bank, database in banks.items():
+        checkpoint = await _last_checkpoint(bank, database)
         if checkpoint is None or (bank in superseded and checkpoint.number <= superseded[bank].number):
             continue
-        if error := check_checkpoint(checkpoint, gateway.chain.head_at(checkpoint.number), bank):
+        if error := check_checkpoint(checkpoint, await gateway.chain_entry(checkpoint.number), bank):
             raise RecoveryError(
                 f"the gateway's database is an old copy, or the wrong one: {error}; replace it with the newest, or"
                 " run `cluster recover gateway --reason WHY` first"
             )
 
 
-def _last_checkpoint(bank: str, path: Path) -> PeerCheckpoint | None:
+async def _last_checkpoint(bank: str, database: Database) -> PeerCheckpoint | None:
     """Return a bank's last checkpoint of the gateway's chain, or None if its database is unreadable."""
-    if path.exists():
-        with suppress(DatabaseError), closing(BankStore.open(path, bank)) as store:
-            return store.chain.last_checkpoint(GATEWAY)
+    if database.exists():
+        with suppress(DatabaseError):
+            async with await database.open_bank(bank) as store:
+                return await store.newest_checkpoint(GATEWAY)
     return None
 
 
-def _copy_old(bank: LostBank, staging: Path, gateway: GatewayStore) -> int:
-    """Copy the old database to ``staging``. Return the last sequence that a checkpoint at the gateway confirms.
-
-    A database with nothing but unconfirmed opening balances is ignored. The bank created it when it was started
-    after the loss, and users.json may have been corrected since.
-    """
-    if not bank.database.exists():
-        return 0
-    with closing(BankStore.open(bank.database, bank.name)) as old:
-        entries = ((old.chain.head_at(each.number), each) for each in gateway.chain.checkpoints_of(bank.name))
-        confirmed = next((entry.last_sequence for entry, each in entries if entry and entry.hash == each.hash), 0)
-        if confirmed or old.holds() or len(old.openings(after=0)) < old.chain.head.last_sequence:
-            old.copy_to(staging)
-    return confirmed
-
-
-def _rebuild(
-    bank: LostBank, store: BankStore, gateway: GatewayStore, confirmed_sequence: int
+async def _rebuild(
+    bank: LostBank, store: BankStore, gateway: GatewayRecords, checkpoint: PeerCheckpoint | None
 ) -> BankRecoveryResult:
-    """Apply all decisions to ``store``, which is empty or an old copy."""
-    checkpoint = gateway.chain.last_checkpoint(bank.name)
-    is_stale = checkpoint and check_checkpoint(checkpoint, store.chain.head_at(checkpoint.number), GATEWAY)
-    now_us = time.time_ns() // 1000
-    opened = _open_accounts(bank, store, gateway, confirmed_sequence)
-    participant = Participant(bank.name, Ledger(store.load_account, store.holds()))
-    ended = Counter({Outcome.DECLINED: _abort_undecided(participant, store, gateway, now_us)})
-    lost = 0
-    for batch in _decision_batches(gateway, bank.name):
-        recorded = store.load_entries(decision.payment.key for decision in batch)
-        lost += sum(replay(participant, decision, recorded.get(decision.payment.key)) for decision in batch)
-        changes = participant.ledger.take_changes()
-        if changes.entries:
-            store.commit(changes, now_us)
-            ended.update(entry.outcome for entry in changes.entries)
+    """Write the old copy to ``store``, then apply all decisions. ``checkpoint`` is the gateway's newest of it."""
+    confirmed_sequence = await _copy_old(bank, store, gateway) if bank.database.exists() else 0
+    is_stale = checkpoint and check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), GATEWAY)
+    state, now_us = await load_state(bank.name, store), time.time_ns() // 1000
+    participant, ledger = state.participant, state.participant.ledger
+    # Dated no later than the first payment, because an audit merges all records by time.
+    await open_all_accounts(state, bank.accounts, next((page[0].created_at_us for page in gateway.decisions()), 0))
+    opened = await _check_openings(bank, store, confirmed_sequence)
+    ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
+    decisions = chain(chain.from_iterable(gateway.decisions()), _heuristic_commits(gateway))
+    for page in pages(decision for decision in decisions if bank.name in decision.payment.banks):
+        payments = [decision.payment for decision in page]
+        ledger.cache(await store.load_accounts(participant.missing_accounts(payments)))
+        recorded = await store.load_entries([payment.key for payment in payments])
+        for decision in page:
+            last_sequence = ledger.last_sequence
+            lost += replay(participant, decision, recorded.get(decision.payment.key))
+            ended[decision.outcome] += ledger.last_sequence - last_sequence
+        await commit(state, now_us)
     if not is_stale and not lost:
         raise RecoveryError(f"{bank.name}'s database is up to date with the gateway: there is nothing to recover")
-    store.chain.add_checkpoint(GATEWAY, gateway.chain.head)
-    store.chain.append([], now_us)
-    clearing = store.clearing().get(bank.accounts.currency)
+    state.chain.add_checkpoint(GATEWAY, gateway.chain.newest() or genesis_head(GATEWAY))
+    state.chain.flush_checkpoints()
+    await store.commit(LedgerChanges(), state.chain.take_changes())
+    paid_in = ledger.accounts.get(paid_in_account(bank.accounts.currency))
     return BankRecoveryResult(
         committed=ended[Outcome.COMMITTED],
         declined=ended[Outcome.DECLINED],
-        in_doubt=len(participant.ledger.holds),
+        in_doubt=len(ledger.holds),
         opened=opened,
-        paid_in_minor=clearing.paid_in if clearing else 0,
+        paid_in_minor=-paid_in.posted if paid_in else 0,
         currency=bank.accounts.currency,
     )
 
 
-def _open_accounts(bank: LostBank, store: BankStore, gateway: GatewayStore, confirmed_sequence: int) -> int:
-    """Open the missing accounts, and return how many opening balances no checkpoint confirms.
+async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -> int:
+    """Copy the old database to ``store``. Return the last sequence that a checkpoint at the gateway confirms.
+
+    A database with nothing but unconfirmed opening balances is ignored. The bank created it when it was started
+    after the loss, and users.json may have been corrected since.
+    """
+    confirmed = 0
+    async with await bank.database.open_bank(bank.name) as old_store:
+        for checkpoint in (each for _, each in gateway.chain.checkpoints() if each.node == bank.name):
+            entry = await old_store.chain_entry(checkpoint.number)
+            if entry and entry.hash == checkpoint.hash:
+                confirmed = entry.last_sequence
+    with bank.database.read_bank(bank.name) as old:
+        if old.file_errors:
+            raise RecoveryError(f"{bank.database} is damaged: {old.file_errors[0]}; {_DISCARD_OLD_COPY}")
+        if confirmed or old.holds or any(entry.payment_id for page in old.entries() for entry in page):
+            await copy_bank(old, store)
+    return confirmed
+
+
+async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: int) -> int:
+    """Return how many opening balances no checkpoint confirms.
 
     Those must match the accounts file, because no other node has a record of money paid in.
     """
-    opening_minor = bank.accounts.opening_minor
-    # Dated no later than the first payment, because an audit merges all records by time.
-    first = next(gateway.decisions_since(0), None)
-    store.open_accounts(opening_minor, bank.accounts.currency, first.created_at_us if first else 0)
-    unconfirmed = store.openings(after=confirmed_sequence)
-    for user, amount_minor in unconfirmed.items():
-        if amount_minor != opening_minor.get(user):
-            raise RecoveryError(
-                f"{bank.database} opened the account of {user} with a balance that differs from the accounts file,"
-                f" and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
-            )
-    return len(unconfirmed)
+    unconfirmed, user = 0, ""
+    while openings := await store.read_openings(user, RECORDS_PAGE):
+        for entry in openings:
+            user = entry.payer
+            if entry.sequence <= confirmed_sequence:
+                continue
+            if entry.amount_minor != bank.accounts.opening_minor.get(user):
+                raise RecoveryError(
+                    f"{bank.database} opened the account of {user} with a balance that differs from the accounts"
+                    f" file, and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
+                )
+            unconfirmed += 1
+    return unconfirmed
 
 
-def _abort_undecided(participant: Participant, store: BankStore, gateway: GatewayStore, now_us: int) -> int:
+async def _abort_undecided(state: BankState, gateway: GatewayRecords, now_us: int) -> int:
     """Abort the holds that the gateway would answer with an abort, and return their number."""
-    coordinator = Coordinator(epoch=gateway.epoch(), last_sequence=0, timeout_ms=0)
-    restore_resolutions(coordinator, gateway)
-    in_doubt = participant.in_doubt()
-    recorded = gateway.load_decisions((payment_id, payer) for payment_id, payer, _ in in_doubt)
-    aborts = [each for each in coordinator.answer_inquiry(participant.bank, in_doubt, recorded) if not each.commit]
-    process_batch(participant, store, [Received([], [], aborts, None)], now_us)
+    coordinator = Coordinator(epoch=gateway.epoch, last_sequence=0, timeout_ms=0)
+    coordinator.resolved |= {each.transaction: each.commit for each in gateway.resolutions}
+    coordinator.restore_unresolved(each for each in gateway.contradictions if each.recorded == RECORDS_LOST)
+    participant = state.participant
+    recorded = _find_decisions(gateway, participant.ledger.holds)
+    answers = coordinator.answer_inquiry(participant.bank, participant.in_doubt(), recorded)
+    aborts = [each for each in answers if not each.commit]
+    await process_batch(state, [Received([], [], aborts, None)], now_us, lambda _: None)
     return len(aborts)
 
 
-def _decision_batches(gateway: GatewayStore, bank: str) -> Iterator[list[Decision]]:
-    """Yield the decisions that involve a bank, oldest first."""
-    decisions = chain(gateway.decisions_since(0), _heuristic_commits(gateway))
-    of_bank = (decision for decision in decisions if bank in decision.payment.banks)
-    while batch := list(islice(of_bank, _REPLAY_BATCH)):
-        yield batch
-
-
-def _heuristic_commits(gateway: GatewayStore) -> Iterator[Decision]:
+def _heuristic_commits(gateway: GatewayRecords) -> Iterator[Decision]:
     """Yield the heuristic commits that have no decision row, because another attempt of the payment has it."""
-    commits = [resolution for _, resolution in gateway.resolutions() if resolution.commit]
-    recorded = gateway.load_decisions((each.payment_id, each.payer) for each in commits)
-    for commit in commits:
-        decision = recorded.get((commit.payment_id, commit.payer))
-        if decision and decision.epoch != commit.epoch:
-            yield decision._replace(epoch=commit.epoch, outcome=Outcome.COMMITTED, decided_at_us=commit.at_us)
+    commits = [resolution for resolution in gateway.resolutions if resolution.commit]
+    recorded = _find_decisions(gateway, {each.key for each in commits})
+    for each in commits:
+        decision = recorded.get(each.key)
+        if decision and decision.epoch != each.epoch:
+            yield replace(decision, epoch=each.epoch, outcome=Outcome.COMMITTED, decided_at_us=each.at_us)
 
 
-def _audit_result(bank: str, staging: Path, gateway: Path) -> None:
+def _find_decisions(gateway: GatewayRecords, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
+    decisions = chain.from_iterable(gateway.decisions() if keys else ())
+    return {each.payment.key: each for each in decisions if each.payment.key in keys}
+
+
+def _audit_result(bank: str, staged: Database, gateway: GatewayRecords) -> None:
     """Audit the new ledger. Money cannot add up at one bank alone, and its new chain has no checkpoint yet."""
-    with open_databases(gateway, {bank: staging}) as records:
+    with staged.read_bank(bank) as ledger:
         findings = [
             finding
-            for finding in audit(*records).findings
+            for finding in audit(gateway, [ledger]).findings
             if finding.check != "money" and (finding.check, finding.node) != ("checkpoint", bank)
         ]
     if findings:

@@ -1,39 +1,50 @@
 """Rebuilds the gateway's database from the banks' ledgers.
 
-An old copy, if there is one, becomes the start of the new database, and is kept under another name. Nothing
-changes until the whole new database has been written and audited.
+An old copy, if there is one, becomes the start of the new database, and is kept under another name. Its sessions
+end, because some may have been revoked since. Nothing changes until the new database is complete and audited.
 """
 
 import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from heapq import merge
 from itertools import chain, islice
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Any, NamedTuple
+from typing import IO, Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from nodes.audit.checks import audit, check_journal
 from nodes.audit.reconcile import summarize_findings
-from nodes.core.hash_chain import PeerCheckpoint
+from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Outcome
-from nodes.core.records import GATEWAY, BankRecords, RebuiltRecords, Recovery, encode_checkpoints, payment_entries
+from nodes.core.records import (
+    GATEWAY,
+    RECORDS_LOST,
+    BankRecords,
+    Chain,
+    GatewayRecords,
+    Recovery,
+    encode_checkpoints,
+)
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.rules import RecoveryError, Sort, rebuild_decisions
-from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_bank_databases, open_databases
-from nodes.storage.sqlite.swap import staging_path, swap_in
+from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions
+from nodes.storage.copy import copy_gateway, pages
+from nodes.storage.interface import Database, GatewayChanges, GatewayStore
 from nodes.wire.validation import validate_ledger_records
 
+_NO_RECORDS = GatewayRecords(0, lambda: iter(()), (), (), Chain(lambda: iter(()), lambda: iter(())))
 _SORT_RUN_LENGTH = 200_000
 """The number of items that a sort keeps in memory: about 100 MB."""
 _SORT_PAGE_LENGTH = 1000
 
 
-class GatewayRecoveryResult(NamedTuple):
+class GatewayRecoveryResult(Struct):
     """The number of rebuilt decisions by outcome, and a line for each hold whose outcome is ``unknown``."""
 
     committed: int
@@ -43,23 +54,30 @@ class GatewayRecoveryResult(NamedTuple):
     previous_file: str | None
 
 
-def recover_gateway(
-    database: Path, banks: Mapping[str, Path], actor: str, reason: str, *, dry_run: bool = False
+async def recover_gateway(
+    database: Database,
+    banks: Mapping[str, Database],
+    actor: str,
+    reason: str,
+    *,
+    sort: Sort,
+    dry_run: bool = False,
 ) -> GatewayRecoveryResult:
     """Replace ``database`` with one rebuilt from the databases of all ``banks``.
 
-    Raises `RecoveryError` and `nodes.storage.sqlite.database.DatabaseError`.
+    ``sort`` gets an item for every record; `external_sort` bounds its memory. Raises `RecoveryError` and
+    `nodes.storage.interface.DatabaseError`.
     """
-    with staging_path(database) as staging:
-        with open_bank_databases(banks) as ledgers:
-            _validate_ledgers(ledgers)
+    with database.staging() as staged, ExitStack() as reading:
+        ledgers = [reading.enter_context(banks[name].read_bank(name)) for name in sorted(banks)]
+        _validate_ledgers(ledgers)
+        async with await staged.open_gateway() as store:
             if database.exists():
-                with closing(GatewayStore.open(database)) as old:
-                    old.copy_to(staging)
-            with closing(GatewayStore.open(staging)) as store, external_sort(staging.parent) as sort:
-                rebuilt = _rebuild(store, ledgers, sort, actor, reason)
-        _audit_result(staging, banks)
-        previous = None if dry_run else swap_in(staging, database)
+                await _copy_addresses(database, store)
+            with database.read_gateway() if database.exists() else nullcontext(_NO_RECORDS) as old:
+                rebuilt = await _rebuild(store, old, ledgers, sort, actor, reason)
+        _audit_result(staged, ledgers)
+        previous = None if dry_run else database.replace_with(staged)
     return GatewayRecoveryResult(
         committed=rebuilt.ended[Outcome.COMMITTED],
         declined=rebuilt.ended[Outcome.DECLINED],
@@ -68,8 +86,19 @@ def recover_gateway(
             for each in rebuilt.unknown
         ],
         epoch=rebuilt.epoch,
-        previous_file=str(previous) if previous else None,
+        previous_file=previous,
     )
+
+
+async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mapping[str, ChainHead]) -> HashChain:
+    """Commit a recovery with checkpoints of the banks' ``heads``, and return the end of the gateway's chain."""
+    hash_chain = HashChain(await store.chain_head())
+    for bank, head in heads.items():
+        hash_chain.add_checkpoint(bank, head)
+    hash_chain.skip_to(recovery.entry)
+    hash_chain.append([], recovery.at_us, [recovery.action])
+    await store.commit(GatewayChanges(recoveries=[recovery], chain=hash_chain.take_changes()))
+    return hash_chain
 
 
 def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
@@ -77,8 +106,9 @@ def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
     if findings := [finding for ledger in ledgers for finding in check_journal(ledger)]:
         raise RecoveryError(f"the banks' ledgers are damaged: {summarize_findings(findings)}")
     for ledger in ledgers:
-        pages: Iterable[Sequence[Entry | Hold]] = chain([ledger.holds], map(payment_entries, ledger.entries()))
-        for records in pages:
+        entries = ([entry for entry in page if entry.payment_id] for page in ledger.entries())
+        records: Sequence[Entry | Hold]
+        for records in chain([ledger.holds], entries):
             try:
                 validate_ledger_records(records)
             except ProtocolError as error:
@@ -98,24 +128,42 @@ def _require_plausible(bank: str, what: str, number: int) -> None:
         )
 
 
-def _rebuild(
-    store: GatewayStore, ledgers: Sequence[BankRecords], sort: Sort, actor: str, reason: str
+async def _copy_addresses(old: Database, store: GatewayStore) -> None:
+    """Take over the banks' addresses. Opening the old copy refuses it wherever the gateway itself would."""
+    async with await old.open_gateway() as old_store:
+        for bank, address in (await old_store.banks()).items():
+            await store.save_bank(bank, address)
+
+
+async def _rebuild(
+    store: GatewayStore, old: GatewayRecords, ledgers: Sequence[BankRecords], sort: Sort, actor: str, reason: str
 ) -> RebuiltRecords:
-    """Add the missing decisions to ``store``, which is empty or an old copy."""
-    rebuilt = rebuild_decisions(store.decided_keys(), store.last_sequence(), ledgers, sort)
+    """Write the ``old`` records to ``store``, then the recovery, then the missing decisions."""
+    if old.file_errors:
+        raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
+    head = old.chain.newest() or await store.chain_head()
+    known = (decision.payment.key for page in old.decisions() for decision in page)
+    rebuilt = rebuild_decisions(known, head.last_sequence, ledgers, sort)
     checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
     for checkpoint in checkpoints:
         _require_plausible(checkpoint.node, "chain entry", checkpoint.number)
-    if not _is_stale(store, checkpoints, rebuilt):
+    # Missing records caused the others. Each of those is now recovered, or listed in ``rebuilt.unknown``.
+    kept = [
+        each
+        for each in old.contradictions
+        if each.recorded != RECORDS_LOST and not old.epoch < each.epoch <= rebuilt.epoch
+    ]
+    await copy_gateway(replace(old, epoch=max(old.epoch, rebuilt.epoch), contradictions=kept), store)
+    if not await _is_stale(store, old, checkpoints, rebuilt):
         raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
-    follows = store.chain.head.number
-    entry = 1 + max([follows, *(checkpoint.number for checkpoint in checkpoints)])
-    for ledger in ledgers:
-        if head := ledger.chain.newest():
-            store.chain.add_checkpoint(ledger.name, head)
-    store.recover(
-        Recovery(entry, follows, actor, reason, time.time_ns() // 1000, encode_checkpoints(checkpoints)), rebuilt
-    )
+    entry, now_us = 1 + max([head.number, *(each.number for each in checkpoints)]), time.time_ns() // 1000
+    recovery = Recovery(entry, head.number, actor, reason, now_us, encode_checkpoints(checkpoints))
+    heads = {ledger.name: newest for ledger in ledgers if (newest := ledger.chain.newest())}
+    hash_chain = await record_recovery(store, recovery, heads)
+    for decisions in pages(rebuilt.decisions):
+        hash_chain.append(decisions, now_us)
+        await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
+    await store.commit(GatewayChanges(contradictions=rebuilt.unknown))
     return rebuilt
 
 
@@ -125,23 +173,25 @@ def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
     It need not be the last one stored, because messages of an old stream can arrive late during a reconnect.
     """
     newest = max((each for _, each in ledger.chain.checkpoints() if each.node == GATEWAY), default=None)
-    return newest._replace(node=ledger.name) if newest else None
+    return replace(newest, node=ledger.name) if newest else None
 
 
-def _is_stale(store: GatewayStore, checkpoints: Sequence[PeerCheckpoint], rebuilt: RebuiltRecords) -> bool:
-    """Return whether the store has lost anything. If not, presumed abort already answers every hold."""
-    epoch, recoveries = store.epoch(), store.recoveries()
+async def _is_stale(
+    store: GatewayStore, old: GatewayRecords, checkpoints: Sequence[PeerCheckpoint], rebuilt: RebuiltRecords
+) -> bool:
+    """Return whether ``old``, copied to ``store``, lacks anything. If not, presumed abort answers every hold."""
+    mismatches = [await check_gateway_checkpoint(store, old.recoveries, each.node, each) for each in checkpoints]
     return (
-        epoch == 0  # The database was lost, even if no bank can tell because there were no payments.
-        or rebuilt.epoch > epoch
+        old.epoch == 0  # The database was lost, even if no bank can tell because there were no payments.
+        or rebuilt.epoch > old.epoch
         or rebuilt.ended[Outcome.COMMITTED] > 0
-        or any(check_gateway_checkpoint(store.chain, recoveries, each.node, each) for each in checkpoints)
+        or any(mismatches)
     )
 
 
-def _audit_result(staging: Path, banks: Mapping[str, Path]) -> None:
-    with open_databases(staging, banks) as records:
-        findings = audit(*records).findings
+def _audit_result(staged: Database, ledgers: Sequence[BankRecords]) -> None:
+    with staged.read_gateway() as records:
+        findings = audit(records, ledgers).findings
     if findings:
         message = f"the databases contradict each other: {summarize_findings(findings)}"
         if findings[0].check == "checkpoint":

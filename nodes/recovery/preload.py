@@ -4,26 +4,27 @@
 gateway and the banks, as in a rebuild, so the files are as the nodes would have written them and pass an audit.
 """
 
+import asyncio
 import random
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, closing
 from itertools import islice
 from pathlib import Path
 
 import click
 
-from nodes.bank.provisioning import load_accounts
+from nodes.bank.batch import BankState, commit, load_state
+from nodes.bank.provisioning import OpeningAccounts, load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.process import exit_with_parent
-from nodes.core.ledger import Ledger
+from nodes.core.hash_chain import HashChain
 from nodes.core.models import Decision, Outcome, Payment, Reason
-from nodes.core.participant import Participant
 from nodes.gateway.transaction_log import TransactionLog
+from nodes.recovery.bank import open_all_accounts
 from nodes.recovery.rules import replay
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import DatabaseError
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage import database_at
+from nodes.storage.interface import GatewayChanges, GatewayStore
 
 _BATCH_SIZE = 10_000
 _INTERVAL_US = 100
@@ -46,31 +47,55 @@ def _uuid7(at_us: int, number: int) -> bytes:
     return ((at_us // 1000) << 80 | 0x7 << 76 | 0x2 << 62 | number).to_bytes(16)
 
 
-def _write_history(
-    gateway: GatewayStore,
-    log: Path,
-    banks: Mapping[str, BankStore],
-    payments: Iterator[tuple[Payment, int]],
-    now_us: int,
+async def _write_history(
+    gateway: GatewayStore, log: Path, banks: Sequence[BankState], payments: Iterator[tuple[Payment, int]]
 ) -> None:
     """Commit all payments. The transaction log gets only the last one, as if it had been rotated."""
-    with closing(TransactionLog(log, gateway)) as transactions:
-        epoch, sequence = gateway.begin_epoch(), 0
-        participants = [Participant(name, Ledger(store.load_account)) for name, store in banks.items()]
+    with closing(TransactionLog(log)) as transactions:
+        await transactions.open(gateway)
+        epoch, chain = await gateway.begin_epoch(), HashChain(await gateway.chain_head())
         decisions: list[Decision] = []
         while batch := list(islice(payments, _BATCH_SIZE)):
             decisions = [
-                Decision(sequence + number, epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
-                for number, (payment, at_us) in enumerate(batch, 1)
+                Decision(sequence, epoch, payment, Outcome.COMMITTED, Reason.NONE, at_us, at_us, at_us, at_us)
+                for sequence, (payment, at_us) in enumerate(batch, chain.head.last_sequence + 1)
             ]
-            sequence += len(batch)
-            gateway.commit(decisions, [], now_us)
-            for participant in participants:
-                for decision in decisions:
-                    if participant.bank in decision.payment.banks:
-                        replay(participant, decision, None)
-                banks[participant.bank].commit(participant.ledger.take_changes(), now_us)
-        transactions.append(decisions[-1:])
+            now_us = decisions[-1].decided_at_us
+            chain.append(decisions, now_us)
+            await gateway.commit(GatewayChanges(decisions, chain=chain.take_changes()))
+            for bank in banks:
+                participant = bank.participant
+                own = [decision for decision in decisions if participant.bank in decision.payment.banks]
+                missing = participant.missing_accounts([decision.payment for decision in own])
+                participant.ledger.cache(await bank.store.load_accounts(missing))
+                for decision in own:
+                    replay(participant, decision, None)
+                await commit(bank, now_us)
+        await transactions.append(decisions[-1:], gateway)
+
+
+async def _preload(
+    gateway: Path, transactions: Path, banks: Sequence[tuple[str, Path, Path]], payees: int, payments: int
+) -> None:
+    now_us = time.time_ns() // 1000
+    times_us = range(now_us - payments * _INTERVAL_US, now_us, _INTERVAL_US)
+    # The accounts are opened before all payments, because an audit merges the nodes' records by time.
+    opened_us = times_us.start - _INTERVAL_US
+    empty = {f"payee-{number}": 0 for number in range(payees)}
+    async with AsyncExitStack() as stores:
+        states = {}
+        for name, database, accounts_file in banks:
+            accounts = load_accounts(accounts_file)
+            store = await stores.enter_async_context(await database_at(database).open_bank(name))
+            states[name] = state = await load_state(name, store)
+            await open_all_accounts(state, accounts, opened_us)
+            await open_all_accounts(state, OpeningAccounts(accounts.currency, empty), opened_us)
+        if payments:
+            history = _generate_payments(
+                times_us, [*accounts.opening_minor], [*empty], [*states], accounts.currency
+            )
+            async with await database_at(gateway).open_gateway() as decisions:
+                await _write_history(decisions, transactions, [*states.values()], history)
 
 
 @click.command()
@@ -100,26 +125,9 @@ def main(
     if len(banks) < 2:
         raise click.BadParameter("payments need two banks", param_hint="--bank")
     exit_with_parent(lifeline_fd)
-    now_us = time.time_ns() // 1000
-    times_us = range(now_us - payments * _INTERVAL_US, now_us, _INTERVAL_US)
-    # The accounts are opened before all payments, because an audit merges the nodes' records by time.
-    opened_us = times_us.start - _INTERVAL_US
-    payee_names = [f"payee-{number}" for number in range(payees)]
     try:
-        with ExitStack() as stack:
-            stores = {}
-            for name, database, accounts_file in banks:
-                accounts = load_accounts(accounts_file)
-                stores[name] = store = stack.enter_context(closing(BankStore.open(database, name)))
-                store.open_accounts(accounts.opening_minor, accounts.currency, opened_us)
-                store.open_accounts(dict.fromkeys(payee_names, 0), accounts.currency, opened_us)
-            if payments:
-                payers = list(accounts.opening_minor)
-                history = _generate_payments(times_us, payers, payee_names, list(stores), accounts.currency)
-                _write_history(
-                    stack.enter_context(closing(GatewayStore.open(gateway))), transactions, stores, history, now_us
-                )
-    except (ConfigError, DatabaseError) as error:
+        asyncio.run(_preload(gateway, transactions, banks, payees, payments))
+    except ConfigError as error:
         raise click.ClickException(str(error)) from error
 
 

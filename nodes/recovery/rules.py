@@ -9,8 +9,8 @@
     anything else                           declined, because no attempt got all votes, or it was aborted
 
 An unknown payment stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started again
-under its id. The ledger of every bank that has a payment is needed, because it may hold the only record. Memos are
-lost, and so are declines that reached no bank; such a payment is attempted again if it is resent.
+under its id. The ledger of every bank that has a payment is needed, because it may hold the only record. Memos and
+vote times are lost, and so are declines that reached no bank; such a payment is attempted again if it is resent.
 
 `replay` rebuilds a bank's ledger by passing each decision, in order, to the bank's own rules again:
 
@@ -33,8 +33,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush, merge
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from interbank.money import format_amount
@@ -51,11 +52,12 @@ from nodes.core.models import (
     PaymentKey,
     Prepare,
     Reason,
+    Record,
     TransactionKey,
     Vote,
 )
 from nodes.core.participant import Participant
-from nodes.core.records import RECORDS_LOST, BankRecords, RebuiltRecords, payment_entries
+from nodes.core.records import RECORDS_LOST, BankRecords
 from nodes.core.validation import format_payment_id
 
 Sort = Callable[..., Iterable[Any]]
@@ -69,7 +71,20 @@ class RecoveryError(Exception):
 # -- the gateway's decisions, from the banks' ledgers ---------------------------
 
 
-class _Trace(NamedTuple):
+class RebuiltRecords(Struct, frozen=True):
+    """The gateway's lost records, as reconstructed from the banks' ledgers."""
+
+    decisions: Iterable[Decision]
+    """Oldest first, with sequences that continue the gateway's. It can be iterated once."""
+    ended: Counter[Outcome]
+    """The number of decisions by outcome."""
+    unknown: Sequence[Contradiction]
+    """The transactions that need a heuristic decision."""
+    epoch: int
+    """The newest epoch that any bank has seen."""
+
+
+class _Trace(Record, frozen=True):
     """A bank's ``record`` of a payment, and its ``position`` in the merged journals.
 
     The record is None if the gateway still has the decision.
@@ -88,7 +103,7 @@ def rebuild_decisions(
 
     ``last_sequence`` is that of its newest decision. Raises `RecoveryError`.
     """
-    merged = (_Trace(record[:2], at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
+    merged = (_Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
     traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
@@ -127,9 +142,10 @@ class _PaymentHistory:
         self._held: dict[str, Hold] = {}
         self._key = key
         self._position = 0
-        for _, position, bank, record in traces:
+        for trace in traces:
+            bank, record = trace.bank, trace.record
             if not self.posted:
-                self._position = position
+                self._position = trace.position
             if record is None:
                 self.is_known = True
             elif isinstance(record, Hold):
@@ -188,7 +204,7 @@ def _currencies(banks: Sequence[BankRecords]) -> dict[str, str]:
     return dict.fromkeys((bank.name for bank in banks), next(iter(known.values()), "")) | known
 
 
-class _NextRecord(NamedTuple):
+class _NextRecord(Record, frozen=True, order=True):
     """The record at which a bank's journal stands during the merge."""
 
     time: tuple[int, int]
@@ -218,7 +234,7 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
         other = counterparty_bank(record.debit_account) or counterparty_bank(record.credit_account)
         if other and other not in journals:
             raise RecoveryError(f"{bank} has payments with {other}, whose database is needed as well")
-        transaction, current = record[:3], _NextRecord(_time(record), bank, record)
+        transaction, current = record.transaction, _NextRecord(_time(record), bank, record)
         if transaction in waiting:
             heappush(ready, waiting.pop(transaction))
         elif transaction in passed:
@@ -237,13 +253,13 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
             first = min(waiting, key=lambda key: (waiting[key].record.debit_account.startswith("@"), waiting[key]))
             heappush(ready, waiting.pop(first))
             passed.add(first)
-        _, name, record = heappop(ready)
-        yield name, record
-        advance(name)
+        earliest = heappop(ready)
+        yield earliest.bank, earliest.record
+        advance(earliest.bank)
 
 
 def _records_by_time(bank: BankRecords) -> Iterator[Entry | Hold]:
-    entries = chain.from_iterable(map(payment_entries, bank.entries()))
+    entries = (entry for page in bank.entries() for entry in page if entry.payment_id)
     return merge(entries, sorted(bank.holds, key=_time), key=_time)
 
 
@@ -258,17 +274,16 @@ def _time(record: Entry | Hold) -> tuple[int, int]:
 def replay(participant: Participant, decision: Decision, recorded: Entry | None) -> bool:
     """Apply a decision to a bank's ledger again, and return whether it is a commit that the bank had lost.
 
-    ``recorded`` is the bank's newest journal entry for the payment. Holds that have no decision must be aborted
-    before a replay, because their money may have been spent since. Raises `RecoveryError`.
+    ``recorded`` is the bank's newest journal entry for the payment, whose accounts must be cached. Holds that have
+    no decision must be aborted first, because their money may have been spent since. Raises `RecoveryError`.
     """
-    payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, _ = decision.payment
-    key, epoch, commit = decision.payment.key, decision.epoch, decision.is_committed
+    payment = decision.payment
+    key, epoch, commit = payment.key, decision.epoch, decision.is_committed
     hold = participant.ledger.holds.get(key)
     was_known = hold.epoch == epoch if hold else recorded is not None and recorded.outcome is Outcome.COMMITTED
     participant.start_batch({key: recorded} if recorded else {}, decision.decided_at_us)
-    prepare = Prepare(payment_id, payer, epoch, payer_bank, payee, payee_bank, amount_minor, currency)
     # The banks verified the payer's authorization when they voted.
-    vote = participant.prepare(prepare, is_authorized=True) if commit else None
+    vote = participant.prepare(Prepare(payment, epoch), is_authorized=True) if commit else None
     conflict = (
         vote if isinstance(vote, Contradiction) else participant.decide(DecisionMessage(*key, epoch, commit))
     )
@@ -278,8 +293,8 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     if isinstance(vote, Vote) and vote.reason and (recorded is None or recorded.epoch < epoch):
         reason = vote.reason.name.lower().replace("_", " ")
         cause = f"declines it now ({reason}): its accounts must start with their original opening balances"
+    amount = f"{format_amount(payment.amount_minor, payment.currency)} {payment.currency}"
     raise RecoveryError(
-        f"payment {format_payment_id(payment_id)}, {format_amount(amount_minor, currency)} {currency} from"
-        f" {payer}@{payer_bank} to {payee}@{payee_bank}, was {decision.outcome.name.lower()}, but"
-        f" {participant.bank} {cause}"
+        f"payment {format_payment_id(payment.payment_id)}, {amount} from {payment.payer}@{payment.payer_bank} to"
+        f" {payment.payee}@{payment.payee_bank}, was {decision.outcome.name.lower()}, but {participant.bank} {cause}"
     )

@@ -39,11 +39,12 @@ async def copy_bank(records: BankRecords, store: BankStore) -> None:
 
 
 def _chain_pages(chain: Chain) -> Iterator[ChainPage]:
-    yield from (ChainPage(entries=entries) for entries in _pages(chain.entries()))
-    yield from (ChainPage(checkpoints=checkpoints) for checkpoints in _pages(chain.checkpoints()))
+    yield from (ChainPage(entries=entries) for entries in pages(chain.entries()))
+    yield from (ChainPage(checkpoints=checkpoints) for checkpoints in pages(chain.checkpoints()))
 
 
-def _pages(items: Iterable[Item]) -> Iterator[list[Item]]:
+def pages(items: Iterable[Item]) -> Iterator[list[Item]]:
+    """Yield the items in lists that are small enough for one commit."""
     remaining = iter(items)
     while page := list(islice(remaining, RECORDS_PAGE)):
         yield page

@@ -108,7 +108,13 @@ class Store(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Release the database."""
+        """Release the database. ``async with store`` calls it."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class GatewayStore(Store):
