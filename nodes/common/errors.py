@@ -1,6 +1,7 @@
 """Errors that an operator can fix, and how a process reports them."""
 
 import os
+from abc import ABCMeta
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple, Self
@@ -43,6 +44,10 @@ class ConfigError(Exception):
 
 class TransientError(ConfigError):
     """A `ConfigError` that may resolve itself, such as a port that is in use or a certificate not yet valid."""
+
+
+class DiskError(Exception, metaclass=ABCMeta):
+    """The disk is full or failing. A store registers the errors of its driver as virtual subclasses."""
 
 
 def print_error(text: str) -> None:

@@ -61,10 +61,15 @@ def fired_at_s(path: Path) -> float | None:
         return None
 
 
-def enable_failpoints(path: Path | None) -> None:
-    """Make this process follow the trigger file at ``path``. None disables failpoints."""
+def enable_failpoints(
+    path: Path | None, *, full: type[Exception] = OSError, io_error: type[Exception] = OSError
+) -> None:
+    """Make this process follow the trigger file at ``path``. None disables failpoints.
+
+    ``full`` and ``io_error`` are what the process's database driver raises for a full and for a failing disk.
+    """
     global _on_failpoint  # noqa: PLW0603 - a process has one trigger file
-    _on_failpoint = None if path is None else _TriggerFile(path).check
+    _on_failpoint = None if path is None else _TriggerFile(path, full, io_error).check
 
 
 def failpoint(point: str) -> None:
@@ -77,8 +82,9 @@ _on_failpoint: Callable[[str], None] | None = None
 
 
 class _TriggerFile:
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, full: type[Exception], io_error: type[Exception]) -> None:
         self._path = path
+        self._errors = full, io_error
         self._number = ""
         self._hits = 0
 
@@ -102,12 +108,10 @@ class _TriggerFile:
             self._path.rename(self._path.with_suffix(_FIRED_SUFFIX))
         except FileNotFoundError:
             return  # another process that follows this file fired the trigger first
-        _fire(trigger)
+        _fire(trigger, *self._errors)
 
 
-def _fire(trigger: Trigger) -> None:
-    import apsw  # noqa: PLC0415 - the supervisor has failpoints too, and should not load SQLite at start-up
-
+def _fire(trigger: Trigger, full: type[Exception], io_error: type[Exception]) -> None:
     match trigger.action:
         case "kill":
             os.kill(os.getpid(), signal.SIGKILL)
@@ -116,9 +120,9 @@ def _fire(trigger: Trigger) -> None:
         case "raise":
             raise FailpointError(trigger.point)
         case "full":
-            raise apsw.FullError(f"database or disk is full, at {trigger.point}")
+            raise full(f"database or disk is full, at {trigger.point}")
         # The two differ only in where they are armed: the second follows a commit, which the caller cannot know.
         case "io-error" | "commit-then-error":
-            raise apsw.IOError(f"disk I/O error, at {trigger.point}")
+            raise io_error(f"disk I/O error, at {trigger.point}")
         case _:
             raise ValueError(f"unknown failpoint action {trigger.action!r}")

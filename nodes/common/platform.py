@@ -137,6 +137,15 @@ def fsync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
+def fsync_directory(directory: Path) -> None:
+    """Make the creation, removal and renaming of files in a directory durable."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 @contextmanager
 def short_socket_path(path: Path) -> Iterator[str]:
     """Yield an alias of ``path`` that fits into the address of a Unix socket. It is valid within the block."""

@@ -28,13 +28,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-import apsw
 import click
 import uvloop
 
 from interbank.names import is_address
 from interbank.tls import TlsFiles
-from nodes.common.errors import ConfigError, TransientError, print_error
+from nodes.common.errors import ConfigError, DiskError, TransientError, print_error
 from nodes.common.platform import set_parent_death_signal
 
 EXIT_CRASHED = 70
@@ -205,7 +204,7 @@ def die(error: Exception) -> NoReturn:
 def is_disk_failure(error: BaseException | None) -> bool:
     """Return whether an error, or one of its causes, means that the disk is full, failing or read-only."""
     while error is not None:
-        if isinstance(error, (apsw.FullError, apsw.IOError)):
+        if isinstance(error, DiskError):
             return True
         if isinstance(error, OSError) and error.errno in _DISK_ERRNOS:
             return True

@@ -258,6 +258,18 @@ class Database(ABC):
         """Return whether a node has created it."""
 
     @abstractmethod
+    def check_schema(self) -> None:
+        """Raise if it cannot be opened, such as `SchemaVersionError`. This is quick, and changes nothing."""
+
+    @abstractmethod
+    def has_payments(self) -> bool:
+        """Return whether a bank's ledger has a committed payment, beyond its opening balances."""
+
+    @abstractmethod
+    def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:
+        """Return the registered banks outside ``known`` that have a committed payment at the gateway."""
+
+    @abstractmethod
     async def open_gateway(self) -> GatewayStore:
         """Open it as its only writer. This creates or migrates it, and refuses it if it shows tampering."""
 

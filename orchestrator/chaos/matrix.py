@@ -15,7 +15,7 @@ from random import Random
 
 from interbank import CertificateError, ClientError, OutboxError
 from interbank.money import parse_amount
-from nodes.storage.sqlite.database import DatabaseError
+from nodes.storage.interface import DatabaseError
 from orchestrator.chaos.failpoints import FAILPOINTS, SHELL, Crash, Failpoint, Scenario, armed
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll

@@ -69,7 +69,7 @@ def shell(
     from interbank import Outbox
     from interbank.failpoints import set_failpoint_hook
     from nodes.common.failpoints import failpoint
-    from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
+    from nodes.storage import enable_storage_failpoints
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.shell.commands import Interpreter
     from orchestrator.shell.session import ShellSession, connect

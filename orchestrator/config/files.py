@@ -5,8 +5,7 @@ import os
 from pathlib import Path
 
 from nodes.common.failpoints import failpoint
-from nodes.common.platform import fsync
-from nodes.storage.sqlite.database import fsync_directory
+from nodes.common.platform import fsync, fsync_directory
 from orchestrator.output.errors import errors_with_path
 
 

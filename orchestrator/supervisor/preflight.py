@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from interbank.names import is_bank_name
-from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError
-from nodes.storage.sqlite.reader import check_databases, has_payments, unknown_banks_with_payments
+from nodes.storage import database_at
+from nodes.storage.interface import DatabaseError, SchemaVersionError
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import chmod_own, is_folder_exposed
 from orchestrator.config.paths import ClusterFolder, has_content
@@ -60,10 +60,10 @@ def check_removed_banks(config: ClusterConfig) -> list[str]:
     """
     removed: set[str] = set()
     with suppress(DatabaseError):
-        removed.update(unknown_banks_with_payments(config.folder.database(GATEWAY), config.banks))
+        removed.update(database_at(config.folder.database(GATEWAY)).unknown_banks_with_payments(config.banks))
     for path in config.folder.state.glob("*.db"):
         with suppress(DatabaseError):
-            if is_bank_name(path.stem) and path.stem not in config.banks and has_payments(path):
+            if is_bank_name(path.stem) and path.stem not in config.banks and database_at(path).has_payments():
                 removed.add(path.stem)
     return [
         f"{name} has taken part in payments, but is not in {config.folder.config}: put it back, since the audit"
@@ -74,19 +74,24 @@ def check_removed_banks(config: ClusterConfig) -> list[str]:
 
 def nodes_with_lost_database(config: ClusterConfig) -> list[str]:
     """Return the local nodes whose database is missing: the gateway, or banks that have payments."""
-    present = [name for name in config.local_banks if config.folder.database(name).exists()]
-    gateway = config.folder.database(GATEWAY)
+    present = [name for name in config.local_banks if database_at(config.folder.database(name)).exists()]
+    gateway = database_at(config.folder.database(GATEWAY))
     if not gateway.exists():
         return [GATEWAY] if present else []
     with suppress(DatabaseError):
-        return [name for name in unknown_banks_with_payments(gateway, present) if name in config.local_banks]
+        return [name for name in gateway.unknown_banks_with_payments(present) if name in config.local_banks]
     return []
 
 
 def check_local_databases(config: ClusterConfig) -> Iterator[DatabaseError]:
     """Yield the errors with which the local nodes would reject their existing databases."""
-    banks = [config.folder.database(name) for name in config.local_banks]
-    return check_databases(config.folder.database(GATEWAY), banks)
+    for node in (GATEWAY, *config.local_banks):
+        database = database_at(config.folder.database(node))
+        try:
+            if database.exists():
+                database.check_schema()
+        except DatabaseError as error:
+            yield error
 
 
 def require_current_schemas(config: ClusterConfig) -> None:

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import apsw
+from nodes.storage.sqlite.chain_table import ChainTable
 
 from nodes.storage.sqlite import bank, gateway
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
 
 

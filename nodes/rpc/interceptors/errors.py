@@ -19,7 +19,7 @@ from nodes.rpc.context import Context, peer_host
 from nodes.rpc.errors import RpcError
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.rpc.interceptors.logging import caller_name
-from nodes.storage.sqlite.database import DISK_FAILURES
+from nodes.storage import STORE_FAILURES
 from nodes.telemetry.audit_log import Denial
 from nodes.telemetry.logs import EventLog, describe, truncate
 
@@ -51,7 +51,7 @@ class ErrorInterceptor(Interceptor):
         self._log.error(
             "internal_error", rpc=call.method, error_id=error_id, exception="".join(format_exception(error))
         )
-        if isinstance(error, DISK_FAILURES):
+        if isinstance(error, STORE_FAILURES):
             die(error)
         return RpcError(f"internal error {error_id}")
 

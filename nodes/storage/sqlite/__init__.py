@@ -1,5 +1,65 @@
-"""The stores on SQLite."""
+"""The SQLite stores: one file for each node. Their methods block until they are done, and never suspend.
 
-from nodes.storage.sqlite.database import DISK_FAILURES as STORE_FAILURES
+database, schema   open a file for durable commits, and migrate it
+tables             how records become rows
+gateway, bank      the stores; `store` has what they share
+reader             reads the file of a stopped node
+"""
 
-SqliteDatabase = None
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Self
+
+from nodes.core.records import BankRecords, GatewayRecords
+from nodes.storage.interface import Database
+from nodes.storage.sqlite import reader
+from nodes.storage.sqlite.bank import SqliteBankStore, has_payments
+from nodes.storage.sqlite.gateway import SqliteGatewayStore, unknown_banks
+from nodes.storage.sqlite.schema import migrate
+from nodes.storage.sqlite.swap import staging_path, swap_in
+
+__all__ = ["SqliteDatabase", "migrate"]
+
+
+class SqliteDatabase(Database):
+    """The SQLite file at ``path``, with its write-ahead log."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    def exists(self) -> bool:
+        return self.path.exists()
+
+    def check_schema(self) -> None:
+        reader.peek(self.path, None, lambda _: None)
+
+    def has_payments(self) -> bool:
+        return reader.peek(self.path, "bank", has_payments)
+
+    def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:
+        return reader.peek(self.path, "gateway", lambda connection: unknown_banks(connection, known, paid=True))
+
+    async def open_gateway(self) -> SqliteGatewayStore:
+        return await SqliteGatewayStore.open(self.path)
+
+    async def open_bank(self, bank: str) -> SqliteBankStore:
+        return await SqliteBankStore.open(self.path, bank)
+
+    def read_gateway(self) -> AbstractContextManager[GatewayRecords]:
+        return reader.read(self.path, "gateway", reader.gateway_records)
+
+    def read_bank(self, bank: str) -> AbstractContextManager[BankRecords]:
+        return reader.read(self.path, "bank", lambda connection, path: reader.bank_records(connection, path, bank))
+
+    @contextmanager
+    def staging(self) -> Iterator[Self]:
+        with staging_path(self.path) as path:
+            yield type(self)(path)
+
+    def replace_with(self, staged: Self) -> str | None:
+        previous = swap_in(staged.path, self.path)
+        return str(previous) if previous else None

@@ -5,7 +5,7 @@ A node keeps its state in one database, with one connection and one commit per b
 - a library without the WAL-reset bug (fixed in 3.51.3), which apsw ships;
 - WAL mode with synchronous=FULL, so that a commit returns only after its fsync;
 - an exclusive lock while the file is open, so that two processes never serve the same database;
-- the current schema version. A file of any other version is refused, and not modified.
+- the current schema (`nodes.storage.sqlite.schema`). A file that cannot be migrated is refused, and not modified.
 
 An I/O error is fatal by design: the caller lets `apsw.Error` end the process, and the next start recovers. After
 a failed fsync not even the page cache can be trusted, because Linux shows the data as written and never writes
@@ -18,52 +18,30 @@ import errno
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from functools import lru_cache
-from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import apsw
 
-from nodes.common.errors import ConfigError, TransientError
+from nodes.common.errors import DiskError
 from nodes.common.failpoints import failpoint
-from nodes.common.platform import fsync
+from nodes.storage.interface import DatabaseError, DatabaseInUse
+from nodes.storage.sqlite.schema import Schema, check_version, migrate
 
-DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
+STORE_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 """After one of these a process cannot know what is durable. It must exit, whichever request failed."""
+
+DiskError.register(apsw.FullError)
+DiskError.register(apsw.IOError)
 
 _SQLITE_VERSION_MIN = (3, 51, 3)
 _CHECKPOINT_PAGES = 1000
 """The WAL length that triggers a checkpoint: 4 MB."""
-_PAUSED_WAL_PAGES_MAX = 64 * 1024
-"""The WAL length at which paused checkpoints resume by themselves: 256 MB."""
 _VFS_WRITE_BYTES_MAX = 64 * 1024
 _CACHE_KIB = 32 * 1024
 """Enough for the accounts of about 100,000 users and the newest pages of each index."""
-_KEYS_PER_SELECT = (512, 64, 8, 1)
-_ROWS_PER_INSERT = (128, 16, 4, 2, 1)
 
 
 # -- errors ---------------------------------------------------------------------
-
-
-class DatabaseError(ConfigError):
-    """A database cannot be used. The message gives the file, the cause and the remedy."""
-
-
-class DatabaseInUse(DatabaseError, TransientError):
-    """Another process has the database open, possibly only briefly."""
-
-
-class SchemaVersionError(DatabaseError):
-    """The database was written by an older or newer version of this program."""
-
-    def __init__(self, path: Path, found: int, expected: int) -> None:
-        super().__init__(
-            f"{path} was written by {'a newer' if found > expected else 'an older'} version of this program"
-            f" (schema version {found}, expected {expected}) and was left unchanged: run the version that wrote"
-            " it, or start over in a new folder"
-        )
 
 
 class CorruptDatabase(DatabaseError):
@@ -83,34 +61,29 @@ class TamperDetected(CorruptDatabase):
         )
 
 
-class SnapshotExpired(Exception):
-    """The node no longer retains its state as of this snapshot."""
-
-
 @contextmanager
-def translate_corruption(path: Path) -> Iterator[None]:
-    """Raise `CorruptDatabase` if SQLite detects corruption within the block."""
+def closing_if_unusable(connection: apsw.Connection, path: Path) -> Iterator[None]:
+    """Close the database if the block fails. Raises `CorruptDatabase` if SQLite detects corruption in it."""
     try:
         yield
-    except apsw.CorruptError as error:
-        raise CorruptDatabase(f"{path} is corrupt: {error}; restore the newest intact copy") from error
+    except BaseException as error:
+        connection.close()  # Otherwise the traceback would keep the connection, and with it the lock.
+        if isinstance(error, apsw.CorruptError):
+            raise CorruptDatabase(f"{path} is corrupt: {error}; restore the newest intact copy") from error
+        raise
 
 
-def require_untampered(connection: apsw.Connection, path: Path, errors: Sequence[str]) -> None:
-    """Close the database and raise `TamperDetected` if there are any ``errors``."""
+def require_untampered(path: Path, errors: Sequence[str]) -> None:
+    """Raise `TamperDetected` if there are any ``errors``."""
     if errors:
-        connection.close()
         raise TamperDetected(path, errors)
 
 
 # -- opening --------------------------------------------------------------------
 
 
-def open_database(path: Path, schema: str, version: int) -> apsw.Connection:
-    """Open the database at ``path`` for durable commits. A new one gets ``schema`` and its ``version``.
-
-    Raises `DatabaseError`.
-    """
+def open_database(path: Path, schema: Schema) -> apsw.Connection:
+    """Open the database for durable commits. This creates or migrates it. Raises `DatabaseError`."""
     if tuple(int(part) for part in apsw.sqlite_lib_version().split(".")) < _SQLITE_VERSION_MIN:
         raise DatabaseError(
             f"SQLite {apsw.sqlite_lib_version()} can lose commits (WAL-reset bug): install apsw 3.51.3 or newer"
@@ -118,12 +91,12 @@ def open_database(path: Path, schema: str, version: int) -> apsw.Connection:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _create_private(path)
-        connection = connect_unmodified(path, version)
+        connection = connect_unmodified(path, schema)
         try:
             _configure(connection)
-            _recover_and_create(connection, schema, version)
+            _recover_and_migrate(connection, schema)
         except BaseException:
-            connection.close()  # Otherwise the traceback would keep the connection, and with it the lock.
+            connection.close()
             raise
     except apsw.BusyError as error:
         raise DatabaseInUse(f"{path} is in use by another process: stop that one first") from error
@@ -135,10 +108,10 @@ def open_database(path: Path, schema: str, version: int) -> apsw.Connection:
     return connection
 
 
-def connect_unmodified(path: Path, version: int, *, busy_ms: int = 0) -> apsw.Connection:
+def connect_unmodified(path: Path, schema: Schema | None, *, busy_ms: int = 0) -> apsw.Connection:
     """Lock an existing database and check its schema version. Neither this nor closing it modifies a file.
 
-    Raises `SchemaVersionError` and `apsw.Error`. Version 0 passes: a crash before the first commit leaves it.
+    ``schema`` is None if either will do. Raises `DatabaseError` and `apsw.Error`.
     """
     has_wal = wal_path(path).exists()
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=200)
@@ -149,13 +122,10 @@ def connect_unmodified(path: Path, version: int, *, busy_ms: int = 0) -> apsw.Co
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
         connection.set_busy_timeout(busy_ms)
         connection.pragma("locking_mode", "EXCLUSIVE")
-        found = connection.pragma("user_version")
+        check_version(connection, path, schema)
     except BaseException:
         connection.close()
         raise
-    if found not in (0, version):
-        connection.close()
-        raise SchemaVersionError(path, found, version)
     return connection
 
 
@@ -195,18 +165,16 @@ def _configure(connection: apsw.Connection) -> None:
     connection.pragma("recursive_triggers", True)
     connection.pragma("cache_size", -_CACHE_KIB)
     connection.pragma("journal_size_limit", 64 * 1024 * 1024)
-    resume_checkpoints(connection)
+    connection.set_wal_hook(_checkpoint_if_due)
     found = connection.pragma("journal_mode"), connection.pragma("synchronous")
     if found != ("wal", 2):
         raise DatabaseError(f"{connection.filename} has journal mode and synchronous {found}, not ('wal', 2)")
 
 
-def _recover_and_create(connection: apsw.Connection, schema: str, version: int) -> None:
+def _recover_and_migrate(connection: apsw.Connection, schema: Schema) -> None:
     connection.execute("BEGIN EXCLUSIVE")
     _rewrite_wal(connection)
-    if connection.pragma("user_version") == 0:
-        connection.execute(schema)
-        connection.pragma("user_version", version)
+    if migrate(connection, schema):
         failpoint("node.schema.before-commit")
     connection.execute("COMMIT")
     # If the database file is not writable, the node fails now instead of while it serves.
@@ -232,36 +200,15 @@ def _rewrite_wal(connection: apsw.Connection) -> None:
 # -- checkpoints and copies -----------------------------------------------------
 
 
-def pause_checkpoints(connection: apsw.Connection) -> None:
-    """Checkpoint the WAL, then leave the database file unchanged so that a backup can copy it.
-
-    Later commits stay in the WAL until `resume_checkpoints`, or until it is too long: the backup may have died.
-    """
-
-    def resume_if_too_long(_: apsw.Connection, __: str, wal_pages: int) -> int:
-        if wal_pages >= _PAUSED_WAL_PAGES_MAX:
-            resume_checkpoints(connection)
-        return apsw.SQLITE_OK
-
-    connection.set_wal_hook(resume_if_too_long)
-    # This fails while a statement is open. The backup's audit then finds the file stale, and the backup retries.
-    with suppress(apsw.LockedError):
-        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-
-
-def resume_checkpoints(connection: apsw.Connection) -> None:
-    """Checkpoint the WAL whenever it is long enough, and fail the commit if that fails.
+def _checkpoint_if_due(connection: apsw.Connection, _: str, wal_pages: int) -> int:
+    """Checkpoint the WAL after a commit if it is long enough, and fail the commit if that fails.
 
     SQLite's own automatic checkpoint ignores errors, so the WAL would grow until the disk is full.
     """
-
-    def checkpoint_if_due(connection: apsw.Connection, _: str, wal_pages: int) -> int:
-        if wal_pages >= _CHECKPOINT_PAGES:
-            with suppress(apsw.LockedError):  # A statement is open; a later commit retries.
-                connection.wal_checkpoint()
-        return apsw.SQLITE_OK
-
-    connection.set_wal_hook(checkpoint_if_due)
+    if wal_pages >= _CHECKPOINT_PAGES:
+        with suppress(apsw.LockedError):  # A statement is open; a later commit retries.
+            connection.wal_checkpoint()
+    return apsw.SQLITE_OK
 
 
 def copy_database(connection: apsw.Connection, path: Path) -> None:
@@ -275,49 +222,3 @@ def copy_database(connection: apsw.Connection, path: Path) -> None:
         except apsw.FullError as error:
             # SQLite's message for this is "not an error".
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
-
-
-def fsync_directory(directory: Path) -> None:
-    """Make the creation, removal and renaming of files in a directory durable."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-# -- statements -----------------------------------------------------------------
-
-
-def select_in(connection: apsw.Connection, query: str, keys: Sequence[bytes | str]) -> Iterator[tuple[Any, ...]]:
-    """Yield the rows of a query that ends in ``IN``. This costs a fifth of one statement per key."""
-    for start, size in _chunks(len(keys), _KEYS_PER_SELECT):
-        placeholders = ", ".join("?" * size)
-        yield from connection.execute(f"{query} ({placeholders})", keys[start : start + size])
-
-
-def insert_rows(
-    connection: apsw.Connection, insert: str, rows: Sequence[tuple[Any, ...]], on_conflict: str = ""
-) -> None:
-    """Insert rows of equal length in order, several per statement, which saves a third of the cost.
-
-    ``insert`` is ``INSERT INTO table``, and ``on_conflict`` an optional ``ON CONFLICT`` clause.
-    """
-    for start, size in _chunks(len(rows), _ROWS_PER_INSERT):
-        values = tuple(chain.from_iterable(rows[start : start + size]))
-        connection.execute(_insert_statement(insert, len(rows[0]), size, on_conflict), values)
-
-
-def _chunks(count: int, sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Split ``count`` items into (start, size), largest first. Few sizes mean few prepared statements."""
-    start = 0
-    for size in sizes:
-        while size <= count - start:
-            yield start, size
-            start += size
-
-
-@lru_cache(maxsize=64)
-def _insert_statement(insert: str, columns: int, rows: int, on_conflict: str) -> str:
-    row = f"({', '.join('?' * columns)})"
-    return f"{insert} VALUES {', '.join([row] * rows)} {on_conflict}"

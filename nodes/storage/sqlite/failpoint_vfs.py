@@ -18,7 +18,7 @@ from nodes.common.failpoints import enable_failpoints, failpoint
 
 def enable_storage_failpoints(path: Path | None) -> None:
     """Call `enable_failpoints`, and enable the failpoints inside SQLite as well."""
-    enable_failpoints(path)
+    enable_failpoints(path, full=apsw.FullError, io_error=apsw.IOError)
     if path is not None:
         _register_vfs()
 

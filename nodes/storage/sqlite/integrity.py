@@ -5,10 +5,9 @@ flipped bit in an index could let a payment be executed twice. A node checks at 
 of a second; an audit of the files checks everything. Every function returns its errors as text.
 """
 
-from contextlib import closing
-from functools import cache
-
 import apsw
+
+from nodes.storage.sqlite.schema import Schema, check_schema
 
 _FULL_CHECK_PAGES_MAX = 3_000
 """A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at startup."""
@@ -24,21 +23,21 @@ SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(ma
 """
 """(committed, declined, newest epoch). The epoch of a heuristic decision can be ahead of the gateway's."""
 _COMPARE_HISTORY_INDEX = """
-WITH party (user, sequence) AS (
-    SELECT payer, sequence FROM decision
-    UNION ALL SELECT payee, sequence FROM decision WHERE outcome = 2 AND payee <> payer
+WITH progress (until) AS (SELECT max(sequence) FROM history_progress), listed AS (
+    SELECT sequence, user = payer AS is_payer,
+        (user = payer OR user = payee AND outcome = 2) AND (key > 0 OR value = first_sequence) AS is_right
+    FROM history, json_each(sequences) LEFT JOIN decision ON sequence = value
 )
 SELECT
-    count(*) FILTER (
-        WHERE user_payment.user IS NULL AND party.sequence <= (SELECT max(sequence) FROM user_payment_progress)
-    ),
-    (SELECT count(*) FROM user_payment) - count(user_payment.user)
-FROM party LEFT JOIN user_payment ON user_payment.user = party.user AND user_payment.sequence = party.sequence
+    (SELECT coalesce(sum(1 + (outcome = 2 AND payee <> payer)), 0) FROM decision, progress WHERE sequence <= until)
+        - count(DISTINCT 2 * sequence + is_payer) FILTER (WHERE is_right AND sequence <= until),
+    count(*) FILTER (WHERE is_right IS NOT TRUE)
+FROM listed, progress
 """
-"""(missing rows, rows of a user who is not a party to the payment)."""
+"""(missing items, items of a user who is not a party to the payment)."""
 
 
-def quick_check(connection: apsw.Connection, schema: str, table: str, index: str) -> list[str]:
+def quick_check(connection: apsw.Connection, schema: Schema, table: str, index: str) -> list[str]:
     """Run the checks of a startup. ``index`` is the one through which payments are looked up in ``table``."""
     if errors := check_schema(connection, schema):
         return errors
@@ -53,14 +52,6 @@ def quick_check(connection: apsw.Connection, schema: str, table: str, index: str
     return [f"{missing} of its newest records are missing from index {index}"] if missing else []
 
 
-def check_schema(connection: apsw.Connection, schema: str) -> list[str]:
-    """Compare all tables, indexes and triggers with those that ``schema`` creates."""
-    found, expected = _definitions(connection), _expected_definitions(schema)
-    errors = [f"its schema lacks {name}" for name in expected if name not in found]
-    unexpected = (name for name, definition in found.items() if expected.get(name) != definition)
-    return errors + [f"{name} in its schema was not created by this program" for name in unexpected]
-
-
 def check_integrity(connection: apsw.Connection) -> list[str]:
     """Run SQLite's check of all indexes and constraints, which takes 1 to 5 microseconds per payment."""
     rows = connection.execute(f"PRAGMA integrity_check({_ERRORS_MAX})")
@@ -71,7 +62,7 @@ def check_integrity(connection: apsw.Connection) -> list[str]:
 def check_counters(connection: apsw.Connection) -> list[str]:
     """Check that the gateway's single-row tables have one row each, and that its epoch is plausible."""
     errors = []
-    for table in ("epoch", "counters", "user_payment_progress"):
+    for table in ("epoch", "counters", "history_progress"):
         count = connection.execute(f"SELECT count(*) FROM {table}").get  # noqa: S608 - the names are constants
         if count != 1:
             errors.append(f"its table {table} has {count} rows, not one")
@@ -95,15 +86,3 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
     if missing or wrong:
         errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
     return errors
-
-
-@cache
-def _expected_definitions(schema: str) -> dict[str, str]:
-    with closing(apsw.Connection(":memory:")) as connection:
-        connection.execute(schema)
-        return _definitions(connection)
-
-
-def _definitions(connection: apsw.Connection) -> dict[str, str]:
-    """Return the SQL of each table, index and trigger by name. SQLite's automatic indexes have none."""
-    return dict(connection.execute("SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL"))

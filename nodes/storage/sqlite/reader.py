@@ -1,131 +1,144 @@
-"""Reads the databases of stopped nodes without modifying them, for audit, backup and recovery.
+"""Reads the database of a stopped node without modifying it, for audit, backup and recovery.
 
-Unlike the stores, it accepts a database that was tampered with, and reports the damage with the records. Every
-function raises `DatabaseError` for a file that is missing, in use, unreadable, or of another schema version.
+Unlike the stores, it accepts a database that was tampered with, and reports the damage with the records. It raises
+`DatabaseError` for a file that is missing, in use, unreadable, or of a schema that cannot be migrated.
 """
 
 import fcntl
 import os
 import shutil
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TypeVar
 
 import apsw
 
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
-from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Account, Hold
-from nodes.core.models import Contradiction
-from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Page, Recovery
-from nodes.storage.sqlite import bank as bank_store
-from nodes.storage.sqlite import gateway as gateway_store
-from nodes.storage.sqlite.database import DatabaseError, connect_unmodified, copy_database, wal_path
-from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity, check_schema
-from nodes.storage.sqlite.sessions import PasswordOverride, SessionStore
+from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.storage.interface import DatabaseError, DatabaseInUse
+from nodes.storage.sqlite import tables
+from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
+from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity
+from nodes.storage.sqlite.schema import Schema, check_schema, migrate, pending_migrations
+from nodes.storage.sqlite.tables import Stored, Table
 
-_HOLDS = "SELECT payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM hold"
-_CHECKPOINTS = "SELECT entry, node, number, hash FROM peer_checkpoint ORDER BY entry, node"
+Result = TypeVar("Result")
+Records = TypeVar("Records", GatewayRecords, BankRecords)
+
 _ORPHAN_EXIT_MS = 1500
 """The nodes of a killed supervisor exit, and release their locks, within this time."""
 
 
-@contextmanager
-def open_databases(gateway: Path, banks: Mapping[str, Path]) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
-    """Yield the records of the gateway and of each bank. They are readable until the block ends."""
-    with _open(gateway, gateway_store.SCHEMA_VERSION) as connection:
-        records = _gateway_records(connection)
-        with open_bank_databases(banks) as ledgers, _attribute_errors({gateway: records}):
-            yield records, ledgers
+def peek(path: Path, schema: Schema | None, query: Callable[[apsw.Connection], Result]) -> Result:
+    """Return the result of ``query``, without checking or migrating the database."""
+    with _explain_errors(path), ExitStack() as stack:
+        return query(_connect(stack, path, schema, busy_ms=_ORPHAN_EXIT_MS))
 
 
 @contextmanager
-def open_bank_databases(banks: Mapping[str, Path]) -> Iterator[list[BankRecords]]:
-    """Yield the records of each bank, ordered by name. They are readable until the block ends."""
-    with ExitStack() as connections:
-        ledgers = [
-            _bank_records(name, connections.enter_context(_open(path, bank_store.SCHEMA_VERSION)))
-            for name, path in sorted(banks.items())
-        ]
-        with _attribute_errors({banks[ledger.name]: ledger for ledger in ledgers}):
-            yield ledgers
-
-
-def check_databases(gateway: Path, banks: Iterable[Path]) -> Iterator[DatabaseError]:
-    """Yield an error for each existing database that cannot be opened, such as one of another schema version."""
-    versions = {gateway: gateway_store.SCHEMA_VERSION} | dict.fromkeys(banks, bank_store.SCHEMA_VERSION)
-    for path, version in versions.items():
+def read(path: Path, schema: Schema, load: Callable[[apsw.Connection, Path], Records]) -> Iterator[Records]:
+    """Yield the records that ``load`` returns. If the file awaits migration, they come from a migrated copy."""
+    with ExitStack() as stack:
+        with _explain_errors(path):
+            connection = _connect(stack, path, schema)
+            if connection.pragma("user_version") and pending_migrations(connection, schema):
+                copy = _temporary_folder(stack) / path.name
+                copy_database(connection, copy)
+                connection = stack.enter_context(closing(connect_unmodified(copy, schema)))
+                migrate(connection, schema)
+            records = load(connection, path)
         try:
-            if path.exists():
-                with _open(path, version, busy_ms=_ORPHAN_EXIT_MS):
-                    pass
-        except DatabaseError as error:
-            yield error
+            yield records
+        except (AttributeError, TypeError, ValueError) as error:  # A damaged row can hold values of any type.
+            if not records.file_errors:
+                raise
+            message = f"{path} cannot be read as a node's database: {error}; {records.file_errors[0]}"
+            raise DatabaseError(message) from error
 
 
-def unknown_banks_with_payments(gateway: Path, known: Collection[str]) -> list[str]:
-    """Return the banks outside ``known`` that have a committed payment in the gateway's database."""
-    query = "SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2 LIMIT 1"
-    with _open(gateway, gateway_store.SCHEMA_VERSION, busy_ms=_ORPHAN_EXIT_MS) as connection:
-        unknown = [name for (name,) in _rows(connection, "SELECT name FROM bank") if name not in known]
-        return [name for name in unknown if connection.execute(query, (name,)).get]
+def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
+    """Return the records of the gateway's database, after checking the whole file."""
+    resolutions = tables.RESOLUTION.select(connection, "ORDER BY entry")
+    recoveries = tables.RECOVERY.select(connection, "ORDER BY entry")
+    return GatewayRecords(
+        epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
+        decisions=lambda: _pages(connection, path, tables.DECISION, "sequence"),
+        contradictions=tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
+        resolutions=resolutions,
+        chain=_chain(connection, path).with_actions(resolutions, recoveries),
+        recoveries=recoveries,
+        password_overrides={row.user: row.override for row in tables.PASSWORD_OVERRIDE.select(connection, "")},
+        file_errors=[
+            *check_integrity(connection),
+            *check_schema(connection, "gateway"),
+            *check_derived_tables(connection),
+        ],
+    )
 
 
-def has_payments(bank: Path) -> bool:
-    """Return whether a bank's ledger has a committed payment, beyond its opening balances."""
-    query = "SELECT 1 FROM journal WHERE payment_id IS NOT NULL AND outcome = 2 LIMIT 1"
-    with _open(bank, bank_store.SCHEMA_VERSION, busy_ms=_ORPHAN_EXIT_MS) as connection:
-        return bool(connection.execute(query).get)
+def bank_records(connection: apsw.Connection, path: Path, bank: str) -> BankRecords:
+    """Return the records of the ledger of ``bank``, after checking the whole file."""
+    owners = connection.execute("SELECT name FROM bank WHERE name <> ?", (bank,)).fetchall()
+    return BankRecords(
+        name=bank,
+        accounts=tables.ACCOUNT.select(connection, ""),
+        holds=[row.hold for row in tables.HOLD.select(connection, "ORDER BY number")],
+        entries=lambda: _pages(connection, path, tables.JOURNAL, "sequence"),
+        chain=_chain(connection, path),
+        file_errors=[
+            *check_integrity(connection),
+            *check_schema(connection, "bank"),
+            *(f"it belongs to {owner!s}" for (owner,) in owners),
+        ],
+    )
 
 
-def read_password_overrides(gateway: Path) -> dict[str, PasswordOverride]:
-    """Return the passwords that users have changed, by user."""
-    with _open(gateway, gateway_store.SCHEMA_VERSION) as connection:
-        return SessionStore(connection).load_overrides()
+def _chain(connection: apsw.Connection, path: Path) -> Chain:
+    return Chain(
+        entries=lambda: (each for page in _pages(connection, path, tables.CHAIN_ENTRY, "number") for each in page),
+        checkpoints=lambda: (
+            (row.entry, row.checkpoint)
+            for page in _pages(connection, path, tables.PEER_CHECKPOINT, "entry, node")
+            for row in page
+        ),
+    )
 
 
-def copy_stopped_database(node: str, path: Path, target: Path) -> None:
-    """Copy the database of ``node``, including the commits in its WAL, to ``target``, which must not exist."""
-    with _open(path, gateway_store.SCHEMA_VERSION if node == GATEWAY else bank_store.SCHEMA_VERSION) as connection:
-        copy_database(connection, target)
+def _pages(connection: apsw.Connection, path: Path, table: Table[Stored], order: str) -> Iterator[list[Stored]]:
+    with _explain_errors(path):
+        yield from table.pages(connection, order, RECORDS_PAGE)
 
 
-@contextmanager
-def writable_copy(path: Path) -> Iterator[Path]:
-    """Yield ``path`` or, if its folder is read-only, a temporary copy: SQLite reads a WAL only where it can write.
-
-    Raises BlockingIOError if a copy is needed and a process has the database open.
-    """
-    if os.access(path.parent, os.W_OK) or not os.access(path, os.R_OK):
-        yield path
-        return
-    with TemporaryDirectory(prefix="cluster-") as folder:
-        with path.open("rb") as file:
-            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # conflicts with SQLite's own lock
-            for each in (path, wal_path(path)):
-                if each.exists():
-                    shutil.copyfile(each, Path(folder, each.name))
-        yield Path(folder, path.name)
-
-
-@contextmanager
-def _open(path: Path, version: int, *, busy_ms: int = 0) -> Iterator[apsw.Connection]:
+def _connect(stack: ExitStack, path: Path, schema: Schema | None, *, busy_ms: int = 0) -> apsw.Connection:
+    """Return a connection that cannot write, and that is open until ``stack`` closes."""
     if not path.is_file():
         raise DatabaseError(
             f"there is no database {path}: if it was lost, put it back, or let `cluster recover` rebuild it"
         )
+    if os.access(path, os.R_OK) and not os.access(path.parent, os.W_OK):
+        # SQLite reads a WAL only where it can write.
+        folder = _temporary_folder(stack)
+        with path.open("rb") as file:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # conflicts with SQLite's own lock
+            for each in filter(Path.exists, (path, wal_path(path))):
+                shutil.copyfile(each, folder / each.name)
+        path = folder / path.name
+    connection = stack.enter_context(closing(connect_unmodified(path, schema, busy_ms=busy_ms)))
+    connection.pragma("query_only", True)
+    return connection
+
+
+def _temporary_folder(stack: ExitStack) -> Path:
+    return Path(stack.enter_context(TemporaryDirectory(prefix="cluster-")))
+
+
+@contextmanager
+def _explain_errors(path: Path) -> Iterator[None]:
     try:
-        with (
-            writable_copy(path) as file,
-            closing(connect_unmodified(file, version, busy_ms=busy_ms)) as connection,
-        ):
-            connection.pragma("query_only", True)
-            yield connection
+        yield
     except (apsw.BusyError, BlockingIOError) as error:
-        raise DatabaseError(
+        raise DatabaseInUse(
             f"{path} is in use by its running node: audit the running cluster, or stop it"
         ) from error
     except (apsw.CantOpenError, apsw.IOError) as error:
@@ -133,77 +146,5 @@ def _open(path: Path, version: int, *, busy_ms: int = 0) -> Iterator[apsw.Connec
             f"cannot open {path} ({error}): SQLite must be able to read it and to write next to it; copy it into a"
             " folder of your own"
         ) from error
-    except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
+    except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError) as error:
         raise DatabaseError(f"{path} cannot be read as a node's database: {error}") from error
-
-
-@contextmanager
-def _attribute_errors(databases: Mapping[Path, GatewayRecords | BankRecords]) -> Iterator[None]:
-    """If reading records fails within the block, name the damaged database; `_open` would name the last one."""
-    try:
-        yield
-    except (apsw.Error, AttributeError, TypeError, ValueError) as error:
-        for path, records in databases.items():
-            if records.file_errors:
-                message = f"{path} cannot be read as a node's database: {error}; {records.file_errors[0]}"
-                raise DatabaseError(message) from error
-        raise
-
-
-def _gateway_records(connection: apsw.Connection) -> GatewayRecords:
-    resolutions = [
-        (entry, Resolution(*row)) for entry, *row in _rows(connection, "SELECT * FROM resolution ORDER BY entry")
-    ]
-    recoveries = [Recovery(*row) for row in _rows(connection, "SELECT * FROM recovery ORDER BY entry")]
-    contradictions = _rows(connection, "SELECT payment_id, payer, epoch, received, recorded FROM contradiction")
-    return GatewayRecords(
-        epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
-        decisions=lambda: _pages(connection, "SELECT * FROM decision ORDER BY sequence"),
-        contradictions=[Contradiction(*row) for row in contradictions],
-        resolutions=[resolution for _, resolution in resolutions],
-        chain=_chain(connection).with_actions(resolutions, recoveries),
-        recoveries=recoveries,
-        file_errors=[
-            *check_integrity(connection),
-            *check_schema(connection, gateway_store.SCHEMA),
-            *check_derived_tables(connection),
-        ],
-    )
-
-
-def _bank_records(name: str, connection: apsw.Connection) -> BankRecords:
-    return BankRecords(
-        name=name,
-        accounts=[Account(*row) for row in _rows(connection, "SELECT * FROM account")],
-        holds=[Hold(*row) for row in _rows(connection, _HOLDS)],
-        entries=lambda: _pages(connection, "SELECT * FROM journal ORDER BY sequence"),
-        chain=_chain(connection),
-        file_errors=[
-            *check_integrity(connection),
-            *check_schema(connection, bank_store.SCHEMA),
-            *(
-                f"it belongs to {owner}"
-                for (owner,) in _rows(connection, "SELECT name FROM bank")
-                if owner != name
-            ),
-        ],
-    )
-
-
-def _chain(connection: apsw.Connection) -> Chain:
-    return Chain(
-        entries=lambda: (
-            ChainHead(*row) for row in _rows(connection, "SELECT * FROM chain_entry ORDER BY number")
-        ),
-        checkpoints=lambda: ((entry, PeerCheckpoint(*row)) for entry, *row in _rows(connection, _CHECKPOINTS)),
-    )
-
-
-def _pages(connection: apsw.Connection, query: str) -> Iterator[Page]:
-    rows = _rows(connection, query)
-    while page := list(islice(rows, RECORDS_PAGE)):
-        yield list(zip(*page, strict=True))
-
-
-def _rows(connection: apsw.Connection, query: str) -> Iterator[tuple[Any, ...]]:
-    return iter(connection.execute(query))

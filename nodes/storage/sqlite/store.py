@@ -1,45 +1,67 @@
 """What the stores of the gateway and of a bank have in common."""
 
+from functools import partial
 from pathlib import Path
 
 import apsw
 
-from nodes.storage.sqlite.chain_table import ChainTable
-from nodes.storage.sqlite.database import copy_database, pause_checkpoints, resume_checkpoints
+from nodes.common.file_watch import FileWatch
+from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
+from nodes.storage.interface import Store
+from nodes.storage.sqlite.database import copy_database
+from nodes.storage.sqlite.swap import guard_database
+from nodes.storage.sqlite.tables import CHAIN_ENTRY, PEER_CHECKPOINT, CheckpointRow
 
 
-class Store:
-    """The only connection to a node's database, and the node's hash chain."""
+class SqliteStore(Store):
+    """The only connection to the database of ``node``. ``path`` is None if the database is in memory."""
 
-    def __init__(self, connection: apsw.Connection, chain: ChainTable) -> None:
+    def __init__(self, connection: apsw.Connection, node: str, path: Path | None) -> None:
         self._connection = connection
         self._execute = connection.execute
-        self.chain = chain
+        self._node = node
+        self._path = path
         self.commits = 0
-        """The number of transactions committed since the file was opened. Each is one fsync of the WAL."""
         connection.set_commit_hook(self._count_commit)
 
     def _count_commit(self) -> bool:
         self.commits += 1
         return False  # True would roll back.
 
-    def close(self) -> None:
-        """Store the buffered peer checkpoints, close the file and release its lock."""
-        self.chain.flush_checkpoints()
-        self._connection.close()
+    def _add_to_chain(self, page: ChainPage) -> None:
+        if page.entries:
+            CHAIN_ENTRY.insert(self._connection, page.entries)
+        if page.checkpoints:
+            PEER_CHECKPOINT.insert(self._connection, [CheckpointRow(*each) for each in page.checkpoints])
 
-    def copy_to(self, path: Path) -> None:
-        """Copy the database to ``path``, which must not exist."""
-        copy_database(self._connection, path)
+    async def chain_head(self) -> ChainHead:
+        newest = CHAIN_ENTRY.select(self._connection, "ORDER BY number DESC LIMIT 1")
+        return newest[0] if newest else genesis_head(self._node)
 
-    def pause_checkpoints(self) -> None:
-        """Pause WAL checkpoints, so that a backup can copy the file."""
-        pause_checkpoints(self._connection)
+    async def chain_entry(self, number: int) -> ChainHead | None:
+        if number == 0:
+            return genesis_head(self._node)
+        return next(iter(CHAIN_ENTRY.select(self._connection, "WHERE number = ?", number)), None)
 
-    def resume_checkpoints(self) -> None:
-        """Resume WAL checkpoints."""
-        resume_checkpoints(self._connection)
+    async def read_chain(self, after: int, until: int) -> ChainPage:
+        connection = self._connection
+        entries = CHAIN_ENTRY.select(connection, "WHERE number > ? AND number <= ? ORDER BY number", after, until)
+        rows = PEER_CHECKPOINT.select(
+            connection, "WHERE entry > ? AND entry <= ? ORDER BY entry, node", after, until
+        )
+        return ChainPage(entries, [(row.entry, row.checkpoint) for row in rows])
 
-    def drop_page_cache(self) -> None:
-        """Discard the cached pages, which would hide tampering with the file from an audit."""
+    async def newest_checkpoint(self, node: str) -> PeerCheckpoint | None:
+        # It must use the primary key: the table grows without bound, and every handshake needs this row.
+        newest = PEER_CHECKPOINT.select(self._connection, "WHERE node = ? ORDER BY entry DESC LIMIT 1", node)
+        return newest[0].checkpoint if newest else None
+
+    def discard_cache(self) -> None:
         self._connection.release_memory()
+
+    def guard(self, watch: FileWatch) -> None:
+        if self._path is not None:
+            guard_database(watch, self._path, partial(copy_database, self._connection))
+
+    async def close(self) -> None:
+        self._connection.close()

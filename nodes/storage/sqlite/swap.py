@@ -6,16 +6,15 @@ No process may have the files open, except for a running node that writes its ow
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import apsw
 
 from nodes.common.errors import ConfigError
 from nodes.common.file_watch import FileWatch, file_versions
-from nodes.storage.sqlite.database import DatabaseError, fsync_directory, wal_path
-from nodes.storage.sqlite.reader import read_password_overrides
-from nodes.storage.sqlite.sessions import SessionStore
+from nodes.common.platform import fsync_directory
+from nodes.storage.sqlite.database import wal_path
 
 
 class DatabaseReplaced(Exception):
@@ -89,32 +88,3 @@ def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], N
         raise DatabaseReplaced(f"{database} was removed or replaced while in use, and was written back{moved}")
 
     watch.add(write_back_if_replaced, database, wal)
-
-
-# -- copies made by backup and restore ------------------------------------------
-
-
-def checkpoint_wal(copy: Path) -> None:
-    """Move all commits from a database's WAL into its file."""
-    with closing(apsw.Connection(str(copy))) as connection:
-        connection.pragma("schema_version")  # SQLite discovers the WAL only when it reads the database.
-        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-
-
-def clear_bank_addresses(gateway_copy: Path) -> None:
-    """Delete the banks' addresses, so that a backup started elsewhere does not call the original banks.
-
-    Every bank registers again when it starts.
-    """
-    with closing(apsw.Connection(str(gateway_copy))) as connection:
-        connection.execute("DELETE FROM bank")
-
-
-def reset_sessions(gateway_copy: Path, *, passwords_from: Path) -> None:
-    """End all sessions, and take over the changed passwords of another gateway database if it is readable."""
-    with closing(apsw.Connection(str(gateway_copy))) as connection:
-        store = SessionStore(connection)
-        overrides = None
-        with suppress(DatabaseError):
-            overrides = dict.fromkeys(store.load_overrides()) | read_password_overrides(passwords_from)
-        store.commit(ended=[session.token_id for session in store.load_sessions()], overrides=overrides)

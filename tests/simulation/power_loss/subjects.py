@@ -7,6 +7,7 @@ from random import Random
 from typing import Any, Protocol
 
 import apsw
+from nodes.storage.sqlite.sessions import PasswordOverride, Session
 
 from interbank.models import PaymentRequest
 from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
@@ -18,7 +19,6 @@ from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import PasswordOverride, Session
 
 USERS = ("alice", "bob", "carol")
 

@@ -13,6 +13,7 @@ ends with its connection); FoundationDB's record layer (an unknown commit is app
 
 from typing import Any, NamedTuple
 
+from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
 from interbank import Outbox, OutboxSender, PaymentView, outbox_sender
@@ -26,7 +27,6 @@ from nodes.gateway.barrier import SnapshotBarrier
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.storage.sqlite.history_index import HistoryIndex
 

@@ -4,6 +4,7 @@ It also checks that a stale copy of a disk is detected by any node that has a ne
 """
 
 import apsw
+from nodes.storage.sqlite.chain_table import ChainTable
 
 from nodes.bank import batch as bank_batch
 from nodes.core.hash_chain import PeerCheckpoint, extend_chain, genesis_head
@@ -11,7 +12,6 @@ from nodes.core.ledger import Ledger
 from nodes.core.models import Decision
 from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.gateway import GatewayStore
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk

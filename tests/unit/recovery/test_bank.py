@@ -5,6 +5,7 @@ from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
+from nodes.storage.sqlite.chain_table import ChainTable
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
@@ -20,7 +21,6 @@ from nodes.recovery.bank import LostBank, recover_bank
 from nodes.recovery.gateway import recover_gateway
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.chain_table import ChainTable
 from nodes.storage.sqlite.database import TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
 from nodes.wire.codec import head_to_proto, key_to_proto

@@ -5,6 +5,7 @@ from operator import itemgetter
 
 import pytest
 from msgspec.structs import replace
+from nodes.storage.sqlite.sessions import PasswordOverride, Session
 
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided, IdempotencyConflict, RecordConflict
@@ -20,7 +21,6 @@ from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import BankStore
 from nodes.storage.sqlite.database import DatabaseError, TamperDetected
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import PasswordOverride, Session
 from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 

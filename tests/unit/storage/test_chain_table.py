@@ -2,10 +2,10 @@
 
 import apsw
 import pytest
+from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 
 from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.storage.sqlite import chain_table
-from nodes.storage.sqlite.chain_table import CHAIN_SCHEMA, ChainTable
 
 NOTES = CHAIN_SCHEMA + "CREATE TABLE note (sequence INTEGER PRIMARY KEY, id BLOB, body TEXT, at INTEGER) STRICT;"
 HEAD = ChainHead(4, 40, b"a" * 32)

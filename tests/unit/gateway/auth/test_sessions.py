@@ -11,6 +11,7 @@ import apsw
 import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
+from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
 
 from interbank.names import Identity, PeerKind
 from nodes.gateway.auth import sessions as module
@@ -23,7 +24,6 @@ from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role, User
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
 from tests.support.timing import Clock
 
 ENDED = "this session has ended: log in again"

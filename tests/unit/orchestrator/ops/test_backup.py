@@ -13,12 +13,12 @@ import apsw
 import psutil
 import pytest
 from click.testing import CliRunner
+from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 
 from interbank import Outbox, OutboxState, PaymentRequest, Unavailable, new_payment_id
 from nodes.common.errors import ConfigError
 from nodes.storage.sqlite.database import SchemaVersionError
 from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
 from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder

@@ -1,0 +1,81 @@
+-- The name of the bank that owns the file.
+CREATE TABLE bank (
+    name TEXT NOT NULL
+) STRICT;
+
+-- The sums of each account, derived from the journal and the holds. Only the bank's own accounts may be overdrawn.
+CREATE TABLE account (
+    name TEXT PRIMARY KEY,
+    currency TEXT NOT NULL,
+    posted INTEGER NOT NULL,
+    held INTEGER NOT NULL CHECK (held >= 0),
+    incoming INTEGER NOT NULL CHECK (incoming >= 0),
+    CHECK (posted >= held OR name GLOB '@*')
+) STRICT, WITHOUT ROWID;
+
+-- The money reserved for in-doubt transactions. Holds placed together have consecutive numbers.
+CREATE TABLE hold (
+    number INTEGER PRIMARY KEY,
+    payment_id BLOB NOT NULL CHECK (length(payment_id) = 16),
+    payer TEXT NOT NULL,
+    epoch INTEGER NOT NULL,
+    debit_account TEXT NOT NULL,
+    credit_account TEXT NOT NULL,
+    amount_minor INTEGER NOT NULL CHECK (amount_minor > 0),
+    currency TEXT NOT NULL,
+    at_us INTEGER NOT NULL,
+    kind INTEGER NOT NULL DEFAULT 1,
+    reference_id BLOB,
+    reference_payer TEXT
+) STRICT;
+
+-- The outcome of each transaction, in order, and the source of all balances. Outcome 2 is committed, and 3 is
+-- declined. An opening balance has an empty payment id.
+CREATE TABLE journal (
+    sequence INTEGER PRIMARY KEY,
+    payment_id BLOB NOT NULL CHECK (length(payment_id) = 16 OR payment_id = x'' AND epoch = 0),
+    payer TEXT NOT NULL,
+    epoch INTEGER NOT NULL,
+    outcome INTEGER NOT NULL CHECK (outcome = 2 AND amount_minor > 0 OR outcome = 3 AND amount_minor >= 0),
+    reason INTEGER NOT NULL,
+    debit_account TEXT NOT NULL,
+    credit_account TEXT NOT NULL,
+    amount_minor INTEGER NOT NULL,
+    currency TEXT NOT NULL,
+    at_us INTEGER NOT NULL,
+    held_at_us INTEGER NOT NULL DEFAULT 0,
+    kind INTEGER NOT NULL DEFAULT 1,
+    reference_id BLOB,
+    reference_payer TEXT
+) STRICT;
+CREATE UNIQUE INDEX journal_by_transaction ON journal (payment_id, payer, epoch);
+CREATE TRIGGER journal_is_append_only_1 BEFORE UPDATE ON journal
+BEGIN SELECT RAISE(ABORT, 'the journal is written once'); END;
+CREATE TRIGGER journal_is_append_only_2 BEFORE DELETE ON journal
+BEGIN SELECT RAISE(ABORT, 'the journal is written once'); END;
+
+-- The hash chain: one entry for each batch that added records.
+CREATE TABLE chain_entry (
+    number INTEGER PRIMARY KEY,
+    last_sequence INTEGER NOT NULL,
+    hash BLOB NOT NULL CHECK (length(hash) = 32),
+    version INTEGER NOT NULL
+) STRICT;
+CREATE TRIGGER chain_entry_is_written_once_1 BEFORE UPDATE ON chain_entry
+BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
+CREATE TRIGGER chain_entry_is_written_once_2 BEFORE DELETE ON chain_entry
+BEGIN SELECT RAISE(ABORT, 'a chain entry is written once'); END;
+
+-- The chain heads of other nodes, each with the number of the chain entry that covers it.
+CREATE TABLE peer_checkpoint (
+    node TEXT NOT NULL,
+    entry INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    hash BLOB NOT NULL CHECK (length(hash) = 32),
+    PRIMARY KEY (node, entry)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX peer_checkpoint_by_entry ON peer_checkpoint (entry);
+CREATE TRIGGER peer_checkpoint_is_written_once_1 BEFORE UPDATE ON peer_checkpoint
+BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;
+CREATE TRIGGER peer_checkpoint_is_written_once_2 BEFORE DELETE ON peer_checkpoint
+BEGIN SELECT RAISE(ABORT, 'a peer checkpoint is written once'); END;

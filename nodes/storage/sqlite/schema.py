@@ -1,0 +1,85 @@
+"""The two schemas, each defined by its numbered files in migrations/.
+
+A database states in its header which schema it has (application_id), and how many of that schema's migrations
+were applied to it (user_version). To change a schema, add the next file. Never edit a released one, not even a
+comment within a statement: `check_schema` would take each existing database for a tampered one.
+"""
+
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+from typing import Literal
+
+import apsw
+
+from nodes.storage.interface import DatabaseError, SchemaVersionError
+
+Schema = Literal["gateway", "bank"]
+
+_MIGRATIONS = Path(__file__).with_name("migrations")
+_APPLICATION_IDS: dict[Schema, int] = {"gateway": int.from_bytes(b"IBgw"), "bank": int.from_bytes(b"IBbk")}
+
+
+def migrate(connection: apsw.Connection, schema: Schema) -> bool:
+    """Apply the migrations that a database lacks, all or none. Return whether there were any."""
+    pending = pending_migrations(connection, schema)
+    if pending:
+        with connection:
+            for migration in pending:
+                connection.execute(migration).fetchall()
+            connection.pragma("application_id", _APPLICATION_IDS[schema])
+            connection.pragma("user_version", len(_migrations(schema)))
+    return bool(pending)
+
+
+def pending_migrations(connection: apsw.Connection, schema: Schema) -> tuple[str, ...]:
+    """Return the SQL of each migration that a database lacks, in order."""
+    return _migrations(schema)[connection.pragma("user_version") :]
+
+
+def check_version(connection: apsw.Connection, path: Path, schema: Schema | None) -> None:
+    """Raise `DatabaseError` unless the database has ``schema`` or can be migrated to it. None means either."""
+    application_id, version = connection.pragma("application_id"), connection.pragma("user_version")
+    if application_id == version == 0:
+        return  # A crash before the first commit leaves this.
+    found = next((name for name, number in _APPLICATION_IDS.items() if number == application_id), None)
+    if application_id == 0:
+        writer = f"an older version of this program (schema version {version}, which cannot be migrated)"
+    elif found is None or schema not in (None, found) or version < 1:
+        raise DatabaseError(f"{path} is not the database of a {schema or 'node'}: use the right --database")
+    elif version > (expected := len(_migrations(found))):
+        writer = f"a newer version of this program (schema version {version}, expected {expected})"
+    else:
+        return
+    raise SchemaVersionError(
+        f"{path} was written by {writer} and was left unchanged: run the version that wrote it, or start over in"
+        " a new folder"
+    )
+
+
+def check_schema(connection: apsw.Connection, schema: Schema) -> list[str]:
+    """Compare all tables, indexes and triggers with those that the migrations create, and return the errors."""
+    found, expected = _definitions(connection), _expected_definitions(schema)
+    errors = [f"its schema lacks {name}" for name in expected if name not in found]
+    unexpected = (name for name, definition in found.items() if expected.get(name) != definition)
+    return errors + [f"{name} in its schema was not created by this program" for name in unexpected]
+
+
+@cache
+def _migrations(schema: Schema) -> tuple[str, ...]:
+    files = sorted((_MIGRATIONS / schema).glob("*.sql"))
+    if not files or any(not file.name.startswith(f"{number:04}_") for number, file in enumerate(files, 1)):
+        raise DatabaseError(f"the files in {_MIGRATIONS / schema} must be numbered 0001_, 0002_ and so on")
+    return tuple(file.read_text(encoding="utf-8") for file in files)
+
+
+@cache
+def _expected_definitions(schema: Schema) -> dict[str, str]:
+    with closing(apsw.Connection(":memory:")) as connection:
+        migrate(connection, schema)
+        return _definitions(connection)
+
+
+def _definitions(connection: apsw.Connection) -> dict[str, str]:
+    """Return the SQL of each table, index and trigger by name. SQLite's automatic indexes have none."""
+    return dict(connection.execute("SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL"))
