@@ -123,13 +123,13 @@ def _unmatched_checkpoints(
         if cursor and entry_number >= recovered_at.get(checkpoint.node, 0) and not cursor.matches(checkpoint):
             unmatched[checkpoint.node, GATEWAY].append(checkpoint)
 
-    superseded: dict[str, PeerCheckpoint] = {}
+    superseded: dict[str, int] = {}
     if recovery := last_gateway_recovery(gateway.recoveries):
-        with suppress(TypeError, ValueError):  # A tampered recovery supersedes nothing.
-            superseded = recovery.superseded()
+        with suppress(OverflowError, TypeError, ValueError):  # A tampered recovery supersedes nothing.
+            superseded = {bank: int(each.number) for bank, each in recovery.superseded().items()}
     gateway_cursor = _ChainCursor(GATEWAY, gateway.chain)
     for number, bank, checkpoint in merge(*map(_checkpoints_of_gateway, banks), key=itemgetter(0)):
-        is_superseded = bank in superseded and number <= superseded[bank].number
+        is_superseded = bank in superseded and number <= superseded[bank]
         if not is_superseded and not gateway_cursor.matches(checkpoint):
             unmatched[GATEWAY, bank].append(checkpoint)
     return unmatched

@@ -94,7 +94,7 @@ class AdminClient(Connection):
 
     # -- a bank -----------------------------------------------------------------
 
-    def list_in_doubt(self) -> list[bank_pb2.HoldRecord]:
+    def list_in_doubt(self) -> list[bank_pb2.BankTransaction]:
         """Return the holds of all transactions that are in doubt at the bank."""
         response = self._call(lambda: self._bank.ListInDoubt, bank_pb2.ListInDoubtRequest())
         with self._validating():

@@ -1,9 +1,14 @@
 """Audits a cluster, either its running nodes or the database files of stopped ones, and formats the report."""
 
-from collections.abc import Iterable, Mapping
-from contextlib import ExitStack
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from msgspec.structs import asdict
 
 from interbank import ClientError, Outbox, OutboxState, PaymentRequest
 from interbank.money import format_amount
@@ -12,9 +17,9 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
 from nodes.core.models import Outcome
-from nodes.core.records import ClientReceipt
+from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
-from nodes.storage.sqlite.reader import open_databases, writable_copy
+from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
@@ -27,6 +32,8 @@ from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import cluster_read_lock
 
 _ATTEMPTS = 3
+_TIME_MAX_S = 10**11
+"""A tampered record can hold a time that `datetime` rejects."""
 _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Outcome.DECLINED}
 """Every other final state of an outbox item means that the payment was never started."""
 
@@ -56,13 +63,34 @@ def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditRep
 
 
 def _audit_snapshot(config: ClusterConfig, outbox: Path | None) -> AuditReport:
-    with ExitStack() as clients:
-        gateway = clients.enter_context(connect_gateway(config))
-        banks = {name: clients.enter_context(connect_bank(config, name)) for name in config.banks}
-        # The outbox is read first, so that the snapshot contains every outcome in it.
-        receipts = read_receipts(outbox) if outbox else []
-        with read_snapshot(gateway, banks) as records:
-            return audit(*records, receipts)
+    # The outbox is read first, so that the snapshot contains every outcome in it.
+    receipts = read_receipts(outbox) if outbox else []
+    with read_running(config) as records:
+        return audit(*records, receipts)
+
+
+@contextmanager
+def read_running(
+    config: ClusterConfig, *, include_passwords: bool = False
+) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
+    """Yield the records of all nodes as of one snapshot. Raises `interbank.ClientError`."""
+    with ExitStack() as stack:
+        gateway = stack.enter_context(connect_gateway(config))
+        banks = {name: stack.enter_context(connect_bank(config, name)) for name in config.banks}
+        yield stack.enter_context(read_snapshot(gateway, banks, include_passwords=include_passwords))
+
+
+@contextmanager
+def read_stopped(gateway: Path, banks: Mapping[str, Path]) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
+    """Yield the records of the databases of stopped nodes, without modifying them.
+
+    Raises `nodes.storage.interface.DatabaseError` for one that is missing, in use or unreadable.
+    """
+    with ExitStack() as stack:
+        yield (
+            stack.enter_context(database_at(gateway).read_gateway()),
+            [stack.enter_context(database_at(banks[name]).read_bank(name)) for name in sorted(banks)],
+        )
 
 
 def _subject(finding: Finding) -> tuple[object, ...]:
@@ -79,11 +107,8 @@ def audit_stopped(config: ClusterConfig, bank_files: Mapping[str, Path], outbox:
 def audit_files(
     folder: ClusterFolder, banks: Mapping[str, Path], receipts: Iterable[ClientReceipt] = ()
 ) -> AuditReport:
-    """Audit the gateway's database in ``folder`` and those of the ``banks``, without modifying them.
-
-    Raises `nodes.storage.sqlite.database.DatabaseError` for a file that is missing, in use or unreadable.
-    """
-    with open_databases(folder.database(GATEWAY), banks) as records:
+    """Audit the gateway's database in ``folder`` and those of the ``banks``. See `read_stopped`."""
+    with read_stopped(folder.database(GATEWAY), banks) as records:
         return audit(*records, receipts)
 
 
@@ -113,10 +138,22 @@ def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
 # -- client receipts ------------------------------------------------------------
 
 
+@contextmanager
+def open_outbox(path: Path) -> Iterator[Outbox]:
+    """Yield an outbox to read or, if its folder is read-only, a temporary copy: SQLite must write next to it."""
+    if os.access(path.parent, os.W_OK) or not os.access(path, os.R_OK):
+        yield Outbox(path)
+        return
+    with TemporaryDirectory(prefix="cluster-") as folder:
+        for each in filter(Path.exists, (path, Path(f"{path}-wal"))):
+            shutil.copyfile(each, Path(folder, each.name))
+        yield Outbox(Path(folder, path.name))
+
+
 def read_receipts(outbox: Path) -> list[ClientReceipt]:
     """Return a receipt for each item of an outbox that has a final state."""
-    with writable_copy(outbox) as path:
-        items = [item for item in Outbox(path).all_items() if item.state.is_final]
+    with open_outbox(outbox) as opened:
+        items = [item for item in opened.all_items() if item.state.is_final]
     return [make_receipt(item.user, item.request, _OUTCOMES.get(item.state)) for item in items]
 
 
@@ -146,7 +183,7 @@ def describe_report(report: AuditReport) -> list[str]:
     """Return a line for each finding, warning and operator action, and a summary as the last line."""
     lines = list(map(str, report.findings_and_warnings))
     for recovery in report.recoveries:
-        at = to_local(datetime.fromtimestamp(recovery.at_us / 1_000_000, UTC))
+        at = to_local(datetime.fromtimestamp(min(max(recovery.at_us / 1_000_000, 0), _TIME_MAX_S), UTC))
         lines.append(f"{recovery.summary} by {recovery.actor}, {at:%Y-%m-%d %H:%M}: {recovery.reason}")
     lines += (
         f"resolved by {each.actor} as {'committed' if each.commit else 'aborted'}: payment"
@@ -155,7 +192,8 @@ def describe_report(report: AuditReport) -> list[str]:
     )
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
     verdict = f"FAILED, findings: {len(report.findings)}" if report.findings else "all records agree"
-    return [*lines, f"money {describe_money(report)} | {counts} | {report.in_doubt} in doubt | {verdict}"]
+    lines.append(f"money {describe_money(report)} | {counts} | {report.in_doubt} in doubt | {verdict}")
+    return list(map(escape_unprintable, lines))
 
 
 def report_to_json(report: AuditReport) -> dict[str, object]:
@@ -170,9 +208,9 @@ def report_to_json(report: AuditReport) -> dict[str, object]:
         "findings": [_finding_to_json(each) for each in report.findings],
         "warnings": [_finding_to_json(each) for each in report.warnings],
         "resolutions": [
-            {**each._asdict(), "payment_id": format_payment_id(each.payment_id)} for each in report.resolutions
+            {**asdict(each), "payment_id": format_payment_id(each.payment_id)} for each in report.resolutions
         ],
-        "recoveries": [each._asdict() for each in report.recoveries],
+        "recoveries": list(map(asdict, report.recoveries)),
     }
 
 

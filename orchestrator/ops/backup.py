@@ -1,50 +1,44 @@
 """Takes a backup: a cluster folder with a consistent copy of the databases, configuration and keys.
 
-In a running cluster, every node pauses its WAL checkpoints at a consistent snapshot. Its database file then stays
-unchanged while it is copied, and new commits go to the WAL. The files of a stopped cluster are consistent as they
-are. Every backup is audited before it gets its name.
+It reads the records as an audit does, from running nodes at one snapshot or from the databases of stopped ones,
+and writes them into new databases. Every backup is audited before it gets its name.
 """
 
+import asyncio
 import os
 import shutil
-from contextlib import ExitStack, suppress
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from interbank import ClientError, Outbox
-from nodes.audit.checks import AuditReport
+from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
-from nodes.common.platform import fsync
-from nodes.storage.sqlite.database import fsync_directory
-from nodes.storage.sqlite.reader import copy_stopped_database, writable_copy
-from nodes.storage.sqlite.swap import clear_bank_addresses
+from nodes.common.platform import fsync, fsync_directory
+from nodes.core.records import BankRecords, GatewayRecords
+from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage.copy import copy_bank, copy_gateway
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import README, ClusterFolder
-from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway
-from orchestrator.ops.audit import audit_files, read_receipts
+from orchestrator.ops.audit import audit_files, open_outbox, read_receipts, read_running, read_stopped
 from orchestrator.ops.doctor import DISK_FULL
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.lock import cluster_read_lock
 
-_ATTEMPTS = 3
+_INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _CHUNK_BYTES = 1024 * 1024
 
 
 def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
     """Create the folder ``target`` atomically, and return the audit report of its contents.
 
-    Raises `CommandError`, `nodes.storage.sqlite.database.DatabaseError`, and `interbank.ClientError` while a node
+    Raises `CommandError`, `nodes.storage.interface.DatabaseError`, and `interbank.ClientError` while a node
     is unavailable.
     """
     _require_unused(target)
-    if config.remote_banks:
-        raise CommandError(
-            f"the databases of {', '.join(config.remote_banks)} are on another host, but a backup needs them:"
-            " stop all nodes, then copy the cluster's folder here and the bank's folder there"
-        )
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     _require_disk_space(config.folder, target.parent)
     # The name is random, so that neither a concurrent backup nor another user's symlink can interfere.
@@ -53,8 +47,9 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
         TemporaryDirectory(suffix=".part", prefix=f".{target.name}.", dir=target.parent) as temporary,
     ):
         staging = ClusterFolder(Path(temporary, target.name), config.folder.config_name)
-        report = _copy_and_audit(config, staging)
-        require_clean(report, "no backup was made, because the copied databases are inconsistent")
+        _copy_cluster(config, staging)
+        report = audit_copy(staging, config)
+        require_clean(report, _INCONSISTENT)
         _fsync_tree(staging.root)
         staging.root.replace(target)
         fsync_directory(target.parent)
@@ -84,52 +79,58 @@ def _require_disk_space(folder: ClusterFolder, parent: Path) -> None:
         )
 
 
-def _copy_and_audit(config: ClusterConfig, staging: ClusterFolder) -> AuditReport:
-    """Retry an inconsistent copy of a running cluster: a node that restarts resumes its checkpoints."""
+def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
     folder = config.folder
-    for _ in range(_ATTEMPTS):
-        shutil.rmtree(staging.root, ignore_errors=True)
-        staging.root.mkdir(mode=0o700)
-        staging.state.mkdir(mode=0o700)
-        with cluster_read_lock(folder.state):
-            is_running = is_responding(folder.control_socket)
-            if folder.outbox.exists():
-                # The outbox is copied first, so that the snapshot contains every outcome in it.
-                with writable_copy(folder.outbox) as outbox:
-                    Outbox(outbox).copy_to(staging.outbox)
-            if is_running:
-                _copy_running(config, staging)
-            else:
-                for node in config.addresses:
-                    copy_stopped_database(node, folder.database(node), staging.database(node))
-            copy_configuration(config, staging)
-        clear_bank_addresses(staging.database(GATEWAY))
-        report = audit_copy(staging, config)
-        if not (is_running and report.findings):
-            break
-    return report
-
-
-def _copy_running(config: ClusterConfig, staging: ClusterFolder) -> None:
-    with ExitStack() as stack:
-        gateway = stack.enter_context(connect_gateway(config))
-        banks = [stack.enter_context(connect_bank(config, bank)) for bank in config.banks]
-        for node in (gateway, *banks):
-            stack.callback(_resume_checkpoints, node)
-        running = {bank.bank for bank in gateway.take_snapshot(pause_checkpoints=True).banks}
-        if running != config.banks.keys():
+    staging.root.mkdir(mode=0o700)
+    staging.state.mkdir(mode=0o700)
+    with cluster_read_lock(folder.state):
+        if folder.outbox.exists():
+            # The outbox is copied first, so that the snapshot contains every outcome in it.
+            with open_outbox(folder.outbox) as outbox:
+                outbox.copy_to(staging.outbox)
+        if is_responding(folder.control_socket):
+            source = read_running(config, include_passwords=True)
+        elif config.remote_banks:
             raise CommandError(
-                f"cluster.yaml has the banks {', '.join(sorted(config.banks))}, but the running ones are"
-                f" {', '.join(sorted(running))}: run `cluster up` first"
+                f"the databases of {', '.join(config.remote_banks)} are on another host, so a backup needs a"
+                " running cluster: run `cluster up` first"
             )
-        for name in config.addresses:
-            copy_file(config.folder.database(name), staging.database(name))
+        else:
+            source = read_stopped(folder.database(GATEWAY), {bank: folder.database(bank) for bank in config.banks})
+        with source as (gateway, banks):
+            if (running := sorted(bank.name for bank in banks)) != sorted(config.banks):
+                raise CommandError(
+                    f"cluster.yaml has the banks {', '.join(sorted(config.banks))}, but the running ones are"
+                    f" {', '.join(running)}: run `cluster up` first"
+                )
+            _copy_records(gateway, banks, staging)
+        copy_configuration(config, staging)
 
 
-def _resume_checkpoints(node: AdminClient) -> None:
-    # A node that misses this call resumes by itself, when it restarts or its WAL grows too long.
-    with suppress(ClientError):
-        node.resume_checkpoints()
+def _copy_records(gateway: GatewayRecords, banks: Sequence[BankRecords], staging: ClusterFolder) -> None:
+    # The copy would not show the damage of a file, but may lack records because of it.
+    if any(records.file_errors for records in (gateway, *banks)):
+        require_clean(audit(gateway, banks), _INCONSISTENT)
+    for node, records in ((GATEWAY, gateway), *((bank.name, bank) for bank in banks)):
+        try:
+            asyncio.run(_write_database(records, staging.database(node)))
+        except (*STORE_FAILURES, OverflowError, ValueError) as error:
+            # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
+            require_clean(audit(gateway, banks), _INCONSISTENT)
+            message = f"no backup was made, because the records of {node} cannot be written: {error}"
+            raise CommandError(message) from error
+
+
+async def _write_database(records: GatewayRecords | BankRecords, path: Path) -> None:
+    async with AsyncExitStack() as stack:
+        if isinstance(records, GatewayRecords):
+            gateway = await database_at(path).open_gateway()
+            stack.push_async_callback(gateway.close)
+            await copy_gateway(records, gateway)
+        else:
+            bank = await database_at(path).open_bank(records.name)
+            stack.push_async_callback(bank.close)
+            await copy_bank(records, bank)
 
 
 # -- shared with restore --------------------------------------------------------

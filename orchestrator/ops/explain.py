@@ -200,12 +200,21 @@ def _record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
         payment = trace.payment
         text = f"started in epoch {trace.epoch}: sent prepare to {' and '.join(_banks_of(payment))}"
         yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text)
+        for bank_name, at_us in zip(
+            _banks_of(payment), (trace.payer_voted_at_us, trace.payee_voted_at_us), strict=False
+        ):
+            if at_us:
+                yield TimelineEvent(at_us, GATEWAY, f"received the vote of {bank_name}")
         if payment.outcome != payment_pb2.OUTCOME_PENDING:
             yield TimelineEvent(
                 payment.decided_at.ToMicroseconds(), GATEWAY, f"decided: {describe_outcome(payment)}"
             )
     for bank in evidence.banks:
         for each in bank.transactions:
+            if each.held_at_us and each.state != _PREPARED:
+                yield TimelineEvent(
+                    each.held_at_us, bank.bank, f"voted yes in epoch {each.key.epoch}: placed the hold"
+                )
             if each.state == _PREPARED:
                 text = f"voted yes in epoch {each.key.epoch}: the amount is held, but the decision has not arrived"
             elif each.state == _POSTED:

@@ -7,12 +7,13 @@ that was revoked or a user who was disabled after the backup. It also keeps the 
 outbox. Only a folder that has no certificates, and so has never been started, gets everything from the backup.
 """
 
+import asyncio
 import json
 import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any, NamedTuple
@@ -21,9 +22,9 @@ import apsw
 
 from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
-from nodes.storage.sqlite.database import SchemaVersionError, fsync_directory
-from nodes.storage.sqlite.reader import check_databases
-from nodes.storage.sqlite.swap import checkpoint_wal, reset_sessions
+from nodes.common.platform import fsync_directory
+from nodes.storage import database_at
+from nodes.storage.interface import DatabaseError, SchemaVersionError, SessionChanges
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.users import ensure_accounts, read_users
@@ -76,10 +77,7 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
                 config = _stage_configuration(config, staging)
             report = audit_copy(staging, config)
             require_clean(report, f"{path} was not restored, because its databases are inconsistent")
-            # A backup has no WAL files, but a copy of the folder of killed nodes does.
-            for database in staging.state.glob("*.db"):
-                checkpoint_wal(database)
-            reset_sessions(staging.database(GATEWAY), passwords_from=folder.database(GATEWAY))
+            asyncio.run(_prepare_databases(staging, config.banks, current=folder))
             _merge_outbox(staging.outbox, folder.outbox)
             previous = folder.state / f"before-restore-{time.time_ns()}"
             previous.mkdir(mode=0o700)
@@ -93,9 +91,13 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
-    for error in check_databases(folder.database(GATEWAY), map(folder.database, banks)):
-        if isinstance(error, SchemaVersionError):
-            raise error
+    for node in (GATEWAY, *banks):
+        try:
+            database_at(folder.database(node)).check_schema()
+        except SchemaVersionError:
+            raise
+        except DatabaseError:
+            pass  # A missing or damaged database is what a restore replaces, and fails the audit of a backup.
 
 
 def _require_banks(folder: ClusterFolder, config: ClusterConfig) -> None:
@@ -110,6 +112,24 @@ def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
     staging.state.mkdir(mode=0o700, parents=True)
     for path in (*backup.state.glob("*.db"), *backup.state.glob("*.db-wal")):
         copy_file(path, staging.state / path.name)
+
+
+async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], current: ClusterFolder) -> None:
+    """End all sessions, take over the current passwords if they are readable, and leave each database in one file.
+
+    A backup has neither sessions nor WAL files, but a copy of the folder of killed nodes has both.
+    """
+    for bank in banks:
+        await (await database_at(staging.database(bank)).open_bank(bank)).close()
+    store = await database_at(staging.database(GATEWAY)).open_gateway()
+    try:
+        changes = SessionChanges(ended=[session.token_id for session in await store.sessions()])
+        with suppress(DatabaseError), database_at(current.database(GATEWAY)).read_gateway() as records:
+            overrides = {**dict.fromkeys(await store.password_overrides()), **records.password_overrides}
+            changes = SessionChanges(ended=changes.ended, overrides=overrides)
+        await store.commit_sessions(changes)
+    finally:
+        await store.close()
 
 
 def _stage_configuration(config: ClusterConfig, staging: ClusterFolder) -> ClusterConfig:

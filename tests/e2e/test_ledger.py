@@ -59,6 +59,13 @@ def test_a_payment_is_explained_from_the_outbox_to_the_decision(cluster, payment
         "gateway: decided: committed",
     ]
     assert [line for line in timeline if line in expected] == expected
+    for bank in ("ICICI", "HDFC"):
+        steps = [
+            f"{bank}: voted yes in epoch 1: placed the hold",
+            f"gateway: received the vote of {bank}",
+            f"{bank}: posted",
+        ]
+        assert [line for line in timeline if line in steps] == steps
     [request] = [line for line in timeline if line.startswith("gateway: requested by ")]
     assert re.search(r"alice with the certificate client/shell, who logged in at \S+Z from (::1|127\.0)", request)
     assert conclusion == "It was paid: all of its banks voted yes, and the gateway decided to commit."

@@ -16,9 +16,8 @@ from uuid import UUID
 from interbank import ClientError, OutboxItem, OutboxState, PaymentView
 from nodes.audit.checks import AuditReport, audit
 from nodes.core.models import Outcome
-from nodes.core.records import BankRecords, GatewayRecords, decision_from_row, entry_from_row
+from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
-from nodes.storage.sqlite.reader import open_databases
 from nodes.wire.codec import clearing_from_proto
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import (
@@ -32,7 +31,7 @@ from orchestrator.chaos.harness.workload import (
     Worker,
 )
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
-from orchestrator.ops.audit import make_receipt
+from orchestrator.ops.audit import make_receipt, read_stopped
 from orchestrator.output.errors import CommandError
 
 _MAX_FINDINGS = 20
@@ -96,11 +95,11 @@ def check_databases(
     """Compare the databases of a stopped cluster with each other and with the acknowledged outcomes.
 
     ``is_complete`` states that ``attempts`` has every payment that was ever requested in this cluster.
-    Raises `nodes.storage.sqlite.database.DatabaseError`.
+    Raises `nodes.storage.interface.DatabaseError`.
     """
     acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
     receipts = [make_receipt(a.payer, a.request, Outcome[a.outcome.upper()]) for a in acknowledged.values()]
-    with open_databases(gateway_path, dict(bank_paths)) as (gateway, banks):
+    with read_stopped(gateway_path, bank_paths) as (gateway, banks):
         report = audit(gateway, banks, receipts)
         overdrafts = [line for bank in banks for line in _overdrafts(bank)]
         holds = [f"still held: {h.amount_minor} of {h.debit_account} at {b.name}" for b in banks for h in b.holds]
@@ -118,15 +117,14 @@ def _overdrafts(bank: BankRecords) -> list[str]:
     """Replay a journal; return the first overdraft of each customer's account."""
     balances: defaultdict[str, int] = defaultdict(int)
     overdrafts: dict[str, str] = {}
-    for row in (row for page in bank.entries() for row in zip(*page, strict=True)):
-        sequence, entry = row[0], entry_from_row(row)
+    for entry in (each for page in bank.entries() for each in page):
         if entry.outcome == Outcome.COMMITTED:
             account = entry.debit_account
             balances[account] -= entry.amount_minor
             balances[entry.credit_account] += entry.amount_minor
             if balances[account] < 0 and not account.startswith("@"):
                 overdrafts.setdefault(
-                    account, f"{account}@{bank.name} has {balances[account]} after entry {sequence}"
+                    account, f"{account}@{bank.name} has {balances[account]} after entry {entry.sequence}"
                 )
     return list(overdrafts.values())
 
@@ -134,8 +132,7 @@ def _overdrafts(bank: BankRecords) -> list[str]:
 def _unrequested(gateway: GatewayRecords, attempts: Iterable[Attempt]) -> Iterator[str]:
     """Yield the recorded payments that no client requested, such as one that was retried under a new key."""
     requested = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
-    for row in (row for page in gateway.decisions() for row in zip(*page, strict=True)):
-        payment = decision_from_row(row).payment
+    for payment in (each.payment for page in gateway.decisions() for each in page):
         if payment.key not in requested:
             yield f"payment {UUID(bytes=payment.payment_id)} of {payment.payer}"
 

@@ -3,32 +3,36 @@
 from itertools import permutations
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.audit.matching import Matcher, duplicate_decisions
+from nodes.audit.matching import Matcher
+from nodes.core.ledger import Entry
+from nodes.core.models import Decision, Outcome, Payment, Reason
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
 
 
 def decision(payment_id, payer_bank="SBI", payee_bank="HDFC", amount_minor=5, outcome=2, epoch=1):
-    parties = "alice", payer_bank, "bob", payee_bank
-    return (9, epoch, payment_id, *parties, amount_minor, "INR", "", outcome, 0, 1, 2)
+    payment = Payment(payment_id, "alice", payer_bank, "bob", payee_bank, amount_minor, "INR", "")
+    return Decision(9, epoch, payment, Outcome(outcome), Reason.NONE, 1, 2)
 
 
 def entry(payment_id, debit, credit, amount_minor=5, outcome=2, currency="INR"):
-    return (9, payment_id, "alice", 1, outcome, 0, debit, credit, amount_minor, currency, 3)
+    return Entry(
+        payment_id, "alice", 1, 9, Outcome(outcome), Reason.NONE, 3, debit, credit, amount_minor, currency
+    )
 
 
 IN_DOLLARS = entry(A, "@SBI/INR", "bob", currency="USD")
 PAID, RECEIVED = entry(A, "alice", "@HDFC/INR"), entry(A, "@SBI/INR", "bob")
 ABORTED = entry(A, "", "", 0, outcome=3)
 INSIDE = entry(B, "alice", "bob")
-OPENING = entry(None, "@paid-in/INR", "alice")
+OPENING = entry(b"", "@paid-in/INR", "alice")
 
 
 def unmatched(*pages):
     matcher = Matcher()
-    for bank, *rows in pages:
-        page = list(zip(*rows, strict=True))
+    for bank, *page in pages:
         if bank == "gateway":
             matcher.add_decisions(page)
         else:
@@ -66,6 +70,8 @@ MISMATCHES = [
     ("it was aborted twice", [("gateway", decision(A, outcome=3)), ("SBI", ABORTED), ("SBI", ABORTED)]),
     ("another amount", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", entry(A, "@SBI/INR", "bob", 6))]),
     ("another currency", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", IN_DOLLARS)]),
+    ("another kind", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", replace(RECEIVED, kind=9))]),
+    ("another reference", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", replace(RECEIVED, reference=(B, "bob")))]),
     ("another account", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", entry(A, "@SBI/INR", "eve"))]),
     ("another epoch was posted", [("gateway", decision(A, epoch=2)), ("SBI", PAID), ("HDFC", RECEIVED)]),
     ("it was posted twice", [("gateway", decision(A)), ("SBI", PAID, PAID), ("HDFC", RECEIVED)]),
@@ -81,11 +87,11 @@ def test_only_payments_whose_records_differ_stay_unmatched(pages):
         assert unmatched(matching[0], *order, matching[1]) == {A}
 
 
-@pytest.mark.parametrize("partitions", [1, 2, 7])
-def test_duplicate_decisions_are_found_with_any_number_of_partitions(partitions):
+def test_duplicate_decisions_are_found_within_a_page_and_across_pages():
     ids = [bytes(15) + bytes([number]) for number in range(60)]
     once, twice = ids[:30], ids[30:]
-    pages = [
-        list(zip(*map(decision, each), strict=True)) for each in (once + twice[:15], twice[:15] + 2 * twice[15:])
-    ]
-    assert {key[0] for key in duplicate_decisions(lambda: iter(pages), partitions)} == set(twice)
+    pages = [list(map(decision, each)) for each in (once + twice[:15], twice[:15] + 2 * twice[15:])]
+    matcher = Matcher()
+    for page in pages:
+        matcher.add_decisions(page)
+    assert {payment_id for payment_id, _ in matcher.duplicates(lambda: iter(pages))} == set(twice)

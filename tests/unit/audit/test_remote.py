@@ -1,13 +1,26 @@
 """The remote reader returns exactly the snapshot."""
 
 import pytest
+from msgspec.msgpack import encode
+from msgspec.structs import asdict, replace
 
 from interbank.errors import Internal, NotFound, SnapshotExpired
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
+from nodes.audit.checks import audit
 from nodes.audit.remote import read_snapshot
+from nodes.audit.service import StatePage
+from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.heuristic import Resolution
+from nodes.core.ledger import Account, Entry
+from nodes.core.models import Outcome, Reason
+from nodes.core.records import Recovery
 
-KEY = bank_pb2.TransactionKey(payment_id=bytes(16), payer="alice", epoch=1)
+ENTRY = Entry(bytes(16), "alice", 1, 1, Outcome.COMMITTED, Reason.NONE, 7, "alice", "bob", 5, "INR")
+
+
+def state_of(next_start=0, **fields):
+    return pb.ReadSnapshotResponse(page=encode(StatePage(**fields)), next_start=next_start)
 
 
 class FakeNode:
@@ -16,24 +29,24 @@ class FakeNode:
     def __init__(self, head=None, bank_head=None, **methods):
         self.snapshots = 0
         self._head = head
-        self._banks = [bank_pb2.BankSnapshot(bank="SBI", head=bank_head)]
+        self.banks = [bank_pb2.BankSnapshot(bank="SBI", head=bank_head)]
         vars(self).update(methods)
 
     def take_snapshot(self, *, retain_state):
         assert retain_state
         self.snapshots += 1
         return operator_pb2.CreateSnapshotResponse(
-            snapshot_number=self.snapshots, head=self._head, banks=self._banks
+            snapshot_number=self.snapshots, head=self._head, banks=self.banks
         )
 
-    def read_state(self, _snapshot, _start):
-        return pb.ReadSnapshotResponse()
+    def read_state(self, _request):
+        return state_of()
 
     def read_records(self, _after, _until):
-        return pb.ReadRecordsResponse()
+        return pb.ReadRecordsResponse(page=encode([]))
 
     def read_chain(self, _after, _until):
-        return pb.ReadChainResponse()
+        return pb.ReadChainResponse(page=encode(ChainPage()))
 
 
 def read_all(gateway, bank):
@@ -42,17 +55,63 @@ def read_all(gateway, bank):
 
 
 def test_every_page_of_accounts_is_read():
-    def read_state(_, start):
-        return pb.ReadSnapshotResponse(accounts=[pb.AccountRecord(name=str(start))], next_start=(start + 1) % 3)
+    def read_state(request):
+        return state_of(accounts=[Account(str(request.start), "INR")], next_start=(request.start + 1) % 3)
 
     accounts, _ = read_all(FakeNode(), FakeNode(read_state=read_state))
     assert [account.name for account in accounts] == ["0", "1", "2"]
 
 
-def test_a_bank_that_sends_unreadable_records_is_named():
-    bank = FakeNode(read_records=lambda *_: pb.ReadRecordsResponse(entries={"sequences": [1, 2]}))
-    with pytest.raises(Internal, match=r"^SBI sent"):
-        read_all(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=2)), bank)
+def audit_bank_that_sends(page):
+    bank = FakeNode(read_records=lambda *_: pb.ReadRecordsResponse(page=page))
+    with read_snapshot(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=1)), {"SBI": bank}) as records:
+        return audit(*records)
+
+
+UNREADABLE = {
+    "nothing": b"",
+    "garbage": b"\xc1\x1b[2J",
+    "truncated": encode([ENTRY])[:-1],
+    "a missing field": encode([{"sequence": 1}]),
+    "an unknown outcome": encode([replace(ENTRY, outcome=9)]),
+    "an unknown kind": encode([replace(ENTRY, kind=9)]),
+    "a wrong type": encode([replace(ENTRY, amount_minor="5")]),
+    "invalid UTF-8": encode([ENTRY]).replace(b"bob", b"\xff\xff\xff"),
+    "deep nesting": encode([asdict(ENTRY) | {"other": None}])[:-1] + b"\x91" * 100_000,
+}
+
+
+@pytest.mark.parametrize("page", UNREADABLE.values(), ids=UNREADABLE)
+def test_a_bank_that_sends_unreadable_records_is_named(page):
+    with pytest.raises(Internal, match=r"^SBI sent unreadable records"):
+        audit_bank_that_sends(page)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"payer": "\x1b[2J"},
+        {"payment_id": b"?"},
+        {"amount_minor": 2**64 - 1},
+        {"sequence": -1},
+        {"currency": "\n"},
+    ],
+    ids=str,
+)
+def test_a_bank_that_sends_absurd_values_is_named_in_printable_findings(fields):
+    findings = audit_bank_that_sends(encode([replace(ENTRY, **fields)])).findings
+    assert {finding.node for finding in findings} == {"SBI"}
+    assert all(str(finding).isprintable() for finding in findings)
+
+
+@pytest.mark.parametrize("heads", ["", "5", '[["SBI", 1, "no hex"]]', '[["SBI", "one", ""]]'])
+def test_a_forged_recovery_is_a_finding_of_the_gateway(heads):
+    gateway = FakeNode(read_state=lambda _: state_of(recoveries=[Recovery(1, 0, "eve", "lost", 7, heads)]))
+    page = ChainPage(checkpoints=[(1, PeerCheckpoint("gateway", 1, bytes(32)))])
+    bank = FakeNode(read_chain=lambda *_: pb.ReadChainResponse(page=encode(page)))
+    gateway.banks[0].head.number = 1
+    with read_snapshot(gateway, {"SBI": bank}) as records:
+        assert ("chain", "gateway") in {(each.check, each.node) for each in audit(*records).findings}
 
 
 def test_a_bank_that_is_not_configured_is_named():
@@ -61,10 +120,10 @@ def test_a_bank_that_is_not_configured_is_named():
 
 
 def test_an_expired_snapshot_is_retaken_a_limited_number_of_times():
-    def read_state(snapshot, _):
-        if snapshot < 7:
+    def read_state(request):
+        if request.snapshot_number < 7:
             raise SnapshotExpired("expired")
-        return pb.ReadSnapshotResponse()
+        return state_of()
 
     gateway, bank = FakeNode(), FakeNode(read_state=read_state)
     with pytest.raises(SnapshotExpired):
@@ -74,7 +133,7 @@ def test_an_expired_snapshot_is_retaken_a_limited_number_of_times():
 
 
 def test_a_heuristic_decision_after_the_snapshot_is_not_part_of_it():
-    state = pb.ReadSnapshotResponse(resolutions=[pb.ResolutionRecord(key=KEY, chain_entry=at) for at in (4, 5, 6)])
+    state = state_of(resolutions=[Resolution(bytes(16), "alice", 1, True, "eve", "", 7, at) for at in (4, 5, 6)])
     gateway = FakeNode(bank_pb2.ChainHead(number=5), read_state=lambda *_: state)
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         assert [entry for entry, _ in records.chain.actions] == [4, 5]
@@ -88,10 +147,11 @@ def test_chain_entries_that_recoveries_skipped_are_not_requested():
     def read_chain(after, until):
         requests.append(after)
         assert len(requests) < 10
-        return pb.ReadChainResponse(entries=[{"number": each} for each in numbers if after < each <= until])
+        entries = [ChainHead(each, 0, b"") for each in numbers if after < each <= until]
+        return pb.ReadChainResponse(page=encode(ChainPage(entries)))
 
     skips = [(3, far), (far + 1, far + 2), (far + 2, 2 * far)]
-    state = pb.ReadSnapshotResponse(recoveries=[{"previous_entry": one, "chain_entry": to} for one, to in skips])
+    state = state_of(recoveries=[Recovery(to, one, "eve", "", 7, "[]") for one, to in skips])
     gateway = FakeNode(bank_pb2.ChainHead(number=2 * far), read_state=lambda *_: state, read_chain=read_chain)
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         interleaved = zip(records.chain.entries(), records.chain.entries(), strict=True)

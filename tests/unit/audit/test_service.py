@@ -1,21 +1,47 @@
 """A node serves its state page by page, as of its newest snapshots only."""
 
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
 import grpc
 import pytest
+from msgspec import msgpack
 
 from interbank.v1 import audit_pb2 as pb
-from nodes.audit.service import SNAPSHOTS_RETAINED, AuditService, SnapshotCache, SnapshotState
+from nodes.audit.service import (
+    SNAPSHOTS_RETAINED,
+    BankAuditService,
+    GatewayAuditService,
+    SnapshotCache,
+    SnapshotExpired,
+    SnapshotState,
+    StatePage,
+)
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE
+from nodes.core.records import RECORDS_PAGE, PasswordOverride
 from nodes.rpc.errors import RpcError
-from nodes.storage.sqlite.database import SnapshotExpired
+
+
+def query_of(**results):
+    """Return an engine's ``query``, on a store whose methods have these results."""
+    store = Mock(**{name: AsyncMock(return_value=result) for name, result in results.items()})
+    return lambda function: function(SimpleNamespace(store=store))
+
+
+async def read_pages(service, **fields):
+    request, pages = pb.ReadSnapshotRequest(**fields), []
+    while request.start or not pages:
+        response = await service.ReadSnapshot(request, None)
+        pages.append(msgpack.decode(response.page, type=StatePage))
+        request.start = response.next_start
+    return pages
 
 
 def cache_of(*numbers):
     cache = SnapshotCache()
     for age, number in enumerate(numbers):
-        cache.add(number, SnapshotState(holds=[age]))
+        cache.add(number, SnapshotState(None, holds=[age]))
     return cache
 
 
@@ -34,25 +60,36 @@ def test_a_number_that_a_restarted_gateway_reuses_counts_as_the_newest_snapshot(
 
 
 async def test_an_expired_snapshot_is_answered_with_aborted():
-    service = AuditService(None, SnapshotCache().get, None, None)
+    service = BankAuditService(query_of(), SnapshotCache())
     with pytest.raises(RpcError, match="snapshot 7 has expired") as raised:
         await service.ReadSnapshot(pb.ReadSnapshotRequest(snapshot_number=7), None)
     assert raised.value.code is grpc.StatusCode.ABORTED
 
 
-async def test_holds_are_paged_and_contradictions_come_once():
+async def test_holds_are_paged():
     hold = Hold(bytes(16), "alice", 1, "alice", "bob", 5, "INR", 7)
-    state = SnapshotState(holds=[hold] * (RECORDS_PAGE + 1), contradictions=[Contradiction(*hold[:3], "a", "b")])
-    service = AuditService(None, lambda _: state, None, None)
-    first = await service.ReadSnapshot(pb.ReadSnapshotRequest(), None)
-    last = await service.ReadSnapshot(pb.ReadSnapshotRequest(start=first.next_start), None)
-    assert [(len(page.holds), len(page.contradictions)) for page in (first, last)] == [(RECORDS_PAGE, 1), (1, 0)]
-    assert last.next_start == 0
+    cache = SnapshotCache()
+    cache.add(0, SnapshotState(AsyncMock(return_value=([], False)), [hold] * (RECORDS_PAGE + 1)))
+    pages = await read_pages(BankAuditService(query_of(), cache))
+    assert [page.holds for page in pages] == [[hold] * RECORDS_PAGE, [hold]]
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+async def test_password_hashes_are_returned_only_on_request_which_is_logged(monkeypatch, is_requested):
+    monkeypatch.setattr("nodes.audit.service.current_caller", lambda: "operator")
+    overrides = {f"user{number}": PasswordOverride("new", "old") for number in range(RECORDS_PAGE + 1)}
+    found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
+    query = query_of(password_overrides=overrides, contradictions=found, resolutions=[], recoveries=[])
+    pages = await read_pages(GatewayAuditService(query, log), include_passwords=is_requested)
+    returned = {user: each for page in pages for user, each in page.password_overrides.items()}
+    assert returned == (overrides if is_requested else {})
+    assert [each for page in pages for each in page.contradictions] == found
+    logged = {call.args for call in log.record.call_args_list}
+    assert logged == ({("operator", "read-password-hashes")} if is_requested else set())
 
 
 async def test_one_call_reads_at_most_one_page():
-    service = AuditService(None, None, lambda after, until: (after, until), None)
-    assert await service.ReadRecords(pb.ReadRecordsRequest(after=5, until=2**64 - 1), None) == (
-        5,
-        5 + RECORDS_PAGE,
-    )
+    store = Mock(read_entries=AsyncMock(return_value=[]))
+    service = BankAuditService(lambda function: function(SimpleNamespace(store=store)), SnapshotCache())
+    await service.ReadRecords(pb.ReadRecordsRequest(after=5, until=2**64 - 1), None)
+    store.read_entries.assert_awaited_once_with(5, 5 + RECORDS_PAGE)

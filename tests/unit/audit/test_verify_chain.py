@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 
 from nodes.audit.checks import audit
-from nodes.core.hash_chain import PeerCheckpoint, extend_chain, genesis_head
+from nodes.core.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
 from nodes.core.records import BankRecords, Chain, GatewayRecords
 
 ROUNDS = 2_000
@@ -21,7 +21,7 @@ class Node:
 
     def checkpoint(self, *peers, at=-1):
         checkpoints = [PeerCheckpoint(peer.name, peer.entries[at].number, peer.entries[at].hash) for peer in peers]
-        self.entries.append(extend_chain(self.entries[-1], [], checkpoints))
+        self.entries.append(extend_chain(self.entries[-1], EntryContent(checkpoints=checkpoints)))
         self.checkpoints += [(self.entries[-1].number, each) for each in checkpoints]
 
     @property

@@ -17,8 +17,14 @@ BANKS = ["HDFC", "ICICI", "SBI"]
 
 def holds(payer):
     key = bank_pb2.TransactionKey(payment_id=bytes(16), payer=payer, epoch=1)
-    hold = bank_pb2.HoldRecord(
-        key=key, debit_account="alice", credit_account="bob", amount_minor=5, currency="INR"
+    hold = bank_pb2.BankTransaction(
+        key=key,
+        state=bank_pb2.TRANSACTION_STATE_PREPARED,
+        kind=1,
+        debit_account="alice",
+        credit_account="bob",
+        amount_minor=5,
+        currency="INR",
     )
     return bank_pb2.ListInDoubtResponse(holds=[hold])
 
