@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.models import Payment
 from nodes.gateway.audit_log import PaymentAuditLog
@@ -20,7 +21,7 @@ async def audit(tmp_path, clock):
 
 
 async def test_a_payment_has_a_line_with_the_caller_and_the_request(audit, tmp_path):
-    audit.record_payments(ALICE, [PAYMENT, PAYMENT._replace(amount_minor=7)])
+    audit.record_payments(ALICE, [PAYMENT, replace(PAYMENT, amount_minor=7)])
     audit.flush()
     first, second = read_lines(tmp_path)
     assert first == {
