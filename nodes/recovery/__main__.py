@@ -15,7 +15,6 @@ from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
-from nodes.storage.interface import CorruptDatabase
 
 _PATH = click.Path(path_type=Path)
 
@@ -60,9 +59,9 @@ def main(  # noqa: PLR0913 - one for each option
             raise click.UsageError(
                 "the gateway needs --bank for every bank; a bank needs its --bank and --accounts"
             )
-    except CorruptDatabase as error:
+    except ConfigError as error:
         raise click.ClickException(f"{error}{error.hint}") from error
-    except (RecoveryError, ConfigError, OSError, *STORE_FAILURES) as error:
+    except (RecoveryError, OSError, *STORE_FAILURES) as error:
         raise click.ClickException(str(error)) from error
     click.echo(json.encode(result))
 

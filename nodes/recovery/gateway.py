@@ -107,8 +107,7 @@ def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
         raise RecoveryError(f"the banks' ledgers are damaged: {summarize_findings(findings)}")
     for ledger in ledgers:
         entries = ([entry for entry in page if entry.payment_id] for page in ledger.entries())
-        records: Sequence[Entry | Hold]
-        for records in chain([ledger.holds], entries):
+        for records in chain[Sequence[Entry | Hold]]([ledger.holds], entries):
             try:
                 validate_ledger_records(records)
             except ProtocolError as error:

@@ -296,5 +296,6 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     amount = f"{format_amount(payment.amount_minor, payment.currency)} {payment.currency}"
     raise RecoveryError(
         f"payment {format_payment_id(payment.payment_id)}, {amount} from {payment.payer}@{payment.payer_bank} to"
-        f" {payment.payee}@{payment.payee_bank}, was {decision.outcome.name.lower()}, but {participant.bank} {cause}"
+        f" {payment.payee}@{payment.payee_bank}, was {decision.outcome.name.lower()}, but"
+        f" {participant.bank} {cause}"
     )

@@ -18,6 +18,7 @@ from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
 from nodes.storage import database_at
 from nodes.storage.interface import GatewayChanges
+from nodes.storage.sqlite.database import copy_database
 
 BANKS = ("HDFC", "ICICI", "SBI")
 OPENING_MINOR = 1000
@@ -134,7 +135,7 @@ class InProcessCluster:
 
     def copy_database(self, node: str, path: Path) -> None:
         """Copy the database of a node that is running, as a careless backup would."""
-        (self.gateway if node == "gateway" else self.banks[node]).store.copy_to(path)
+        copy_database((self.gateway if node == "gateway" else self.banks[node]).store._connection, path)
 
     def stop(self, *, flush_checkpoints: bool = True) -> None:
         """Close the databases. Without ``flush_checkpoints`` they are as after a crash."""

@@ -5,27 +5,22 @@ from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
-from nodes.storage.sqlite.chain_table import ChainTable
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
-from nodes.bank.batch import knows_committed
-from nodes.bank.provisioning import OpeningAccounts
-from nodes.core.hash_chain import ChainHead
+from nodes.core.coordinator import Request
+from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Ledger
-from nodes.core.models import Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
-from nodes.core.participant import Participant
+from nodes.core.models import LOST_MEMO, DecisionMessage, Payment, Prepare
 from nodes.gateway.banks.handshake import DivergenceCheck
-from nodes.recovery.bank import LostBank, recover_bank
-from nodes.recovery.gateway import recover_gateway
+from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.recovery.rules import RecoveryError
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import TamperDetected
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage import database_at
+from nodes.storage.interface import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support.databases import alter, rehash_chain
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import commit_resolution, open_store, rebuild_bank, rebuild_gateway
 
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
 
@@ -40,7 +35,7 @@ def original(tmp_path_factory):
     cluster = InProcessCluster(folder)
     cluster.pay(600, payer_bank="HDFC", payee_bank="ICICI")
     paid, declined = (cluster.pay(amount_minor, missed_by="HDFC").bytes for amount_minor in (5, 99_999))
-    cluster.banks["HDFC"].copy_to(folder / "copy.db")
+    cluster.copy_database("HDFC", folder / "copy.db")
     cluster.send(
         "HDFC",
         [],
@@ -71,20 +66,12 @@ def put_back_old_copy(cluster, bank="HDFC"):
 
 
 def recover(cluster, bank="HDFC", opening=OPENING, **options):
-    others = {name: cluster.paths[name] for name in BANKS if name != bank}
-    lost = LostBank(bank, cluster.paths[bank], OpeningAccounts("INR", opening))
-    return recover_bank(lost, cluster.paths["gateway"], others, "eve", "disk lost", **options)
-
-
-def rebuild_gateway(cluster):
-    banks = {name: cluster.paths[name] for name in BANKS}
-    return recover_gateway(cluster.paths["gateway"], banks, "eve", "disk lost")
+    return rebuild_bank(cluster.paths, bank, opening, **options)
 
 
 def read_accounts(cluster, bank="HDFC"):
-    store = BankStore.open(cluster.paths[bank], bank)
-    accounts = store.accounts()
-    store.close()
+    with database_at(cluster.paths[bank]).read_bank(bank) as ledger:
+        accounts = ledger.accounts
     sums = {account.name: (account.posted, account.held, account.incoming) for account in accounts}
     return {name: found for name, found in sums.items() if any(found)}
 
@@ -95,23 +82,33 @@ def findings(cluster):
 
 def handshake(cluster, bank="HDFC"):
     """Return why the gateway would refuse a bank; empty if it would not."""
-    gateway = GatewayStore.open(cluster.paths["gateway"])
-    store = BankStore.open(cluster.paths[bank], bank)
-    divergence = DivergenceCheck(gateway)
-    challenge = divergence.challenge(bank)
-    head = store.chain.head_at(challenge.checkpoint.number if challenge.checkpoint else 0)
-    checkpoint = store.chain.last_checkpoint("gateway")
-    posted, ledger = store.newest_posted(), Ledger(store.load_account, store.holds())
-    response = pb.CompareHeadsResponse(
-        entry=head_to_proto(head) if head else None,
-        peer_checkpoint=head_to_proto(ChainHead(checkpoint.number, 0, checkpoint.hash)) if checkpoint else None,
-        knows_committed=not challenge.committed or knows_committed(ledger, store, challenge.committed),
-        posted=key_to_proto(posted) if posted else None,
-    )
-    message = divergence.check(bank, challenge, response)
-    store.close()
-    gateway.close()
-    return message
+    with open_store(cluster.paths["gateway"]) as decisions, open_store(cluster.paths[bank]) as store:
+        gateway = GatewayState(None, HashChain(complete(decisions.chain_head())), decisions)
+        state, divergence = complete(bank_batch.load_state(bank, store)), DivergenceCheck()
+        challenge = complete(divergence.challenge(gateway, bank))
+        head = complete(store.chain_entry(challenge.to_proto().number))
+        checkpoint, posted = complete(store.newest_checkpoint("gateway")), complete(store.newest_posted())
+        response = pb.CompareHeadsResponse(
+            entry=head_to_proto(head) if head else None,
+            peer_checkpoint=pb.ChainHead(number=checkpoint.number, hash=checkpoint.hash) if checkpoint else None,
+            knows_committed=not challenge.committed
+            or complete(bank_batch.knows_committed(state, challenge.committed)),
+            posted=key_to_proto(posted) if posted else None,
+        )
+        return complete(divergence.check(gateway, bank, challenge, response))
+
+
+def open_accounts(cluster, **opening_minor):
+    with open_store(cluster.paths["HDFC"]) as store:
+        complete(bank_batch.open_accounts(complete(bank_batch.load_state("HDFC", store)), opening_minor, "INR", 5))
+
+
+def commit_payment(cluster, payment):
+    """Pass a payment of any shape through a running cluster."""
+    prepares = cluster.process_batch([Begin([Request(payment, None)])]).prepares
+    votes = [Voted(bank, cluster.send(bank, each, []), [], cluster.now_us) for bank, each in prepares.items()]
+    for bank, decisions in cluster.process_batch(votes).decision_messages.items():
+        cluster.send(bank, [], decisions)
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
@@ -158,13 +155,11 @@ def test_a_bank_that_is_lost_again_is_recovered_again(cluster, tmp_path):
     assert len(cluster.audit().recoveries) == 2
 
 
-def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(cluster, tmp_path, monkeypatch):
+def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(cluster, tmp_path):
     again = InProcessCluster(tmp_path)
-    again.banks["HDFC"].copy_to(tmp_path / "young.db")
+    again.copy_database("HDFC", tmp_path / "young.db")
     again.pay(7)
-    with monkeypatch.context() as killed:
-        killed.setattr(ChainTable, "flush_checkpoints", lambda _: None)
-        again.stop()
+    again.stop(flush_checkpoints=False)
     before = read_accounts(cluster)
     shutil.move(tmp_path / "young.db", cluster.paths["HDFC"])
     assert "it lacks payment" in handshake(cluster)
@@ -176,14 +171,14 @@ def test_a_copy_that_lacks_only_the_last_payment_is_noticed_and_gets_it_back(clu
 # -- holds in an old copy ---------------------------------------------------------
 
 
-def hold(cluster, bank, epoch, amount_minor, payment_id=None):
+def hold(cluster, bank, epoch, amount_minor):
     """Have an old copy hold a payment that alice once wanted to make from there to SBI."""
-    store = BankStore.open(cluster.paths[bank], bank)
-    participant = Participant(bank, Ledger(store.load_account, store.holds()))
-    prepare = Prepare(payment_id or uuid4().bytes, "alice", epoch, bank, "bob", "SBI", amount_minor, "INR")
-    bank_batch.process_batch(participant, store, [bank_batch.Received([prepare], [True], [], None)], 7)
-    store.close()
-    return prepare
+    payment = Payment(uuid4().bytes, "alice", bank, "bob", "SBI", amount_minor, "INR", "")
+    with open_store(cluster.paths[bank]) as store:
+        state = complete(bank_batch.load_state(bank, store))
+        received = bank_batch.Received([Prepare(payment, epoch)], [True], [], None)
+        complete(bank_batch.process_batch(state, [received], 7, lambda _: None))
+    return payment
 
 
 def test_money_held_for_an_undecided_payment_is_free_for_the_payments_made_since(cluster):
@@ -199,14 +194,14 @@ def test_money_held_for_an_undecided_payment_is_free_for_the_payments_made_since
 def test_money_held_for_a_payment_is_free_where_the_gateways_rebuilt_decline_names_only_the_other_bank(tmp_path):
     cluster = InProcessCluster(tmp_path)
     declined = cluster.pay(900, payer_bank="SBI", unavailable="HDFC", missed_by="SBI")
-    cluster.banks["SBI"].copy_to(tmp_path / "copy.db")
+    cluster.copy_database("SBI", tmp_path / "copy.db")
     for bank in ("HDFC", "SBI"):
         cluster.send(bank, [], [DecisionMessage(declined.bytes, "alice", 1, commit=False)])
     cluster.pay(OPENING_MINOR, payer_bank="SBI")
     cluster.stop()
     before = read_accounts(cluster, "SBI")
     lose(cluster, "gateway")
-    rebuild_gateway(cluster)
+    rebuild_gateway(cluster.paths)
     put_back_old_copy(cluster, "SBI")
     recover(cluster, "SBI")
     assert read_accounts(cluster, "SBI") == before
@@ -216,15 +211,10 @@ def test_money_held_for_a_payment_is_free_where_the_gateways_rebuilt_decline_nam
 def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(tmp_path):
     cluster = InProcessCluster(tmp_path)
     cluster.stop()
-    prepare = hold(cluster, "HDFC", 1, 900)
+    payment = hold(cluster, "HDFC", 1, 900)
     shutil.copy(cluster.paths["HDFC"], tmp_path / "copy.db")
     again = InProcessCluster(tmp_path)
-    payment = Payment(*prepare[:2], *prepare[3:8], "")
-    decided = Decision(1, 2, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)
-    again.gateway.commit([decided], [], 7)
-    for bank in ("HDFC", "SBI"):
-        again.send(bank, [replace(prepare, epoch=2)], [])
-        again.send(bank, [], [DecisionMessage(*prepare[:2], 2, commit=True)])
+    commit_payment(again, payment)
     again.stop()
     before = read_accounts(cluster)
     assert before["alice"] == (100, 0, 0)
@@ -237,11 +227,11 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
 def test_a_hold_that_needs_a_heuristic_decision_is_kept(cluster, tmp_path):
     again = InProcessCluster(tmp_path)
     unknown = again.pay(9, missed_by="HDFC ICICI")
-    again.banks["HDFC"].copy_to(tmp_path / "newer.db")
+    again.copy_database("HDFC", tmp_path / "newer.db")
     again.pay(5)
     again.stop()
     lose(cluster, "gateway")
-    rebuild_gateway(cluster)
+    rebuild_gateway(cluster.paths)
     shutil.copy(tmp_path / "newer.db", cluster.paths["HDFC"])
     assert recover(cluster).in_doubt == 1
     assert handshake(cluster) == ""
@@ -255,11 +245,15 @@ def test_a_heuristic_commit_of_another_attempt_than_the_decided_one_is_replayed(
     """The gateway had served from an old copy, and declined a payment of which banks held a later attempt."""
     again = InProcessCluster(tmp_path)
     payment_id = again.pay(9, payee_bank="HDFC", unavailable="HDFC").bytes
-    prepare = Prepare(payment_id, "alice", 5, "ICICI", "bob", "HDFC", 9, "INR")
-    again.gateway.commit([], [], 5, [Resolution(*prepare[:3], True, "eve", "the shop has delivered", 5)])
+    prepare = Prepare(Payment(payment_id, "alice", "ICICI", "bob", "HDFC", 9, "INR", ""), 5)
+    commit_resolution(
+        again.gateway.store,
+        again.gateway.chain,
+        Resolution(payment_id, "alice", 5, True, "eve", "the shop has delivered", 5),
+    )
     for bank in ("HDFC", "ICICI"):
         again.send(bank, [prepare], [])
-        again.send(bank, [], [DecisionMessage(*prepare[:3], commit=True)])
+        again.send(bank, [], [DecisionMessage(payment_id, "alice", 5, commit=True)])
     again.stop()
     before = read_accounts(cluster)
     lose(cluster)
@@ -276,13 +270,13 @@ def test_the_gateway_is_recovered_from_a_recovered_ledger(cluster, tmp_path, is_
     lose(cluster)
     recover(cluster)
     again = InProcessCluster(tmp_path)
-    again.gateway.copy_to(tmp_path / "gateway-copy.db")
+    again.copy_database("gateway", tmp_path / "gateway-copy.db")
     again.pay(7, payer_bank="HDFC", payee_bank="SBI")
     again.stop()
     lose(cluster, "gateway")
     if is_old:
         shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
-    rebuild_gateway(cluster)
+    rebuild_gateway(cluster.paths)
     assert findings(cluster) == []
     assert [each.node for each in cluster.audit().recoveries] == (["HDFC"] if is_old else []) + ["gateway"]
     # A ledger rebuilt from the rebuilt decisions is the same again.
@@ -292,6 +286,22 @@ def test_the_gateway_is_recovered_from_a_recovered_ledger(cluster, tmp_path, is_
     assert read_accounts(cluster) == before
     assert findings(cluster) == []
     assert handshake(cluster) == ""
+
+
+def test_the_reference_of_a_payment_survives_both_recoveries(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    earlier = cluster.pay().bytes, "alice"
+    payment = Payment(uuid4().bytes, "bob", "HDFC", "alice", "ICICI", 5, "INR", "back", reference=earlier)
+    commit_payment(cluster, payment)
+    cluster.stop()
+    assert_both_recoveries_work(cluster)
+    with open_store(cluster.paths["gateway"]) as gateway, open_store(cluster.paths["HDFC"]) as bank:
+        [decision], [entry] = (
+            complete(gateway.decisions_of(payment.payment_id)),
+            complete(bank.entries_of(payment.payment_id)),
+        )
+    assert decision.payment == replace(payment, memo=LOST_MEMO)
+    assert entry.reference == earlier
 
 
 def make_cluster_with_late_clock(tmp_path, late_us):
@@ -305,7 +315,7 @@ def make_cluster_with_late_clock(tmp_path, late_us):
 def assert_both_recoveries_work(cluster):
     before = read_accounts(cluster)
     lose(cluster, "gateway")
-    rebuild_gateway(cluster)
+    rebuild_gateway(cluster.paths)
     lose(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
@@ -343,13 +353,13 @@ def test_both_recoveries_work_although_a_bank_received_a_decision_late(tmp_path)
 def test_a_rebuilt_decision_spends_no_money_that_is_held_for_a_payment_in_doubt(tmp_path):
     cluster = make_cluster_with_late_clock(tmp_path, 600_000_000)
     cluster.pay(OPENING_MINOR, payer_bank="HDFC", payee_bank="ICICI", missed_by="HDFC ICICI")
-    cluster.banks["HDFC"].copy_to(tmp_path / "copy.db")
+    cluster.copy_database("HDFC", tmp_path / "copy.db")
     cluster.pay(500, payer="bob", payer_bank="ICICI", payee_bank="HDFC")
     cluster.pay(500, payer_bank="HDFC", payee_bank="SBI")
     cluster.stop()
     before = read_accounts(cluster)
     lose(cluster, "gateway")
-    rebuild_gateway(cluster)
+    rebuild_gateway(cluster.paths)
     put_back_old_copy(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
@@ -379,9 +389,9 @@ def test_a_gateway_copy_older_than_a_recovered_ledger_must_be_moved_away(cluster
     with pytest.raises(
         RecoveryError, match=r"checkpoint: HDFC: its chain was .*; if that ledger was recovered after"
     ):
-        rebuild_gateway(cluster)
+        rebuild_gateway(cluster.paths)
     lose(cluster, "gateway")
-    rebuild_gateway(cluster)
+    rebuild_gateway(cluster.paths)
     assert findings(cluster) == []
 
 
@@ -399,7 +409,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(GatewayStore, "record_bank_recovery", die)
+        patched.setattr("nodes.recovery.bank.record_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
     assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
@@ -409,13 +419,13 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
     assert findings(cluster) == []
 
 
-# -- errors, with nothing changed -- -----------------------------------------------
+# -- errors, with nothing changed --------------------------------------------------
 
 
 def assert_refused(cluster, message, **options):
     paths = [path for path in cluster.paths.values() if path.exists()]
     before = [path.read_bytes() for path in paths]
-    with pytest.raises((RecoveryError, TamperDetected), match=message):
+    with pytest.raises((RecoveryError, DatabaseError), match=message):
         recover(cluster, **options)
     assert [path.read_bytes() for path in paths] == before
     assert list(cluster.paths["gateway"].parent.glob("*re*cover*")) == []
@@ -478,7 +488,8 @@ def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
         (["UPDATE journal SET amount_minor = 5 WHERE amount_minor = 600"], "posted as ₹0.05 from alice"),
         (
             [
-                "INSERT INTO journal VALUES (NULL, zeroblob(16), 'bob', 1, 2, 0, 'bob', '@SBI/INR', 7, 'INR', 9)",
+                "INSERT INTO journal (payment_id, payer, epoch, outcome, reason, debit_account, credit_account,"
+                " amount_minor, currency, at_us) VALUES (zeroblob(16), 'bob', 1, 2, 0, 'bob', '@SBI/INR', 7, 'INR', 9)",
                 "UPDATE chain_entry SET last_sequence = last_sequence + 1"
                 " WHERE number = (SELECT max(number) FROM chain_entry)",
             ],
@@ -500,9 +511,7 @@ def test_tampering_in_an_old_copy_is_not_taken_over(cluster, statements, message
 
 def test_accounts_that_a_copy_has_opened_since_must_be_in_the_accounts_file(cluster):
     put_back_old_copy(cluster)
-    store = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    store.open_accounts({"carol": 70}, "INR", 5)
-    store.close()
+    open_accounts(cluster, carol=70)
     assert_refused(cluster, "opened the account of carol with a balance that differs from the accounts file")
     assert recover(cluster, opening={**OPENING, "carol": 70}).opened == 1
 
@@ -511,9 +520,7 @@ def test_an_empty_database_created_after_the_loss_does_not_set_the_opening_balan
     """It opened the accounts as users.json had them then."""
     before = read_accounts(cluster)
     lose(cluster)
-    store = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    store.open_accounts({"alice": 5}, "INR", 5)
-    store.close()
+    open_accounts(cluster, alice=5)
     assert recover(cluster).opened == 2
     assert read_accounts(cluster) == before
 
@@ -555,7 +562,7 @@ def test_a_chain_that_is_rewritten_after_the_recovery_is_detected(cluster):
 
 def test_decisions_are_replayed_in_order_across_batches(cluster, monkeypatch):
     before = read_accounts(cluster)
-    monkeypatch.setattr("nodes.recovery.bank._REPLAY_BATCH", 2)
+    monkeypatch.setattr("nodes.storage.copy.RECORDS_PAGE", 2)
     lose(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before

@@ -5,24 +5,22 @@ from operator import itemgetter
 
 import pytest
 from msgspec.structs import replace
-from nodes.storage.sqlite.sessions import PasswordOverride, Session
 
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Coordinator, Decided, IdempotencyConflict, RecordConflict
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict, Request
+from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Ledger
-from nodes.core.models import DecisionMessage, Outcome, Payment, Reason
-from nodes.core.participant import Participant
-from nodes.core.records import ClientReceipt
+from nodes.core.ledger import LedgerChanges
+from nodes.core.models import Contradiction, DecisionMessage, Outcome, Payment, Prepare, Reason, TransactionKey
+from nodes.core.records import ClientReceipt, PasswordOverride
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.gateway import external_sort, recover_gateway
+from nodes.gateway.batch import begin_epoch
+from nodes.recovery.gateway import external_sort
 from nodes.recovery.rules import RecoveryError
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.database import DatabaseError, TamperDetected
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import DatabaseError, GatewayChanges, Session, SessionChanges
 from tests.support.databases import alter, rehash_chain
-from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.recovery import commit_resolution, open_store, rebuild_gateway
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +29,7 @@ def original(tmp_path_factory):
     folder = tmp_path_factory.mktemp("original")
     cluster = InProcessCluster(folder)
     cluster.first = cluster.pay()
-    cluster.gateway.copy_to(folder / "copy.db")
+    cluster.copy_database("gateway", folder / "copy.db")
     cluster.second = cluster.pay(7)
     cluster.half = cluster.pay(8, missed_by="HDFC")
     cluster.declined = cluster.pay(99_999)
@@ -46,16 +44,12 @@ def cluster(original, tmp_path):
     return original.copy(tmp_path)
 
 
-def banks(cluster):
-    return {name: cluster.paths[name] for name in BANKS}
-
-
 def put_back_old_copy(cluster):
     shutil.move(cluster.paths["gateway"].with_name("copy.db"), cluster.paths["gateway"])
 
 
 def recover(cluster, **options):
-    return recover_gateway(cluster.paths["gateway"], banks(cluster), "eve", "disk lost", **options)
+    return rebuild_gateway(cluster.paths, **options)
 
 
 def findings(cluster):
@@ -64,14 +58,29 @@ def findings(cluster):
 
 def resend(store, payment_id, amount_minor, memo="rent"):
     """Return the answer that a client gets when it repeats a payment of alice's."""
-    coordinator = Coordinator(epoch=store.begin_epoch(), last_sequence=store.last_sequence(), timeout_ms=1000)
+    coordinator = complete(begin_epoch(store, timeout_ms=1000)).coordinator
     for name in BANKS:
         coordinator.connect(name, [], {})
-    coordinator.restore_unresolved(store.contradictions())
     payment = Payment(payment_id.bytes, "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", memo)
-    coordinator.begin(payment, "client", store.load_decisions([payment.key]).get(payment.key))
-    [(_, answer)] = coordinator.take_effects().answers
+    coordinator.begin(Request(payment, "client"), complete(store.load_decisions([payment.key])))
+    [(_, answer)] = coordinator.take_effects().answers["client"]
     return answer
+
+
+def send(cluster, bank, prepares=(), decisions=()):
+    """Have a stopped bank process one more message."""
+    with open_store(cluster.paths[bank]) as store:
+        state = complete(bank_batch.load_state(bank, store))
+        received = bank_batch.Received(prepares, [True] * len(prepares), decisions, None)
+        complete(bank_batch.process_batch(state, [received], 7, lambda _: None))
+
+
+def add_checkpoint_at_hdfc(cluster, head):
+    with open_store(cluster.paths["HDFC"]) as store:
+        chain = HashChain(complete(store.chain_head()))
+        chain.add_checkpoint("gateway", head)
+        chain.flush_checkpoints()
+        complete(store.commit(LedgerChanges(), chain.take_changes()))
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
@@ -90,15 +99,17 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
     [recovery] = cluster.audit().recoveries
     assert (recovery.actor, recovery.reason) == ("eve", "disk lost")
 
-    store = GatewayStore.open(cluster.paths["gateway"])
-    for payment_id, amount_minor in ((cluster.first, 100), (cluster.second, 7), (cluster.half, 8)):
-        answer = resend(store, payment_id, amount_minor, "" if is_old and payment_id == cluster.first else "rent")
-        assert isinstance(answer, Decided)
-        assert (answer.decision.outcome, answer.replayed) == (Outcome.COMMITTED, True)
-        assert resend(store, payment_id, 5) == IdempotencyConflict("amount_minor")
-    assert resend(store, cluster.declined, 99_999).decision[3:5] == (Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)
-    assert isinstance(resend(store, cluster.lost, 9), RecordConflict)
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        for payment_id, amount_minor in ((cluster.first, 100), (cluster.second, 7), (cluster.half, 8)):
+            answer = resend(
+                store, payment_id, amount_minor, "" if is_old and payment_id == cluster.first else "rent"
+            )
+            assert isinstance(answer, Decided)
+            assert (answer.decision.outcome, answer.replayed) == (Outcome.COMMITTED, True)
+            assert resend(store, payment_id, 5) == IdempotencyConflict("amount_minor")
+        declined = resend(store, cluster.declined, 99_999).decision
+        assert (declined.outcome, declined.reason) == (Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)
+        assert isinstance(resend(store, cluster.lost, 9), RecordConflict)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +119,7 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
             f"UPDATE peer_checkpoint SET number = {2**56} WHERE entry = (SELECT max(entry) FROM peer_checkpoint)",
             "chain entry",
         ),
-        (f"UPDATE journal SET epoch = {2**56} WHERE payment_id IS NOT NULL", "epoch"),
+        (f"UPDATE journal SET epoch = {2**56} WHERE epoch > 0", "epoch"),
     ],
 )
 def test_a_compromised_bank_cannot_exhaust_the_gateways_counters(cluster, forgery, message):
@@ -120,7 +131,16 @@ def test_a_compromised_bank_cannot_exhaust_the_gateways_counters(cluster, forger
     assert not cluster.paths["gateway"].exists()
 
 
-@pytest.mark.parametrize("forgery", [f"at_us = {2**62}", "payer = 'x' || char(27, 34, 10)", "reason = 99"])
+@pytest.mark.parametrize(
+    "forgery",
+    [
+        f"at_us = {2**62}",
+        "payer = 'x' || char(27, 34, 10)",
+        "reason = 99",
+        "kind = 99",
+        "reference_id = x'00', reference_payer = 'bob'",
+    ],
+)
 def test_a_compromised_bank_cannot_insert_an_impossible_record(cluster, forgery):
     cluster.paths["gateway"].unlink()
     alter(cluster.paths["ICICI"], f"UPDATE journal SET {forgery} WHERE outcome = {Outcome.DECLINED}")
@@ -135,13 +155,13 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
     cluster.paths["gateway"].unlink()
     recover(cluster)
     again = InProcessCluster(tmp_path)
-    half = cluster.half.bytes, "alice", 1
-    held = cluster.lost.bytes, "alice", 1
-    recorded = again.gateway.load_decisions([held[:2], half[:2]])
-    assert again.coordinator.answer_inquiry("HDFC", [held, half], recorded) == [
-        DecisionMessage(*half, commit=True)
+    half = TransactionKey(cluster.half.bytes, "alice", 1)
+    held = TransactionKey(cluster.lost.bytes, "alice", 1)
+    recorded = complete(again.gateway.store.load_decisions([held.key, half.key]))
+    assert again.gateway.coordinator.answer_inquiry("HDFC", [held, half], recorded) == [
+        DecisionMessage(*half.key, 1, commit=True)
     ]
-    assert again.coordinator.in_doubt_status(held, None).explanation.startswith(
+    assert again.gateway.coordinator.in_doubt_status(held, None).explanation.startswith(
         "the gateway's records of epoch 1 were lost"
     )
     again.resolve(cluster.lost, commit=commit)
@@ -149,14 +169,16 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
 
     assert findings(cluster) == []
     assert [resolution.commit for resolution in cluster.audit().resolutions] == [commit]
-    store = GatewayStore.open(cluster.paths["gateway"])
-    answer = resend(store, cluster.lost, 9)
-    assert isinstance(answer, Decided)
-    assert (answer.decision.is_committed, answer.replayed) == (commit, True)
-    assert resend(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
-    assert store.history("alice", 99, 1) == [answer.decision]
-    assert store.history("bob", 99, 1)[0].payment.payment_id == (cluster.lost if commit else cluster.half).bytes
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        answer = resend(store, cluster.lost, 9)
+        assert isinstance(answer, Decided)
+        assert (answer.decision.is_committed, answer.replayed) == (commit, True)
+        assert resend(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
+        assert complete(store.history("alice", 99, 1)) == [answer.decision]
+        assert (
+            complete(store.history("bob", 99, 1))[0].payment.payment_id
+            == (cluster.lost if commit else cluster.half).bytes
+        )
 
 
 def test_a_heuristic_decision_that_overrules_a_receipt_is_a_warning_but_no_finding(cluster, tmp_path):
@@ -175,64 +197,55 @@ def test_a_heuristic_decision_that_overrules_a_receipt_is_a_warning_but_no_findi
 def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(cluster):
     cluster.paths["gateway"].unlink()
     recover(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    [recovery] = store.recoveries()
-    assert recovery.entry > max(checkpoint.number for checkpoint in recovery.superseded().values())
-    assert store.chain.head.number > recovery.entry
-    assert store.chain.check_entries(whole=True) == []
+    with open_store(cluster.paths["gateway"]) as store:
+        [recovery] = complete(store.recoveries())
+        assert recovery.entry > max(checkpoint.number for checkpoint in recovery.superseded().values())
+        assert complete(store.chain_head()).number > recovery.entry
 
-    def check(bank, checkpoint):
-        return check_gateway_checkpoint(store.chain, [recovery], bank, checkpoint)
+        def check(bank, checkpoint):
+            return complete(check_gateway_checkpoint(store, [recovery], bank, checkpoint))
 
-    for bank, checkpoint in recovery.superseded().items():
-        assert check("other", checkpoint)
-        assert check(bank, checkpoint) == ""
-        assert check(bank, replace(checkpoint, hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
-        assert "was truncated" in check(bank, replace(checkpoint, number=store.chain.head.number + 1))
-        entry = store.chain.head_at(recovery.entry)
-        assert check(bank, replace(checkpoint, number=entry.number, hash=entry.hash)) == ""
-    store.close()
+        for bank, checkpoint in recovery.superseded().items():
+            assert check("other", checkpoint)
+            assert check(bank, checkpoint) == ""
+            assert check(bank, replace(checkpoint, hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
+            assert "was truncated" in check(
+                bank, replace(checkpoint, number=complete(store.chain_head()).number + 1)
+            )
+            entry = complete(store.chain_entry(recovery.entry))
+            assert check(bank, replace(checkpoint, number=entry.number, hash=entry.hash)) == ""
 
 
 def test_the_recovered_database_has_a_checkpoint_of_each_banks_chain_head(cluster):
     cluster.paths["gateway"].unlink()
     recover(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    numbers = {name: store.chain.last_checkpoint(name).number for name in BANKS}
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        numbers = {name: complete(store.newest_checkpoint(name)).number for name in BANKS}
     for name in BANKS:
-        ledger = BankStore.open(cluster.paths[name], name)
-        assert numbers[name] == ledger.chain.head.number
-        ledger.close()
+        with open_store(cluster.paths[name]) as store:
+            assert numbers[name] == complete(store.chain_head()).number
 
 
 def leave_a_hold_of_epoch_9(cluster):
     """Give SBI a hold of an epoch that the gateway's new database has not started."""
     cluster.paths["gateway"].unlink()
     recover(cluster)
-    alter(
-        cluster.paths["SBI"],
-        "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
-        "UPDATE account SET held = 5 WHERE name = 'bob'",
-        "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0, 5)",
-    )
+    send(cluster, "SBI", [Prepare(Payment(bytes(16), "bob", "SBI", "alice", "HDFC", 5, "INR", ""), 9)])
 
 
 def test_a_hold_of_a_later_epoch_is_reason_enough_to_recover(cluster):
     leave_a_hold_of_epoch_9(cluster)
     assert recover(cluster).epoch == 9
-    store = GatewayStore.open(cluster.paths["gateway"])
-    assert store.begin_epoch() == 10
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        assert complete(store.begin_epoch()) == 10
 
 
 def test_recovered_epochs_clear_the_warnings_that_their_absence_had_raised(cluster):
     """Starting the cluster without the lost database raises a warning for each payment that was in flight."""
     leave_a_hold_of_epoch_9(cluster)
-    message = (
-        "INSERT INTO contradiction VALUES (NULL, zeroblob(16), 'bob', {0}, 'SBI holds epoch {0}', 'epoch 1', 7)"
-    )
-    alter(cluster.paths["gateway"], message.format(9), message.format(10))
+    warnings = [Contradiction(bytes(16), "bob", epoch, f"SBI holds epoch {epoch}", "epoch 1") for epoch in (9, 10)]
+    with open_store(cluster.paths["gateway"]) as store:
+        complete(store.commit(GatewayChanges(contradictions=warnings)))
     recover(cluster)
     [left] = [found for found in findings(cluster) if found.endswith("on record: epoch 1")]
     assert "SBI holds epoch 10" in left
@@ -257,9 +270,7 @@ def test_a_removed_bank_that_never_paid_is_not_needed_though_payments_with_it_we
     cluster.pay(99_999, payer_bank="SBI")
     cluster.stop()
     cluster.paths["gateway"].unlink()
-    result = recover_gateway(
-        cluster.paths["gateway"], {name: cluster.paths[name] for name in ("HDFC", "ICICI")}, "eve", "x"
-    )
+    result = rebuild_gateway({name: path for name, path in cluster.paths.items() if name != "SBI"})
     assert (result.committed, result.declined) == (1, 1)
 
 
@@ -285,35 +296,23 @@ def test_the_swap_is_durable_before_success_is_reported(cluster, monkeypatch):
 
 
 def test_a_checkpoint_that_arrived_late_is_not_taken_for_the_newest(cluster):
-    store = GatewayStore.open(cluster.paths["gateway"])
-    late = store.chain.head_at(1)
-    store.close()
-    hdfc = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    hdfc.chain.add_checkpoint("gateway", late)
-    hdfc.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        late = complete(store.chain_entry(1))
+    add_checkpoint_at_hdfc(cluster, late)
     cluster.paths["gateway"].unlink()
     recover(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    assert (
-        check_gateway_checkpoint(
-            store.chain, store.recoveries(), "HDFC", PeerCheckpoint("gateway", late.number, late.hash)
-        )
-        == ""
-    )
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        checkpoint = PeerCheckpoint("gateway", late.number, late.hash)
+        assert complete(check_gateway_checkpoint(store, complete(store.recoveries()), "HDFC", checkpoint)) == ""
 
 
 def test_checkpoints_made_after_the_recovery_are_verified_again(cluster):
     cluster.paths["gateway"].unlink()
     recover(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    [recovery] = store.recoveries()
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        [recovery] = complete(store.recoveries())
     before = findings(cluster)
-    hdfc = BankStore.open(cluster.paths["HDFC"], "HDFC")
-    hdfc.chain.add_checkpoint("gateway", ChainHead(recovery.entry, 0, bytes(32)))
-    hdfc.chain.append([], 10**12)
-    hdfc.close()
+    add_checkpoint_at_hdfc(cluster, ChainHead(recovery.entry, 0, bytes(32)))
     message = f"its chain was rewritten: entry {recovery.entry} does not match the checkpoint at HDFC"
     assert [line for line in findings(cluster) if line not in before] == [f"checkpoint: gateway: {message}"]
 
@@ -334,20 +333,11 @@ def test_a_heuristic_commit_without_a_decision_row_is_no_finding(cluster):
     cluster.paths["gateway"].unlink()
     recover(cluster)
     resolution = Resolution(cluster.lost.bytes, "alice", 1, True, "eve", "the shop has delivered", 5)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    store.commit([], [], 5, [resolution])
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        commit_resolution(store, HashChain(complete(store.chain_head())), resolution)
     in_transit = cluster.audit().money["INR"].in_transit
     for bank, change in (("ICICI", 9), ("HDFC", 0)):
-        ledger = BankStore.open(cluster.paths[bank], bank)
-        participant = Participant(bank, Ledger(ledger.load_account, ledger.holds()))
-        bank_batch.process_batch(
-            participant,
-            ledger,
-            [bank_batch.Received([], [], [DecisionMessage(*resolution[:3], commit=True)], None)],
-            7,
-        )
-        ledger.close()
+        send(cluster, bank, decisions=[DecisionMessage(*resolution.key, 1, commit=True)])
         report = cluster.audit()
         assert report.findings == []
         assert report.money["INR"].in_transit == in_transit + change
@@ -357,7 +347,8 @@ def test_a_lost_database_is_rebuilt_even_if_there_were_no_payments(tmp_path):
     cluster = InProcessCluster(tmp_path)
     cluster.stop()
     cluster.paths["gateway"].unlink()
-    assert recover(cluster)[:2] == (0, 0)
+    result = recover(cluster)
+    assert (result.committed, result.declined) == (0, 0)
     assert findings(cluster) == []
 
 
@@ -388,19 +379,24 @@ def test_the_old_copy_is_kept_and_nothing_else_is_left_behind(cluster, tmp_path)
     assert cluster.paths["gateway"].stat().st_mode & 0o077 == 0
 
 
-def test_the_sessions_in_an_old_copy_end(cluster):
+def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_kept(cluster):
     """They may have been ended since the copy was made."""
     put_back_old_copy(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    own = PasswordOverride("another", "first")
-    store.sessions.commit(
-        created=[Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)], overrides={"alice": own}
-    )
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        own = PasswordOverride("another", "first")
+        complete(
+            store.commit_sessions(
+                SessionChanges(
+                    created=[Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)],
+                    overrides={"alice": own},
+                )
+            )
+        )
+        complete(store.save_bank("HDFC", "hdfc.example:7001"))
     recover(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    assert (store.sessions.load_sessions(), store.sessions.load_overrides()) == ([], {"alice": own})
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        assert (complete(store.sessions()), complete(store.password_overrides())) == ([], {"alice": own})
+        assert complete(store.banks()) == {"HDFC": "hdfc.example:7001"}
 
 
 @pytest.mark.parametrize(
@@ -425,7 +421,7 @@ def test_a_recovery_that_is_impossible_or_needless_changes_nothing(cluster, node
     elif node:
         cluster.paths[node].unlink()
     before = cluster.paths["gateway"].read_bytes()
-    with pytest.raises((RecoveryError, TamperDetected, DatabaseError), match=message):
+    with pytest.raises((RecoveryError, DatabaseError), match=message):
         recover(cluster)
     assert cluster.paths["gateway"].read_bytes() == before
     assert list(cluster.paths["gateway"].parent.glob("*.recovering*")) == []
@@ -434,12 +430,13 @@ def test_a_recovery_that_is_impossible_or_needless_changes_nothing(cluster, node
 def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
     """It served banks that had missed the same payments, and declined one that another bank had posted."""
     put_back_old_copy(cluster)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    [first] = store.decisions_since(0)
-    payment = replace(first.payment, payment_id=cluster.second.bytes, amount_minor=7)
-    declined = replace(first, sequence=2, payment=payment, outcome=Outcome.DECLINED)
-    store.commit([declined], [], 0)
-    store.close()
+    with open_store(cluster.paths["gateway"]) as store:
+        [first] = complete(store.read_decisions(0, 1))
+        payment = replace(first.payment, payment_id=cluster.second.bytes, amount_minor=7)
+        declined = replace(first, sequence=2, payment=payment, outcome=Outcome.DECLINED)
+        chain = HashChain(complete(store.chain_head()))
+        chain.append([declined], 0)
+        complete(store.commit(GatewayChanges([declined], chain=chain.take_changes())))
     with pytest.raises(RecoveryError, match=r"contradict each other: .* the gateway's decision is: declined"):
         recover(cluster)
 
@@ -449,8 +446,8 @@ def test_a_database_with_an_altered_recovery_record_is_not_served(cluster, alter
     cluster.paths["gateway"].unlink()
     recover(cluster)
     alter(cluster.paths["gateway"], f"UPDATE recovery SET {altered}")
-    with pytest.raises(TamperDetected, match="operator actions after record 0 were altered"):
-        GatewayStore.open(cluster.paths["gateway"])
+    with pytest.raises(DatabaseError, match="operator actions after record 0 were altered"):
+        InProcessCluster(cluster.paths["gateway"].parent)
     assert any("operator actions" in line for line in findings(cluster))
 
 

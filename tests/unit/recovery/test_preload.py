@@ -2,6 +2,7 @@
 
 import json
 import time
+from contextlib import ExitStack, closing
 from itertools import pairwise
 
 import pytest
@@ -10,9 +11,10 @@ from click.testing import CliRunner
 from nodes.audit.checks import audit
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.recovery.preload import main
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
-from nodes.storage.sqlite.reader import open_databases
+from nodes.storage import database_at
+from nodes.storage.interface import Counters
+from tests.support.in_process_cluster import complete
+from tests.support.recovery import open_store
 
 PAYMENTS = 12_000
 BANKS = ("HDFC", "ICICI", "SBI")
@@ -42,11 +44,11 @@ def folder(tmp_path_factory):
 
 
 def test_the_audit_finds_every_payment_and_nothing_wrong(folder):
-    with open_databases(folder / "gateway.db", {bank: folder / f"{bank}.db" for bank in BANKS}) as (
-        gateway,
-        banks,
-    ):
-        report = audit(gateway, banks)
+    with ExitStack() as stack:
+        gateway = stack.enter_context(database_at(folder / "gateway.db").read_gateway())
+        report = audit(
+            gateway, [stack.enter_context(database_at(folder / f"{bank}.db").read_bank(bank)) for bank in BANKS]
+        )
     assert report.findings == []
     assert report.decisions == PAYMENTS
     assert report.entries == 2 * PAYMENTS + 2 * len(BANKS)  # and the openings
@@ -54,24 +56,23 @@ def test_the_audit_finds_every_payment_and_nothing_wrong(folder):
 
 
 def test_the_nodes_open_the_files_as_their_own(folder):
-    gateway = GatewayStore.open(folder / "gateway.db")
-    assert gateway.counters() == (PAYMENTS, 0)
-    assert gateway.last_sequence() == PAYMENTS
-    assert gateway.begin_epoch() == 2
-    decisions = list(gateway.decisions_since(0))
+    log = folder / "transactions.json"
+    size = log.stat().st_size
+    with open_store(folder / "gateway.db") as gateway, closing(TransactionLog(log)) as transactions:
+        assert complete(gateway.counters()) == Counters(PAYMENTS, 0)
+        assert complete(gateway.begin_epoch()) == 2
+        decisions = complete(gateway.read_decisions(0, 2 * PAYMENTS))
+        complete(transactions.open(gateway))
+    assert log.stat().st_size == size < 1000  # nothing is written again
+    assert decisions[-1].sequence == PAYMENTS
     assert all(early.payment.payment_id < late.payment.payment_id for early, late in pairwise(decisions))
     assert {decision.payment.payment_id[6] >> 4 for decision in decisions} == {7}
     assert {decision.payment.payment_id[8] >> 6 for decision in decisions} == {2}
     assert decisions[-1].decided_at_us < time.time_ns() // 1000
-    size = (folder / "transactions.json").stat().st_size
-    TransactionLog(folder / "transactions.json", gateway).close()
-    assert (folder / "transactions.json").stat().st_size == size < 1000  # nothing is written again
-    gateway.close()
     for bank in BANKS:
-        store = BankStore.open(folder / f"{bank}.db", bank)
-        assert store.open_accounts({"alice": OPENING, "payee-49": 0}, "INR", 0) == 0
-        assert store.count_customers() == 52
-        store.close()
+        with open_store(folder / f"{bank}.db") as store:
+            assert len(complete(store.load_accounts(["alice", "payee-49"]))) == 2
+            assert complete(store.count_customers()) == 52
 
 
 @pytest.mark.parametrize("options", ["--payments 1", "--payments -1 --payees 1", "--payees x"])
@@ -83,6 +84,5 @@ def test_an_invalid_option_writes_nothing(tmp_path, options):
 def test_without_payments_only_accounts_are_opened(tmp_path):
     assert preload(tmp_path, "--payees", "3").exit_code == 0
     assert not (tmp_path / "gateway.db").exists()
-    store = BankStore.open(tmp_path / "SBI.db", "SBI")
-    assert store.count_customers() == 5
-    store.close()
+    with open_store(tmp_path / "SBI.db") as store:
+        assert complete(store.count_customers()) == 5

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.heuristic import Resolution, heuristic_decision
-from nodes.core.ledger import Account, Hold, Ledger
+from nodes.core.ledger import Account, Entry, Hold, Ledger
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
 from nodes.core.participant import Participant
 from nodes.core.records import RECORDS_LOST, BankRecords, Chain
@@ -17,11 +17,11 @@ SIDES = {"SBI": ("alice", "@HDFC/INR"), "HDFC": ("@SBI/INR", "bob")}
 
 
 def posted(bank):
-    return (ID, "alice", 3, 2, 0, *SIDES[bank], 5, "INR", 7)
+    return Entry(*KEY, 3, 0, Outcome.COMMITTED, Reason.NONE, 7, *SIDES[bank], 5, "INR")
 
 
 def aborted(epoch, reason=0):
-    return (ID, "alice", epoch, 3, reason, "", "", 0, "", 7)
+    return Entry(*KEY, epoch, 0, Outcome.DECLINED, Reason(reason), 7)
 
 
 def held(bank, epoch=3):
@@ -33,8 +33,7 @@ HELD, HELD_TOO = held("SBI"), held("HDFC")
 
 def ledger(name, *entries, holds=()):
     others = [Account(f"@{other}/INR", "INR") for other in ("SBI", "HDFC") if other != name]
-    rows = [(number, *entry) for number, entry in enumerate(entries, 1)]
-    pages = [list(zip(*rows, strict=True))] if rows else []
+    pages = [[replace(entry, sequence=sequence)] for sequence, entry in enumerate(entries, 1)]
     return BankRecords(
         name,
         [Account("alice", "INR"), *others],
@@ -66,7 +65,7 @@ def test_a_payment_posted_at_any_bank_was_committed(records):
 
 
 def test_a_payment_within_one_bank_is_recovered_completely():
-    inside = (ID, "alice", 3, 2, 0, "alice", "bob", 5, "INR", 7)
+    inside = replace(posted("SBI"), credit_account="bob")
     [decision] = rebuild([inside]).decisions
     assert decision.payment == replace(PAYMENT, payee_bank="SBI")
 
@@ -74,7 +73,9 @@ def test_a_payment_within_one_bank_is_recovered_completely():
 def test_an_attempt_held_by_all_its_banks_stays_unknown():
     rebuilt = rebuild([aborted(2)], sbi_holds=[held("SBI")], hdfc_holds=[held("HDFC")])
     assert rebuilt.decisions == []
-    assert [(*found[:3], found.recorded) for found in rebuilt.unknown] == 2 * [(*KEY, 3, RECORDS_LOST)]
+    assert [(*found.key, found.epoch, found.recorded) for found in rebuilt.unknown] == 2 * [
+        (*KEY, 3, RECORDS_LOST)
+    ]
     inside = Hold(ID, "alice", 3, "alice", "bob", 5, "INR", 6)
     assert len(rebuild(sbi_holds=[inside]).unknown) == 1
 
@@ -102,7 +103,11 @@ def test_a_heuristic_decision_takes_its_payment_from_the_holds():
     assert heuristic_decision(resolution, {"SBI": HELD, "HDFC": HELD_TOO}) == committed
     assert heuristic_decision(resolution, {"HDFC": HELD_TOO, "SBI": HELD}) == committed
     declined = heuristic_decision(replace(resolution, commit=False), {"SBI": HELD})
-    assert declined[2:5] == (replace(PAYMENT, payee=UNKNOWN_USER), Outcome.DECLINED, Reason.ABORTED_BY_BANK)
+    assert (declined.payment, declined.outcome, declined.reason) == (
+        replace(PAYMENT, payee=UNKNOWN_USER),
+        Outcome.DECLINED,
+        Reason.ABORTED_BY_BANK,
+    )
 
 
 @pytest.mark.parametrize(
@@ -147,7 +152,7 @@ def test_known_decisions_are_left_alone():
 
 
 def declined(letter, at_us, epoch=3):
-    return (bytes(15) + letter, "alice", epoch, 3, 1, "", "", 0, "", at_us)
+    return replace(aborted(epoch, 1), payment_id=bytes(15) + letter, at_us=at_us)
 
 
 def read_order(**records):
@@ -168,7 +173,7 @@ def test_the_order_of_each_banks_journal_outweighs_all_clocks():
 
 def test_a_payment_that_a_bank_still_holds_comes_after_what_that_bank_had_recorded_before():
     hdfc = [declined(b"x", 5), declined(b"y", 8)]
-    assert read_order(sbi=[(*posted("SBI")[:-1], 1)], hdfc=hdfc, hdfc_holds=[held("HDFC")]) == b"xay"
+    assert read_order(sbi=[replace(posted("SBI"), at_us=1)], hdfc=hdfc, hdfc_holds=[held("HDFC")]) == b"xay"
 
 
 def test_known_epochs_include_those_of_declined_payments():
@@ -191,7 +196,7 @@ def test_a_missing_or_outdated_ledger_is_named():
 # -- replay -----------------------------------------------------------------------
 
 RENT = Payment(ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
-PREPARE = Prepare(ID, "alice", 3, "HDFC", "bob", "ICICI", 100, "INR")
+PREPARE = Prepare(RENT, 3)
 COMMITTED, DECLINED = Outcome.COMMITTED, Outcome.DECLINED
 AT_US = 50
 
@@ -204,8 +209,7 @@ class ReplayedBank:
     """HDFC, where alice has 1,000 paise, after the given messages."""
 
     def __init__(self, *messages, balance_minor=1000):
-        disk = {"alice": Account("alice", "INR", balance_minor)}
-        self.ledger = Ledger(disk.get)
+        self.ledger = Ledger([Account("alice", "INR", balance_minor)])
         self.participant = Participant("HDFC", self.ledger)
         self.participant.start_batch({}, 7)
         for each in messages:
@@ -219,7 +223,7 @@ class ReplayedBank:
         """Return whether the payment was lost, its new entries, and alice's posted and held amounts."""
         was_lost = replay(self.participant, decision, self.recorded)
         entries = [(each.epoch, each.outcome, each.at_us) for each in self.ledger.take_changes().entries]
-        account = self.ledger.account("alice")
+        account = self.ledger.accounts["alice"]
         return was_lost, entries, account.posted, account.held
 
 
@@ -252,7 +256,7 @@ def test_each_row_of_the_replay_table(before, outcome, expected):
 
 
 LATER = replace(PREPARE, epoch=4)
-OTHER = replace(PREPARE, amount_minor=99)
+OTHER = Prepare(replace(RENT, amount_minor=99), 3)
 CONTRADICTIONS = [
     ("committed, aborted", [PREPARE, abort()], COMMITTED, "HDFC has on record: aborted in epoch 3"),
     ("committed, a later attempt", [LATER], COMMITTED, "HDFC has on record: held by epoch 4"),

@@ -1,0 +1,51 @@
+"""Recoveries on the files of a stopped cluster, which are named after their nodes."""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from nodes.bank.provisioning import OpeningAccounts
+from nodes.core.hash_chain import HashChain
+from nodes.core.heuristic import Resolution
+from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
+from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
+from nodes.storage import database_at
+from nodes.storage.interface import GatewayChanges, GatewayStore
+from tests.support.in_process_cluster import complete
+
+
+@contextmanager
+def open_store(path: Path) -> Iterator:
+    """Yield the store of the node that a file belongs to."""
+    database = database_at(path)
+    store = complete(database.open_gateway() if path.stem == "gateway" else database.open_bank(path.stem))
+    try:
+        yield store
+    finally:
+        complete(store.close())
+
+
+def commit_resolution(store: GatewayStore, chain: HashChain, resolution: Resolution) -> None:
+    """Store a heuristic decision without a decision on its payment."""
+    chain.append([], resolution.at_us, [resolution.action])
+    resolutions = [replace(resolution, entry=chain.head.number)]
+    complete(store.commit(GatewayChanges(resolutions=resolutions, chain=chain.take_changes())))
+
+
+def rebuild_gateway(paths: Mapping[str, Path], **options: bool) -> GatewayRecoveryResult:
+    """Have eve recover the gateway from all other ``paths``."""
+    banks = {node: database_at(path) for node, path in paths.items()}
+    with external_sort(paths["gateway"].parent) as sort:
+        return asyncio.run(recover_gateway(banks.pop("gateway"), banks, "eve", "disk lost", sort=sort, **options))
+
+
+def rebuild_bank(
+    paths: Mapping[str, Path], bank: str, opening_minor: Mapping[str, int], **options: bool
+) -> BankRecoveryResult:
+    """Have eve recover one of the banks."""
+    others = {node: database_at(path) for node, path in paths.items()}
+    lost = LostBank(bank, others.pop(bank), OpeningAccounts("INR", opening_minor))
+    return asyncio.run(recover_bank(lost, others.pop("gateway"), others, "eve", "disk lost", **options))
