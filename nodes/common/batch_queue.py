@@ -54,7 +54,8 @@ class BatchQueue(Generic[Item]):
                 await self._not_empty.wait()
                 await commit_delay()
             yield await self.take()
-            await asyncio.sleep(0)
+            if self._items:
+                await asyncio.sleep(0)
 
 
 class Call(Generic[State, Result]):

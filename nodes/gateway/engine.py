@@ -141,7 +141,7 @@ class PaymentEngine(BankListener):
             self._commit_delay.call_ended()
 
     def begin(self, requests: list[Request]) -> None:
-        """Queue the payments of one PayMany message. Their ``reply`` receives the answers once they are durable."""
+        """Queue the payments of one PayMany message. Their ``reply`` gets the answers once they are durable."""
         self._queue.put(Begin(requests))
 
     def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":

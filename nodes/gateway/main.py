@@ -140,8 +140,7 @@ class Gateway:
             users,
             self._issuer,
             lambda changes: engine.query(lambda state: state.store.commit_sessions(changes)),
-            stored=await store.sessions(),
-            overrides=await store.password_overrides(),
+            (await store.sessions(), await store.password_overrides()),
         )
         self._server = NodeServer(
             options.listen,

@@ -35,7 +35,7 @@ from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import error_to_proto, payment_id_from_request, payment_to_proto, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
+from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import (
     DataLoss,
     FailedPrecondition,
@@ -350,7 +350,7 @@ class _PaymentStream:
 async def _find_payment(
     state: GatewayState, payment_id: bytes, user: str, payer: str
 ) -> Decision | PendingPayment:
-    """Return the payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
+    """Return a payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
     coordinator = state.coordinator
     pending = coordinator.in_flight.get((payment_id, user))
     if pending is not None and payer in ("", user):

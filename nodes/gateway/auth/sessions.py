@@ -67,8 +67,9 @@ class LoginResult:
 class SessionManager:
     """The gateway's sessions, cached in memory. Use it from one event loop, and `close` it.
 
-    ``stored`` and ``overrides`` are the database's contents. ``commit`` queues a write when it is called, and its
-    result completes once that is durable. ``clock`` returns Unix time, and ``monotonic`` seconds that never go back.
+    ``stored`` are the sessions and the password overrides in the database. ``commit`` queues a write when it is
+    called, and its result completes once that is durable. ``clock`` returns Unix time, and ``monotonic`` returns
+    seconds that never go back.
     """
 
     def __init__(
@@ -76,9 +77,8 @@ class SessionManager:
         users: Users,
         tokens: TokenIssuer,
         commit: Callable[[SessionChanges], Awaitable[None]],
+        stored: tuple[Iterable[Session], Mapping[str, PasswordOverride]],
         *,
-        stored: Iterable[Session],
-        overrides: Mapping[str, PasswordOverride],
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -94,12 +94,13 @@ class SessionManager:
         # counts a running login as failed, and could reject another because of it.
         self._running = asyncio.Lock()
         self._hashing = ThreadPoolExecutor(1, "password", lower_thread_priority, (_NICE_INCREMENT,))
+        sessions, overrides = stored
         self._overrides = dict(overrides)
         self._sessions: dict[str, dict[str, Session]] = {}
         """By user and token id, oldest first."""
         self._deadlines: dict[str, float] = {}
         """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
-        for session in stored:
+        for session in sessions:
             self._sessions.setdefault(session.user, {})[session.token_id] = session
             self._activate(session)
         self.use_users(users)

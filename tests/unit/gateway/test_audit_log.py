@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nodes.core.models import Payment
 from nodes.gateway.audit_log import PaymentAuditLog
 from tests.support.logs import DENIAL, read_lines
-from tests.unit.gateway.callers import ALICE
+from tests.unit.gateway.support import ALICE
 
 PAYMENT = Payment(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "a secret memo")
 

@@ -1,12 +1,23 @@
 """One batch of the gateway: what it loads before it decides, and what it commits before it returns."""
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.core.coordinator import Coordinator
+from nodes.core.coordinator import Request
 from nodes.core.heuristic import Resolution, TransactionState
-from nodes.core.models import LOST_MEMO, Contradiction, Decision, Outcome, Payment, Reason, Vote, VoteKind
+from nodes.core.models import (
+    LOST_MEMO,
+    Contradiction,
+    Decision,
+    Outcome,
+    Payment,
+    Reason,
+    TransactionKey,
+    Vote,
+    VoteKind,
+)
 from nodes.gateway.batch import Begin, Connected, Now, Resolve, Voted, process_batch
-from tests.support.databases import make_gateway_store
+from nodes.storage.interface import Counters
 
 PAYMENT = Payment(bytes(16), "alice", "HDFC", "bob", "ICICI", 100, "INR", "rent")
 YES = Vote(*PAYMENT.key, 1, VoteKind.YES, Reason.NONE)
@@ -14,97 +25,102 @@ CONTRADICTION = Contradiction(b"x" * 16, "alice", 1, "commit", "HDFC: aborted")
 
 
 class Gateway:
-    """A gateway in its first epoch, with both banks connected."""
+    """A gateway in its first epoch."""
 
-    def __init__(self):
-        self.store = make_gateway_store()
-        self.coordinator = Coordinator(epoch=self.store.begin_epoch(), last_sequence=0, timeout_ms=1000)
-        self.process(Connected("HDFC", []), Connected("ICICI", []))
+    def __init__(self, state):
+        self.state, self.store = state, state.store
 
-    def process(self, *events):
-        return process_batch(self.coordinator, self.store, list(events), Now(0, 0))
+    async def process(self, *events):
+        results = []
+        await process_batch(self.state, list(events), Now(0, 0), results.append)
+        return results[0]
 
-    def commit(self):
-        self.process(Begin(PAYMENT, "caller"))
-        self.process(Voted("HDFC", [YES], []), Voted("ICICI", [YES], []))
+    async def commit(self):
+        await self.process(begin(PAYMENT))
+        await self.process(Voted("HDFC", [YES], [], 1), Voted("ICICI", [YES], [], 1))
 
-    def resolve(self, commit, transaction):
+    async def resolve(self, commit, transaction):
         resolution = Resolution(*transaction, commit, "eve", "restored", 5)
         banks = dict.fromkeys(PAYMENT.banks, TransactionState.PREPARED)
-        [(_, error)] = self.process(
-            Resolve(resolution, implied_decision(resolution), banks, lambda _: None)
-        ).resolutions
+        result = await self.process(Resolve(resolution, implied_decision(resolution), banks, lambda _: None))
+        [(_, error)] = result.resolutions
         return str(error or "")
 
 
+def begin(*payments):
+    return Begin([Request(payment, "caller") for payment in payments])
+
+
 def implied_decision(resolution):
-    payment = PAYMENT._replace(payment_id=resolution.payment_id, memo=LOST_MEMO)
+    payment = replace(PAYMENT, payment_id=resolution.payment_id, memo=LOST_MEMO)
     outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
     return Decision(0, resolution.epoch, payment, *outcome, 4, 5)
 
 
 @pytest.fixture
-def gateway():
-    return Gateway()
+async def gateway(state):
+    gateway = Gateway(state)
+    await gateway.process(Connected("HDFC", []), Connected("ICICI", []))
+    return gateway
 
 
-def test_a_contradiction_is_recorded_before_it_is_reported_even_without_a_decision(gateway):
-    result = gateway.process(Voted("HDFC", [], [CONTRADICTION]))
+async def test_a_contradiction_is_recorded_before_it_is_reported_even_without_a_decision(gateway):
+    result = await gateway.process(Voted("HDFC", [], [CONTRADICTION], 1))
     assert result.effects.contradictions == [CONTRADICTION]
-    assert gateway.store.contradictions() == [CONTRADICTION]
+    assert await gateway.store.contradictions() == [CONTRADICTION]
 
 
-def test_votes_count_even_beside_a_contradiction_of_another_payment(gateway):
-    gateway.process(Begin(PAYMENT, "caller"))
-    gateway.process(Voted("HDFC", [YES], [CONTRADICTION]), Voted("ICICI", [YES], []))
-    assert gateway.store.load_decisions([PAYMENT.key])[PAYMENT.key].outcome is Outcome.COMMITTED
+async def test_votes_count_even_beside_a_contradiction_of_another_payment(gateway):
+    await gateway.process(begin(PAYMENT))
+    await gateway.process(Voted("HDFC", [YES], [CONTRADICTION], 1), Voted("ICICI", [YES], [], 1))
+    assert (await gateway.store.load_decisions([PAYMENT.key]))[PAYMENT.key].outcome is Outcome.COMMITTED
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_a_resolution_is_recorded_with_its_decision_before_it_is_announced(gateway, commit):
-    gateway.commit()
-    assert gateway.resolve(commit, (b"x" * 16, "alice", 9)) == ""
-    [(_, resolution)] = gateway.store.resolutions()
+async def test_a_resolution_is_recorded_with_its_decision_before_it_is_announced(gateway, commit):
+    await gateway.commit()
+    assert await gateway.resolve(commit, (b"x" * 16, "alice", 9)) == ""
+    [resolution] = await gateway.store.resolutions()
     assert resolution.commit is commit
-    assert gateway.store.load_decisions([(b"x" * 16, "alice")]) == {
-        (b"x" * 16, "alice"): implied_decision(resolution)._replace(sequence=2)
+    assert await gateway.store.load_decisions([(b"x" * 16, "alice")]) == {
+        (b"x" * 16, "alice"): replace(implied_decision(resolution), sequence=2)
     }
-    assert gateway.store.check_tampering() == []
+    assert (resolution.entry, await gateway.store.chain_head()) == (2, gateway.state.chain.head)
 
 
-def test_a_resolution_is_recorded_even_if_the_payment_has_a_decision_already(gateway):
-    gateway.commit()
-    assert gateway.resolve(False, (*PAYMENT.key, 9)) == ""
-    assert [resolution.transaction for _, resolution in gateway.store.resolutions()] == [(*PAYMENT.key, 9)]
+async def test_a_resolution_is_recorded_even_if_the_payment_has_a_decision_already(gateway):
+    await gateway.commit()
+    assert await gateway.resolve(False, (*PAYMENT.key, 9)) == ""
+    assert [resolution.transaction for resolution in await gateway.store.resolutions()] == [
+        TransactionKey(*PAYMENT.key, 9)
+    ]
 
 
-def test_a_resolution_and_its_decision_are_written_together_or_not_at_all(gateway, monkeypatch):
-    monkeypatch.setattr(gateway.store._history, "add", lambda _: 1 / 0)
-    with pytest.raises(ZeroDivisionError):
-        gateway.resolve(True, (b"x" * 16, "alice", 9))
-    gateway.store._execute("ROLLBACK")
-    assert (gateway.store.resolutions(), gateway.store.last_sequence()) == ([], 0)
+async def test_a_resolution_and_its_decision_share_one_commit(gateway):
+    before = gateway.store.commits
+    await gateway.resolve(True, (b"x" * 16, "alice", 9))
+    assert (gateway.store.commits - before, await gateway.store.counters()) == (1, Counters(1, 0))
 
 
-def test_a_resolution_against_the_record_is_refused_and_not_recorded(gateway):
-    gateway.commit()
-    assert "the gateway's decision: committed" in gateway.resolve(False, (*PAYMENT.key, 1))
-    assert gateway.store.resolutions() == []
+async def test_a_resolution_against_the_record_is_refused_and_not_recorded(gateway):
+    await gateway.commit()
+    assert "the gateway's decision: committed" in await gateway.resolve(False, (*PAYMENT.key, 1))
+    assert await gateway.store.resolutions() == []
 
 
-def test_every_payment_of_a_batch_is_loaded_however_many_there_are(gateway):
-    gateway.commit()
-    others = [PAYMENT._replace(payment_id=bytes([number]) * 16) for number in range(1, 201)]
-    result = gateway.process(*(Begin(each, "caller") for each in [*others, PAYMENT]))
-    [(_, answer)] = result.effects.answers
+async def test_every_payment_of_a_batch_is_loaded_however_many_there_are(gateway):
+    await gateway.commit()
+    others = [replace(PAYMENT, payment_id=bytes([number]) * 16) for number in range(1, 201)]
+    result = await gateway.process(begin(*others, PAYMENT))
+    [(_, answer)] = result.effects.answers["caller"]
     assert answer.replayed
     assert answer.decision.payment == PAYMENT
 
 
-def test_all_decisions_of_a_batch_share_one_group_commit(gateway):
-    payments = [PAYMENT._replace(payment_id=bytes([number]) * 16) for number in range(1, 201)]
-    gateway.process(*(Begin(payment, "caller") for payment in payments))
-    votes = [YES._replace(payment_id=payment.payment_id) for payment in payments]
+async def test_all_decisions_of_a_batch_share_one_group_commit(gateway):
+    payments = [replace(PAYMENT, payment_id=bytes([number]) * 16) for number in range(1, 201)]
+    await gateway.process(begin(*payments))
+    votes = [replace(YES, payment_id=payment.payment_id) for payment in payments]
     before = gateway.store.commits
-    gateway.process(Voted("HDFC", votes, []), Voted("ICICI", votes, []))
-    assert (gateway.store.commits - before, gateway.store.counters()) == (1, (200, 0))
+    await gateway.process(Voted("HDFC", votes, [], 1), Voted("ICICI", votes, [], 1))
+    assert (gateway.store.commits - before, await gateway.store.counters()) == (1, Counters(200, 0))

@@ -1,35 +1,44 @@
 """The payment engine: events reach the rules, and the results reach the right receivers."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
-from uuid import UUID
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
-from interbank.v1 import payment_pb2
-from nodes.core.authorization import PayerAuthorization
-from nodes.core.coordinator import Coordinator
+from nodes.common.tasks import cancel_all
+from nodes.core.coordinator import Request
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Contradiction, DecisionMessage, Outcome, Payment, Reason, Vote, VoteKind
+from nodes.core.models import (
+    Contradiction,
+    DecisionMessage,
+    Outcome,
+    PayerAuthorization,
+    Payment,
+    Reason,
+    TransactionKey,
+    Vote,
+    VoteKind,
+)
 from nodes.core.records import RECORDS_LOST
 from nodes.core.validation import ProtocolError
 from nodes.gateway import snapshots
-from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.banks.handshake import Challenge
-from nodes.gateway.batch import Begin
-from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import set_caller
-from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, rows_to_proto
-from tests.support.databases import make_gateway_store
-from tests.unit.gateway.callers import ALICE
+from nodes.gateway.batch import begin_epoch
+from nodes.gateway.commit_delay import CommitDelay
+from nodes.storage.interface import GatewayChanges
+from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, votes_to_proto
+from tests.support.timing import run_ready_tasks
+from tests.unit.gateway.support import make_engine, settle
 
 AUTHORIZATION = PayerAuthorization("a token", 0, 0)
 WITHIN_S = 60
 CALLERS = 24
 PAYMENT = Payment(b"1" * 16, "alice", "HDFC", "bob", "ICICI", 1, "INR", "")
-OTHER = PAYMENT._replace(payment_id=b"2" * 16, payer_bank="SBI", payee_bank="SBI")
+OTHER = replace(PAYMENT, payment_id=b"2" * 16, payer_bank="SBI", payee_bank="SBI")
 CONTRADICTION = Contradiction(b"x" * 16, "alice", 1, "commit", "aborted")
 
 
@@ -66,32 +75,37 @@ class Bank:
 
 
 class Gateway:
-    """An engine with an in-memory store and three banks."""
+    """An engine and three banks, once `start` has returned."""
 
-    def __init__(self, store=None, timeout_ms=WITHIN_S * 1000):
-        self.store = store = store or make_gateway_store()
+    def __init__(self, state):
+        self.state, self.store = state, state.store
         self.recorded = asyncio.Queue()
         self.reported = asyncio.Queue()
         self.banks = [Bank(name) for name in ("HDFC", "ICICI", "SBI")]
-        self.coordinator = Coordinator(epoch=1, last_sequence=store.last_sequence(), timeout_ms=timeout_ms)
-        self.engine = PaymentEngine(self.coordinator, store, record=self._record, report=self.reported.put_nowait)
+
+    async def start(self):
+        self.engine = await make_engine(self.state, self._record, self.reported.put_nowait)
+        self.running = asyncio.create_task(self.engine.run())
         for bank in self.banks:
             self.engine.add_bank(bank)
-            self.handshake(bank.name)
+            await self.handshake(bank.name)
             self.engine.bank_connected(bank.name, SimpleNamespace(in_doubt=()))
-        self.running = asyncio.create_task(self.engine.run())
+        await settle(self.engine)
+        return self
 
-    def handshake(self, bank):
-        """Complete a handshake that finds no divergence."""
-        self.engine.divergence.check(bank, Challenge(None, None), pb.CompareHeadsResponse())
+    async def handshake(self, bank, **fields):
+        response = pb.CompareHeadsResponse(**fields)
+        await self.engine.query(
+            lambda state: self.engine.divergence.check(state, bank, Challenge(None, None), response)
+        )
 
-    def _record(self, decisions):
+    async def _record(self, decisions, _):
         for decision in decisions:
             self.recorded.put_nowait(decision)
 
     def respond(self, bank, votes=(), contradictions=()):
         response = pb.TransactResponse(
-            votes=rows_to_proto(pb.Votes, votes), contradictions=map(contradiction_to_proto, contradictions)
+            votes=votes_to_proto(votes), contradictions=map(contradiction_to_proto, contradictions)
         )
         self.engine.bank_responded(bank, response)
 
@@ -106,12 +120,26 @@ class Gateway:
             await bank.wait_for(1)
         return call
 
+    async def suspend_commit(self):
+        """Return the call of a payment whose commit is suspended. The banks' earlier batches are forgotten."""
+        call = await self.begin()
+        for bank in self.banks:
+            bank.batches.clear()
+        self.store.may_commit.clear()
+        self.vote_yes("HDFC", "ICICI")
+        await self.store.is_suspended.wait()
+        return call
+
+    async def resume_commit(self):
+        self.store.may_commit.set()
+        await settle(self.engine)
+
 
 @pytest.fixture
-async def gateway():
-    gateway = Gateway()
+async def gateway(state):
+    gateway = await Gateway(state).start()
     yield gateway
-    gateway.running.cancel()
+    await cancel_all(gateway.running)
 
 
 async def test_a_payment_is_decided_even_if_its_caller_has_left(gateway):
@@ -125,16 +153,18 @@ async def test_a_payment_is_decided_even_if_its_caller_has_left(gateway):
 
 async def test_presumed_abort_waits_until_every_bank_has_ruled_out_missing_records(gateway):
     gateway.engine.add_bank(Bank("AXIS"))
-    gateway.engine.bank_connected("HDFC", pb.TransactResponse(in_doubt=[key_to_proto((*PAYMENT.key, 1))]))
-    await gateway.engine.catch_up()
+    gateway.engine.bank_connected(
+        "HDFC", pb.TransactResponse(in_doubt=[key_to_proto(TransactionKey(*PAYMENT.key, 1))])
+    )
+    await settle(gateway.engine)
     assert not any(batch.decisions for batch in gateway.banks[0].batches)
-    gateway.handshake("AXIS")
-    await gateway.engine.catch_up()
+    await gateway.handshake("AXIS")
+    await settle(gateway.engine)
     assert gateway.banks[0].batches[-1].decisions == [DecisionMessage(*PAYMENT.key, 1, commit=False)]
 
 
-async def test_deadlines_are_met_without_any_other_event():
-    gateway = Gateway(timeout_ms=1)
+async def test_deadlines_are_met_without_any_other_event(store):
+    gateway = await Gateway(await begin_epoch(store, timeout_ms=1)).start()
     for payment in (PAYMENT, OTHER):
         answer = await asyncio.wait_for(gateway.engine.pay(payment, AUTHORIZATION), WITHIN_S)
         assert answer.decision.reason is Reason.BANK_UNAVAILABLE
@@ -144,13 +174,13 @@ async def test_deadlines_are_met_without_any_other_event():
 async def test_a_contradiction_is_reported_even_without_a_vote(gateway):
     gateway.respond("HDFC", contradictions=[CONTRADICTION])
     reported = await asyncio.wait_for(gateway.reported.get(), WITHIN_S)
-    assert reported == CONTRADICTION._replace(recorded="HDFC: aborted")
-    assert gateway.store.contradictions() == [reported]
+    assert reported == replace(CONTRADICTION, recorded="HDFC: aborted")
+    assert await gateway.store.contradictions() == [reported]
 
 
 async def test_a_contradiction_that_the_database_cannot_store_is_rejected_before_it_is_queued(gateway):
     with pytest.raises(ProtocolError, match="epoch"):
-        gateway.respond("HDFC", contradictions=[CONTRADICTION._replace(epoch=2**63)])
+        gateway.respond("HDFC", contradictions=[replace(CONTRADICTION, epoch=2**63)])
 
 
 async def test_any_bank_may_register_until_there_is_a_list_then_only_those_on_it(gateway):
@@ -163,13 +193,14 @@ async def test_any_bank_may_register_until_there_is_a_list_then_only_those_on_it
 async def test_the_chain_head_of_a_bank_becomes_a_peer_checkpoint(gateway):
     head = ChainHead(3, 30, b"h" * 32)
     gateway.engine.bank_responded("HDFC", pb.TransactResponse(head=head_to_proto(head)))
-    assert gateway.store.chain.last_checkpoint("HDFC") == PeerCheckpoint("HDFC", head.number, head.hash)
+    assert (await gateway.engine.divergence.challenge(gateway.state, "HDFC")).checkpoint == PeerCheckpoint(
+        "HDFC", head.number, head.hash
+    )
 
 
 async def test_all_streams_close_when_the_gateways_database_is_found_to_be_stale(gateway):
-    response = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
     for bank in ("HDFC", "ICICI"):
-        gateway.engine.divergence.check(bank, Challenge(None, None), response)
+        await gateway.handshake(bank, peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
     assert all("has a checkpoint of entry 9" in bank.disconnect_reason for bank in gateway.banks)
 
 
@@ -178,7 +209,7 @@ async def test_a_batch_sends_prepares_to_some_banks_and_decisions_to_others(gate
     for bank in gateway.banks:
         bank.batches.clear()
     gateway.vote_yes("HDFC", "ICICI")
-    gateway.engine.begin([Begin(OTHER, lambda _: None, AUTHORIZATION)])
+    gateway.engine.begin([Request(OTHER, lambda _: None, AUTHORIZATION)])
     await asyncio.wait_for(gateway.recorded.get(), WITHIN_S)
     sent = {bank.name: [(len(b.prepares), len(b.decisions)) for b in bank.batches] for bank in gateway.banks}
     assert sent == {"HDFC": [(0, 1)], "ICICI": [(0, 1)], "SBI": [(1, 0)]}
@@ -203,11 +234,11 @@ async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects
     taking = asyncio.create_task(gateway.engine.snapshots.take())
     for bank in gateway.banks:
         await asyncio.wait_for(bank.has_barrier.wait(), WITHIN_S)
-    key = (*PAYMENT.key, 1)
+    key = TransactionKey(*PAYMENT.key, 1)
     asking = [asyncio.create_task(gateway.engine.inquire(bank, [key])) for bank in ("HDFC", "ICICI")]
     # This payment is requested after the inquiries, so it goes out in the batch that handles them, or later.
     await asyncio.sleep(0)
-    gateway.engine.begin([Begin(OTHER, lambda _: None, AUTHORIZATION)])
+    gateway.engine.begin([Request(OTHER, lambda _: None, AUTHORIZATION)])
     await asyncio.wait_for(gateway.banks[2].has_prepares.wait(), WITHIN_S)
     assert not any(each.done() for each in asking)
     gateway.engine.bank_disconnected("SBI")
@@ -216,19 +247,16 @@ async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects
     taking.cancel()
 
 
-async def test_resolutions_and_payments_that_need_one_survive_a_restart(gateway):
+async def test_resolutions_and_payments_that_need_one_survive_a_restart(store):
     resolution = Resolution(b"s" * 16, "alice", 1, False, "eve", "restored", 5)
     lost = Contradiction(b"l" * 16, "alice", 1, "HDFC holds it for epoch 1", RECORDS_LOST)
-    gateway.store.commit([], [], 0, [resolution])
-    gateway.store.commit([], [lost, CONTRADICTION], 5)
-    again = Gateway(gateway.store)
-    assert again.coordinator.resolved == {resolution.transaction: False}
-    assert again.coordinator.unresolved == {lost[:3]}
-    again.running.cancel()
+    await store.commit(GatewayChanges(contradictions=[lost, CONTRADICTION], resolutions=[resolution]))
+    coordinator = (await begin_epoch(store, timeout_ms=1)).coordinator
+    assert (coordinator.resolved, coordinator.unresolved) == ({resolution.transaction: False}, {lost.transaction})
 
 
 def payment(number):
-    return PAYMENT._replace(payment_id=number.to_bytes(16, "big"))
+    return replace(PAYMENT, payment_id=number.to_bytes(16, "big"))
 
 
 async def pay_one_by_one(gateway, callers):
@@ -252,9 +280,111 @@ async def test_payments_that_arrive_one_by_one_share_batches(gateway):
     assert len(batch_sizes) <= CALLERS / 2
 
 
-async def test_a_queued_payment_is_shown_as_pending(gateway):
-    set_caller(ALICE)
-    service = PaymentService(None, gateway.engine, gateway.store, None)
-    request = payment_pb2.GetPaymentRequest(payment_id=str(UUID(int=1)))
-    gateway.engine.begin([Begin(payment(1), lambda _: None, AUTHORIZATION)])
-    assert (await service.GetPayment(request, None)).payment.outcome == payment_pb2.OUTCOME_PENDING
+# -- queries ----------------------------------------------------------------------
+
+
+async def test_a_query_that_was_queued_before_the_engine_runs_is_answered(state):
+    engine = await make_engine(state)
+    banks = engine.query(lambda state: state.store.banks())
+    engine.stop()
+    await engine.run()
+    assert await banks == {}
+
+
+async def test_a_query_runs_even_if_its_caller_has_left_and_its_error_is_the_callers_alone(gateway):
+    gateway.engine.query(lambda state: state.store.save_bank("HDFC", "localhost:1")).cancel()
+    with pytest.raises(ZeroDivisionError):
+        await gateway.engine.query(lambda _: 1 / 0)
+    assert await gateway.engine.query(lambda state: state.store.banks()) == {"HDFC": "localhost:1"}
+
+
+async def test_a_flood_of_queries_runs_in_order_and_does_not_starve_payments(gateway):
+    ran = []
+
+    async def read(number, _):
+        ran.append(number)
+
+    queries = [gateway.engine.query(partial(read, number)) for number in range(1000)]
+    await queries[0]
+    gateway.engine.begin([Request(PAYMENT, lambda _: None, AUTHORIZATION)])
+    await gateway.banks[0].has_prepares.wait()
+    assert len(ran) < 100
+    await asyncio.gather(*queries)
+    assert ran == list(range(1000))
+
+
+async def test_a_query_alone_does_not_wait_for_the_commit_delay(gateway, monkeypatch):
+    monkeypatch.setattr(CommitDelay, "wait", lambda _: asyncio.Event().wait())
+    await asyncio.wait_for(settle(gateway.engine), WITHIN_S)
+
+
+# -- while a commit is suspended --------------------------------------------------
+
+
+async def test_nothing_of_a_batch_is_sent_logged_or_counted_before_it_is_durable(gateway):
+    call, engine = await gateway.suspend_commit(), gateway.engine
+    await run_ready_tasks()
+    assert (call.done(), gateway.banks[0].batches, gateway.recorded.empty()) == (False, [], True)
+    assert (engine.committed, engine.in_flight, sum(engine.durations.counts)) == (0, 1, 0)
+    await gateway.resume_commit()
+    assert (await call).decision.is_committed
+    assert (engine.committed, engine.declined, engine.in_flight, sum(engine.durations.counts)) == (1, 0, 0, 1)
+
+
+async def test_a_new_stream_starts_with_the_in_doubt_decisions_and_gets_the_barrier_after_them(gateway):
+    await gateway.suspend_commit()
+    gateway.engine.snapshots.start(lambda *_: None, retain_state=False)
+    in_doubt = TransactionKey(*OTHER.key, 1)
+    gateway.engine.bank_connected("HDFC", pb.TransactResponse(in_doubt=[key_to_proto(in_doubt)]))
+    await gateway.resume_commit()
+    first, second = gateway.banks[0].batches
+    assert first.decisions == [DecisionMessage(*PAYMENT.key, 1, True), DecisionMessage(*OTHER.key, 1, False)]
+    assert (first.barrier, bool(second.barrier)) == (None, True)
+
+
+async def test_a_snapshot_fails_at_once_if_a_stream_is_lost_during_the_commit_before_its_barrier(gateway):
+    await gateway.suspend_commit()
+    errors = []
+    gateway.engine.snapshots.start(lambda _, error: errors.append(error), retain_state=False)
+    gateway.engine.bank_disconnected("SBI")
+    await gateway.resume_commit()
+    assert errors == ["SBI is unavailable"]
+
+
+async def test_decisions_that_a_snapshot_releases_during_a_commit_carry_a_durable_chain_head(gateway):
+    gateway.engine.add_bank(axis := Bank("AXIS"))
+    in_doubt = [key_to_proto(TransactionKey(*OTHER.key, 1))]
+    gateway.engine.bank_connected("SBI", pb.TransactResponse(in_doubt=in_doubt))
+    gateway.engine.bank_connected(axis.name, pb.TransactResponse())
+    gateway.engine.snapshots.start(lambda *_: None, retain_state=False)
+    await gateway.handshake(axis.name)
+    await gateway.suspend_commit()
+    gateway.engine.snapshots.abort()
+    [batch] = gateway.banks[2].batches
+    assert (len(batch.decisions), batch.head) == (1, await gateway.store.chain_head())
+
+
+async def test_a_deadline_that_passes_during_a_commit_is_met_after_it(store):
+    gateway = await Gateway(await begin_epoch(store, timeout_ms=1)).start()
+    store.may_commit.clear()
+    call = await gateway.begin()
+    await store.is_suspended.wait()
+    other = asyncio.create_task(gateway.engine.pay(OTHER, AUTHORIZATION))
+    await gateway.resume_commit()
+    assert [answer.decision.reason for answer in await asyncio.gather(call, other)] == [
+        Reason.BANK_UNAVAILABLE
+    ] * 2
+    await cancel_all(gateway.running)
+
+
+async def test_stopping_finishes_the_commit_stores_the_checkpoints_and_closes_the_store(gateway, open_store):
+    call = await gateway.suspend_commit()
+    gateway.engine.bank_responded("HDFC", pb.TransactResponse(head=head_to_proto(ChainHead(3, 30, b"h" * 32))))
+    gateway.engine.stop()
+    await run_ready_tasks()
+    assert not gateway.store.is_closed
+    gateway.store.may_commit.set()
+    await gateway.running
+    reopened = await open_store()
+    assert await reopened.decisions_of(PAYMENT.payment_id) == [(await call).decision]
+    assert await reopened.newest_checkpoint("HDFC") == PeerCheckpoint("HDFC", 3, b"h" * 32)

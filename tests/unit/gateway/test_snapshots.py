@@ -6,10 +6,10 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
+from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.gateway import snapshots
 from nodes.gateway.banks.stream import Barrier
 from nodes.gateway.snapshots import SnapshotManager, SnapshotUnavailable
-from tests.support.databases import make_gateway_store
 from tests.support.timing import run_ready_tasks, until
 
 BANKS = ("HDFC", "SBI")
@@ -27,7 +27,7 @@ class Gateway:
     """A snapshot manager with two connected banks, whose engine runs a batch when it is woken."""
 
     def __init__(self):
-        self.chain = make_gateway_store().chain
+        self.chain = HashChain(genesis_head("gateway"))
         self.connections = {name: FakeConnection() for name in BANKS}
         self.barriers = self.connections["SBI"].barriers
         self.coordinator = Coordinator(epoch=1, last_sequence=0, timeout_ms=1000)

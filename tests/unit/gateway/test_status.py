@@ -5,22 +5,19 @@ from types import SimpleNamespace
 import pytest
 
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.coordinator import Coordinator
 from nodes.gateway.balance_monitor import BalanceCheck
-from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
-from tests.support.databases import make_gateway_store
+from tests.unit.gateway.support import make_engine
 
 
 @pytest.fixture
-def reporter():
-    store = make_gateway_store()
-    engine = PaymentEngine(Coordinator(epoch=1, last_sequence=0, timeout_ms=1), store, record=list, report=print)
-    state = {"is_connected": True, "has_stale_stream": False, "divergence": "", "last_error": ""}
-    engine.add_bank(SimpleNamespace(name="HDFC", address="localhost:1", **state))
+async def reporter(state):
+    engine = await make_engine(state)
+    fields = {"is_connected": True, "has_stale_stream": False, "divergence": "", "last_error": ""}
+    engine.add_bank(SimpleNamespace(name="HDFC", address="localhost:1", **fields))
     monitor = SimpleNamespace(latest=None, error="")
     log = SimpleNamespace(error="")
-    return GatewayStatusReporter(engine, store, monitor, SimpleNamespace(key_id="key"), log, is_ready=True)
+    return GatewayStatusReporter(engine, monitor, SimpleNamespace(key_id="key"), log, is_ready=True)
 
 
 def describe(reporter):

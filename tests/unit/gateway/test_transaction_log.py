@@ -4,20 +4,14 @@ import json
 import resource
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.common.errors import ConfigError
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.gateway import transaction_log
 from nodes.gateway.transaction_log import TransactionLog
-from nodes.storage.sqlite.gateway import GatewayStore
 from tests.support.processes import file_size_limit
-
-
-@pytest.fixture
-def store(tmp_path):
-    store = GatewayStore.open(tmp_path / "gateway.db")
-    yield store
-    store.close()
+from tests.unit.gateway.support import store_decisions
 
 
 @pytest.fixture
@@ -40,20 +34,22 @@ def decisions(*sequences):
     ]
 
 
-def sequences_after_start(path, store, *new):
-    file = TransactionLog(path, store)
+async def sequences_after_start(path, store, *new):
+    file = TransactionLog(path)
+    await file.open(store)
     if new:
-        store.commit(decisions(*new), [], 0)
-        file.append(decisions(*new))
+        await store_decisions(store, decisions(*new))
+        await file.append(decisions(*new), store)
     file.close()
     return [json.loads(line)["sequence"] for line in path.read_text().splitlines()]
 
 
-def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path, store):
-    sequences_after_start(path, store, 1)
+async def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path, store):
+    await sequences_after_start(path, store, 1)
     assert json.loads(path.read_text()) == {
         "sequence": 1,
         "payment_id": "01010101-0101-0101-0101-010101010101",
+        "kind": "payment",
         "payer": "alice@HDFC",
         "payee": "bob@ICICI",
         "amount_minor": 100,
@@ -66,87 +62,98 @@ def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times(path,
     }
 
 
-def test_a_lost_file_is_written_again(path, store):
-    sequences_after_start(path, store, 1, 2, 3)
+async def test_a_line_names_the_transaction_that_it_refers_to(path, store):
+    [decision] = decisions(1)
+    await store_decisions(
+        store, [replace(decision, payment=replace(decision.payment, reference=(b"9" * 16, "bob")))]
+    )
+    await sequences_after_start(path, store)
+    reference = json.loads(path.read_text())["reference"]
+    assert reference == {"payment_id": "39393939-3939-3939-3939-393939393939", "payer": "bob"}
+
+
+async def test_a_lost_file_is_written_again(path, store):
+    await sequences_after_start(path, store, 1, 2, 3)
     path.unlink()
-    assert sequences_after_start(path, store) == [1, 2, 3]
+    assert await sequences_after_start(path, store) == [1, 2, 3]
 
 
-def test_missing_lines_are_added(path, store):
-    sequences_after_start(path, store, 1)
-    store.commit(decisions(2, 3), [], 0)
-    assert sequences_after_start(path, store) == [1, 2, 3]
+async def test_missing_lines_are_added(path, store):
+    await sequences_after_start(path, store, 1)
+    await store_decisions(store, decisions(2, 3))
+    assert await sequences_after_start(path, store) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("torn", [b'{"sequence": 3, "pay', b"\x00\x00\x00", b"{}\n", b"[]\n\n"])
-def test_a_torn_end_is_truncated_and_completed(path, store, torn):
-    sequences_after_start(path, store, 1, 2)
+async def test_a_torn_end_is_truncated_and_completed(path, store, torn):
+    await sequences_after_start(path, store, 1, 2)
     with path.open("ab") as file:
         file.write(torn)
-    store.commit(decisions(3), [], 0)
-    assert sequences_after_start(path, store) == [1, 2, 3]
+    await store_decisions(store, decisions(3))
+    assert await sequences_after_start(path, store) == [1, 2, 3]
 
 
-def test_repairing_a_torn_end_keeps_the_rest_of_a_long_file(path, store, monkeypatch):
+async def test_repairing_a_torn_end_keeps_the_rest_of_a_long_file(path, store, monkeypatch):
     monkeypatch.setattr(transaction_log, "_TAIL_BYTES", 500)
-    sequences_after_start(path, store, *range(1, 9))
+    await sequences_after_start(path, store, *range(1, 9))
     with path.open("ab") as file:
         file.write(b'{"sequence": 9, "pay')
-    assert sequences_after_start(path, store, 9) == list(range(1, 10))
+    assert await sequences_after_start(path, store, 9) == list(range(1, 10))
 
 
-def test_missing_lines_are_written_once_however_many_there_are(path, store, monkeypatch):
+async def test_missing_lines_are_written_once_however_many_there_are(path, store, monkeypatch):
     monkeypatch.setattr(transaction_log, "_CHUNK_LINES", 2)
-    store.commit(decisions(1, 2, 3, 4, 5), [], 0)
-    assert sequences_after_start(path, store) == [1, 2, 3, 4, 5]
+    await store_decisions(store, decisions(1, 2, 3, 4, 5))
+    assert await sequences_after_start(path, store) == [1, 2, 3, 4, 5]
 
 
-def test_a_file_of_another_database_is_set_aside(path, store, tmp_path):
-    sequences_after_start(path, store, 1, 2, 3)
-    other = GatewayStore.open(tmp_path / "other.db")
-    other.commit(decisions(1), [], 0)
-    assert sequences_after_start(path, other) == [1]
-    other.close()
+async def test_a_file_of_another_database_is_set_aside(path, store, open_store):
+    await sequences_after_start(path, store, 1, 2, 3)
+    other = await open_store("other")
+    await store_decisions(other, decisions(1))
+    assert await sequences_after_start(path, other) == [1]
     [aside] = path.parent.glob("*.set-aside-*")
     assert len(aside.read_text().splitlines()) == 3
 
 
-def test_a_file_that_differs_from_a_restored_database_is_set_aside_even_if_it_is_shorter(path, store, tmp_path):
-    sequences_after_start(path, store, 1, 2, 3)
-    restored = GatewayStore.open(tmp_path / "restored.db")
-    others = [each._replace(payment=each.payment._replace(payment_id=b"9" * 16)) for each in decisions(3)]
-    restored.commit([*decisions(1, 2), *others, *decisions(4)], [], 0)
-    assert sequences_after_start(path, restored) == [1, 2, 3, 4]
-    restored.close()
+async def test_a_file_that_differs_from_a_restored_database_is_set_aside_even_if_it_is_shorter(
+    path, store, open_store
+):
+    await sequences_after_start(path, store, 1, 2, 3)
+    restored = await open_store("restored")
+    others = [replace(each, payment=replace(each.payment, payment_id=b"9" * 16)) for each in decisions(3)]
+    await store_decisions(restored, [*decisions(1, 2), *others, *decisions(4)])
+    assert await sequences_after_start(path, restored) == [1, 2, 3, 4]
     assert "39393939-3939" in path.read_text().splitlines()[2]
 
 
-def test_a_start_before_the_first_payment_sets_nothing_aside(path, store):
-    sequences_after_start(path, store)
-    assert sequences_after_start(path, store, 1) == [1]
+async def test_a_start_before_the_first_payment_sets_nothing_aside(path, store):
+    await sequences_after_start(path, store)
+    assert await sequences_after_start(path, store, 1) == [1]
     assert list(path.parent.iterdir()) == [path]
 
 
-def test_a_file_without_a_valid_line_is_set_aside(path, store):
+async def test_a_file_without_a_valid_line_is_set_aside(path, store):
     path.parent.mkdir()
     path.write_text("hello\n")
-    assert sequences_after_start(path, store, 1) == [1]
+    assert await sequences_after_start(path, store, 1) == [1]
     assert len(list(path.parent.iterdir())) == 2
 
 
-def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store, monkeypatch):
+async def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store, monkeypatch):
     monkeypatch.setattr(transaction_log, "_RETRY_INTERVAL_S", 0.0)
-    file = TransactionLog(path, store)
+    file = TransactionLog(path)
+    await file.open(store)
     for sequence in (1, 2, 3, 4):
-        store.commit(decisions(sequence), [], 0)
+        await store_decisions(store, decisions(sequence))
         limit = path.stat().st_size + 100 if sequence in (2, 3) else resource.RLIM_INFINITY
         with file_size_limit(limit):  # there is room for half a line
-            file.append(decisions(sequence))
+            await file.append(decisions(sequence), store)
     file.close()
     assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [1, 2, 3, 4]
 
 
-def test_a_file_that_cannot_be_written_at_startup_is_named(path, store):
+async def test_a_file_that_cannot_be_written_at_startup_is_named(path, store):
     path.parent.write_text("in the way of its folder")
     with pytest.raises(ConfigError, match=r"cannot write .*transactions\.json"):
-        TransactionLog(path, store)
+        await TransactionLog(path).open(store)

@@ -1,4 +1,4 @@
-"""A running engine with an in-memory store, and banks that the tests control."""
+"""A running engine with its store, and banks that the tests control."""
 
 import asyncio
 from unittest.mock import Mock
@@ -7,11 +7,13 @@ import pytest
 
 from interbank.v1 import bank_pb2
 from nodes.common.tasks import cancel_all
-from nodes.core.coordinator import Coordinator
-from nodes.core.models import Decision, Outcome, Reason
+from nodes.core.coordinator import Request
+from nodes.core.models import Decision, Outcome, Reason, Vote, VoteKind
 from nodes.gateway.banks.handshake import Challenge
-from nodes.gateway.engine import PaymentEngine
-from tests.support.databases import make_gateway_store
+from nodes.gateway.batch import begin_epoch
+from nodes.wire.codec import votes_to_proto
+from tests.support.timing import run_ready_tasks
+from tests.unit.gateway.support import make_engine, settle, store_decisions
 
 
 class FakeConnection:
@@ -45,29 +47,48 @@ class FakeConnection:
 class GatewayParts:
     """What the services are built from. The epoch is 2, and HDFC, ICICI and SBI are connected."""
 
-    def __init__(self):
-        self.store = make_gateway_store()
+    def __init__(self, state, engine):
+        self.state, self.store, self.coordinator, self.engine = state, state.store, state.coordinator, engine
         self.audit = Mock()
-        self.coordinator = Coordinator(epoch=2, last_sequence=0, timeout_ms=600_000)
-        self.engine = PaymentEngine(self.coordinator, self.store, record=list, report=pytest.fail)
         self.banks = {name: FakeConnection(name) for name in ("HDFC", "ICICI", "SBI")}
         self.engine.allow_banks(self.banks)
         for name, connection in self.banks.items():
             self.engine.add_bank(connection)
-            self.engine.divergence.check(name, Challenge(None, None), bank_pb2.CompareHeadsResponse())
             self.engine.bank_connected(name, bank_pb2.TransactResponse())
 
-    def record(self, payment, reason=Reason.NONE):
+    async def record(self, payment, reason=Reason.NONE):
         """Store a decision of this epoch: a commit, or a decline for ``reason``."""
         self.coordinator.last_sequence += 1
         outcome = Outcome.DECLINED if reason else Outcome.COMMITTED
-        self.store.commit([Decision(self.coordinator.last_sequence, 2, payment, outcome, reason, 5, 6)], [], 0)
+        decision = Decision(self.coordinator.last_sequence, 2, payment, outcome, reason, 5, 6)
+        await store_decisions(self.store, [decision], self.state.chain)
+
+    async def suspend_commit_of(self, payment):
+        """Let both banks vote yes on a new payment, and return once the commit of its decision is suspended."""
+        self.engine.begin([Request(payment, Mock())])
+        self.store.may_commit.clear()
+        votes = votes_to_proto([Vote(*payment.key, 2, VoteKind.YES, Reason.NONE)])
+        for bank in payment.banks:
+            self.engine.bank_responded(bank, bank_pb2.TransactResponse(votes=votes))
+        await self.store.is_suspended.wait()
+
+    async def after_commit(self, call):
+        """Assert that ``call`` waits for the suspended commit, and return its result."""
+        task = asyncio.create_task(call)
+        await run_ready_tasks()
+        assert not task.done()
+        self.store.may_commit.set()
+        return await task
 
 
 @pytest.fixture
-async def gateway():
-    parts = GatewayParts()
+async def gateway(store):
+    await store.begin_epoch()
+    state = await begin_epoch(store, timeout_ms=600_000)
+    parts = GatewayParts(state, await make_engine(state, report=pytest.fail))
+    for name in parts.banks:
+        await parts.engine.divergence.check(state, name, Challenge(None, None), bank_pb2.CompareHeadsResponse())
     running = asyncio.create_task(parts.engine.run())
-    await parts.engine.catch_up()
+    await settle(parts.engine)
     yield parts
     await cancel_all(running)

@@ -4,19 +4,20 @@ import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import operator_pb2 as pb
+from nodes.core.coordinator import Request
 from nodes.core.heuristic import TransactionState
-from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Payment, Reason, Vote, VoteKind
+from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Payment, Reason, TransactionKey, Vote, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.api.operator import OperatorService
-from nodes.gateway.batch import Begin
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from nodes.wire.codec import key_to_proto, rows_to_proto
+from nodes.wire.codec import key_to_proto, votes_to_proto
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.callers import ALICE
+from tests.unit.gateway.support import ALICE, settle
 
 PAYMENT = Payment(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")
 ACCOUNTS = {"HDFC": ("alice", "@SBI/INR"), "SBI": ("@HDFC/INR", "bob")}
@@ -26,14 +27,16 @@ FUTURE_EPOCH = 9
 
 @pytest.fixture
 def service(gateway):
-    return OperatorService(gateway.engine, gateway.store, gateway.audit)
+    return OperatorService(gateway.engine, gateway.audit)
 
 
 def record(bank, state=PREPARED, epoch=FUTURE_EPOCH, amount_minor=5):
     debit, credit = ACCOUNTS[bank]
     transfer = {"debit_account": debit, "credit_account": credit, "amount_minor": amount_minor, "currency": "INR"}
-    key = key_to_proto((*PAYMENT.key, epoch))
-    return bank_pb2.BankTransaction(key=key, state=state, **({} if state is ABORTED else transfer))
+    key = key_to_proto(TransactionKey(*PAYMENT.key, epoch))
+    return bank_pb2.BankTransaction(
+        key=key, state=state, kind=bank_pb2.TRANSACTION_KIND_PAYMENT, **({} if state is ABORTED else transfer)
+    )
 
 
 async def resolve(service, bank, **changes):
@@ -43,21 +46,40 @@ async def resolve(service, bank, **changes):
 
 
 async def test_a_payment_that_is_decided_during_a_trace_is_not_shown_as_pending(service, gateway):
-    gateway.engine.begin([Begin(PAYMENT, lambda _: None)])
-    await gateway.engine.catch_up()
+    gateway.engine.begin([Request(PAYMENT, lambda _: None)])
+    await settle(gateway.engine)
     gateway.banks["HDFC"].may_respond.clear()
     gateway.banks["SBI"].error = ConnectionError("SBI is unavailable")
     request = pb.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
     tracing = asyncio.create_task(service.TracePayment(request, None))
     await run_ready_tasks()
-    votes = rows_to_proto(bank_pb2.Votes, [Vote(*PAYMENT.key, 2, VoteKind.YES, Reason.NONE)])
+    votes = votes_to_proto([Vote(*PAYMENT.key, 2, VoteKind.YES, Reason.NONE)])
     for bank in ACCOUNTS:
         gateway.engine.bank_responded(bank, bank_pb2.TransactResponse(votes=votes))
-    await gateway.engine.catch_up()
+    await settle(gateway.engine)
     gateway.banks["HDFC"].may_respond.set()
     [trace] = (await tracing).traces
     assert trace.payment.outcome == payment_pb2.OUTCOME_COMMITTED
     assert list(trace.banks) == [pb.BankTrace(bank="SBI", error="SBI is unavailable")]
+
+
+async def test_a_trace_waits_for_the_commit_and_shows_the_kind_the_reference_and_the_votes(service, gateway):
+    await gateway.suspend_commit_of(replace(PAYMENT, reference=(b"r" * 16, "bob")))
+    request = pb.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
+    [trace] = (await gateway.after_commit(service.TracePayment(request, None))).traces
+    assert (trace.payment.outcome, trace.kind) == (
+        payment_pb2.OUTCOME_COMMITTED,
+        bank_pb2.TRANSACTION_KIND_PAYMENT,
+    )
+    assert trace.reference == bank_pb2.PaymentKey(payment_id=b"r" * 16, payer="bob")
+    assert min(trace.payer_voted_at_us, trace.payee_voted_at_us) > 0
+
+
+async def test_a_transaction_whose_commit_is_suspended_is_not_described_as_aborted(service, gateway):
+    await gateway.suspend_commit_of(PAYMENT)
+    request = pb.GetInDoubtStatusRequest(transactions=[record("HDFC", epoch=2).key])
+    [status] = (await gateway.after_commit(service.GetInDoubtStatus(request, None))).statuses
+    assert "committed" in status
 
 
 @pytest.mark.parametrize(("bank", "other"), [("HDFC", "SBI"), ("SBI", "HDFC")])
@@ -78,7 +100,7 @@ async def test_the_other_participants_record_of_this_attempt_counts(service, gat
     _, decision, states = gateway.engine.resolve.call_args.args
     assert states == {bank: PREPARED, other: state}
     payee = "bob" if bank == "SBI" or state in (PREPARED, COMMITTED) else UNKNOWN_USER
-    assert decision.payment == PAYMENT._replace(payee=payee, memo=LOST_MEMO)
+    assert decision.payment == replace(PAYMENT, payee=payee, memo=LOST_MEMO)
 
 
 async def test_a_heuristic_decision_is_recorded_once(service, gateway):
@@ -87,7 +109,7 @@ async def test_a_heuristic_decision_is_recorded_once(service, gateway):
     await resolve(service, "HDFC")
     with pytest.raises(FailedPrecondition):
         await resolve(service, "HDFC", commit=False)
-    assert [(each.commit, each.actor) for _, each in gateway.store.resolutions()] == [(True, "eve")]
+    assert [(each.commit, each.actor) for each in await gateway.store.resolutions()] == [(True, "eve")]
 
 
 async def test_a_bank_that_claims_more_than_the_payers_bank_holds_does_not_get_it(service, gateway):

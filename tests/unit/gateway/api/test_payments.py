@@ -9,12 +9,11 @@ import pytest
 
 from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.coordinator import Decided, Overloaded
+from nodes.core.coordinator import Decided, Overloaded, Request
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.gateway.api import payments
 from nodes.gateway.api.payments import PAYMENTS_PER_MESSAGE_MAX, PaymentService
 from nodes.gateway.banks.handshake import Challenge
-from nodes.gateway.batch import Begin
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import (
     DataLoss,
@@ -27,7 +26,7 @@ from nodes.rpc.errors import (
     Unavailable,
 )
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.callers import ALICE
+from tests.unit.gateway.support import ALICE, settle
 
 WINDOW = 8
 OVER_HALF = WINDOW // 2 + 1
@@ -48,10 +47,10 @@ async def service(gateway):
     for number, parties in enumerate(
         [("alice", "bob"), ("bob", "carol"), ("alice", "carol"), ("dave", "alice")], 1
     ):
-        gateway.record(payment(number, *parties))
-    gateway.record(payment(5, "dave", "alice"), Reason.INSUFFICIENT_FUNDS)
+        await gateway.record(payment(number, *parties))
+    await gateway.record(payment(5, "dave", "alice"), Reason.INSUFFICIENT_FUNDS)
     set_caller(ALICE)
-    return PaymentService(None, gateway.engine, gateway.store, gateway.audit)
+    return PaymentService(None, gateway.engine, gateway.audit)
 
 
 async def get_payment(service, number, **fields):
@@ -108,10 +107,26 @@ async def test_a_customer_cannot_name_another_user(service):
 
 
 async def test_the_payer_field_selects_between_payments_with_the_same_id(service, gateway):
-    gateway.engine.begin([Begin(payment(4, "alice", "carol"), Mock())])
-    await gateway.engine.catch_up()
+    gateway.engine.begin([Request(payment(4, "alice", "carol"), Mock())])
+    await settle(gateway.engine)
     assert (await get_payment(service, 4)).outcome == pb.OUTCOME_PENDING
     assert (await get_payment(service, 4, payer="dave")).payer_account == "dave@ICICI"
+
+
+async def test_a_payment_whose_commit_is_suspended_is_neither_shown_nor_reported_as_missing(service, gateway):
+    await gateway.suspend_commit_of(payment(7, "alice", "bob"))
+    assert (await gateway.after_commit(get_payment(service, 7))).outcome == pb.OUTCOME_COMMITTED
+
+
+async def test_a_page_waits_for_a_suspended_commit(service, gateway):
+    await gateway.suspend_commit_of(payment(7, "alice", "bob"))
+    page = await gateway.after_commit(service.ListPayments(pb.ListPaymentsRequest(), None))
+    assert UUID(page.payments[0].payment_id).int == 7
+
+
+async def test_a_queued_payment_is_shown_as_pending(service, gateway):
+    gateway.engine.begin([Request(payment(7, "alice", "bob"), Mock())])
+    assert (await get_payment(service, 7)).outcome == pb.OUTCOME_PENDING
 
 
 async def test_a_contradicted_payment_is_not_reported_as_missing(service, gateway):
@@ -123,7 +138,7 @@ async def test_a_contradicted_payment_is_not_reported_as_missing(service, gatewa
 async def test_a_payment_is_not_reported_as_missing_while_the_database_may_be_stale(service, gateway):
     for checkpoint, error in ((bank_pb2.ChainHead(number=99, hash=b"h" * 32), Unavailable), (None, NotFound)):
         response = bank_pb2.CompareHeadsResponse(peer_checkpoint=checkpoint)
-        gateway.engine.divergence.check("SBI", Challenge(None, None), response)
+        await gateway.engine.divergence.check(gateway.state, "SBI", Challenge(None, None), response)
         with pytest.raises(error):
             await get_payment(service, 7)
 
@@ -155,7 +170,7 @@ class Streams:
     def __init__(self):
         self.in_flight = []
         self.sessions, self.audit = Mock(), Mock()
-        self.service = PaymentService(self.sessions, self, None, self.audit)
+        self.service = PaymentService(self.sessions, self, self.audit)
 
     def begin(self, requests):
         self.in_flight += requests
@@ -164,7 +179,8 @@ class Streams:
         await run_ready_tasks()
         in_flight, self.in_flight = self.in_flight, []
         for each in in_flight:
-            each.reply(Decided(Decision(1, 1, each.payment, Outcome.COMMITTED, Reason.NONE, 1, 2), replayed=False))
+            decision = Decision(1, 1, each.payment, Outcome.COMMITTED, Reason.NONE, 1, 2)
+            each.reply([(each, Decided(decision, replayed=False))])
         await run_ready_tasks()
 
 
@@ -241,7 +257,8 @@ async def test_an_invalid_payment_on_a_stream_fails_alone(streams, call):
 async def test_a_payment_beyond_capacity_gets_a_retry_delay(streams, call):
     call.send(request())
     await run_ready_tasks()
-    streams.in_flight[0].reply(Overloaded())
+    [started] = streams.in_flight
+    started.reply([(started, Overloaded())])
     [result] = (await call.finish()).values()
     assert (code(result), result.error.retry_after_ms > 0) == (grpc.StatusCode.RESOURCE_EXHAUSTED, True)
 

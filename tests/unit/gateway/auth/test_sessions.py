@@ -2,16 +2,14 @@
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
+from typing import Any
 
-import apsw
 import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
-from nodes.storage.sqlite.sessions import SESSION_SCHEMA, SessionStore
 
 from interbank.names import Identity, PeerKind
 from nodes.gateway.auth import sessions as module
@@ -23,8 +21,8 @@ from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role, User
-from nodes.storage.sqlite.gateway import GatewayStore
-from tests.support.timing import Clock
+from nodes.storage.interface import GatewayStore, SessionChanges
+from tests.support.timing import Clock, run_ready_tasks, until
 
 ENDED = "this session has ended: log in again"
 SHELL, OTHER = "thumbprint-of-shell", "thumbprint-of-another"
@@ -48,37 +46,52 @@ def caller(thumbprint: str = SHELL) -> Caller:
 
 
 class Gateway:
-    """What a gateway keeps across restarts: clock, key and store."""
+    """What a gateway keeps across restarts: clock, key and store. Commits wait for ``may_commit``."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: GatewayStore) -> None:
         self.clock = Clock()
-        self.database = apsw.Connection(":memory:")
-        self.database.execute(SESSION_SCHEMA)
+        self.store = store
         self.started: list[SessionManager] = []
+        self.commits: list[asyncio.Task[None]] = []
+        self._in_order = asyncio.Lock()
+        self.may_commit = asyncio.Event()
+        self.may_commit.set()
 
-    def start(
+    def _commit(self, changes: SessionChanges) -> "asyncio.Future[None]":
+        async def commit() -> None:
+            async with self._in_order:
+                await self.may_commit.wait()
+                await self.store.commit_sessions(changes)
+
+        self.commits.append(asyncio.create_task(commit()))
+        return asyncio.shield(self.commits[-1])
+
+    async def start(
         self,
         users: Mapping[str, User] = USERS,
         key: ec.EllipticCurvePrivateKey = KEY,
         monotonic: Clock | None = None,
     ) -> SessionManager:
-        tokens, store = TokenIssuer(TokenKeys(key), "payments.local"), SessionStore(self.database)
+        await asyncio.gather(*self.commits)
+        tokens = TokenIssuer(TokenKeys(key), "payments.local")
+        stored = await self.store.sessions(), await self.store.password_overrides()
         clocks = {"clock": self.clock, "monotonic": monotonic or self.clock}
-        self.started.append(SessionManager(users, tokens, store, **clocks))
+        self.started.append(SessionManager(users, tokens, self._commit, stored, **clocks))
         return self.started[-1]
 
 
 @pytest.fixture
-def gateway() -> Iterator[Gateway]:
-    gateway = Gateway()
+async def gateway(store: GatewayStore) -> AsyncIterator[Gateway]:
+    gateway = Gateway(store)
     yield gateway
+    await asyncio.gather(*gateway.commits)
     for sessions in gateway.started:
         sessions.close()
 
 
 @pytest.fixture
-def sessions(gateway: Gateway) -> SessionManager:
-    return gateway.start()
+async def sessions(gateway: Gateway) -> SessionManager:
+    return await gateway.start()
 
 
 async def test_all_spellings_of_a_user_share_one_login_limit(sessions: SessionManager) -> None:
@@ -177,7 +190,7 @@ async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
     users = USERS | {"rich": replace(USERS["alice"], name="rich", password_hash=COSTLY)}
     costs = []
     for _ in range(2):  # a restart changes nothing
-        sessions = gateway.start(users)
+        sessions = await gateway.start(users)
         for number in range(300):
             gateway.clock.now_s += 60
             await login_error(sessions, f"stranger{number}", "guess")
@@ -189,7 +202,7 @@ async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
 
 
 async def test_nobody_can_log_in_if_there_are_no_users(gateway: Gateway) -> None:
-    error = await login_error(gateway.start({}), "alice", "alice123")
+    error = await login_error(await gateway.start({}), "alice", "alice123")
     assert error.code == grpc.StatusCode.UNAUTHENTICATED
 
 
@@ -290,19 +303,68 @@ async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(
 ) -> None:
     token = (await sessions.log_in("alice", "alice123", caller())).token
     other = (await sessions.log_in("alice", "alice123", caller())).token
-    sessions.log_out(sessions.authenticate(token, SHELL))
-    for later in (sessions, gateway.start()):
+    await sessions.log_out(sessions.authenticate(token, SHELL))
+    for later in (sessions, await gateway.start()):
         assert token_error(later, token) == ENDED
         assert later.authenticate(other, SHELL).user == "alice"
 
 
-async def test_a_logout_that_cannot_be_recorded_fails(gateway: Gateway, sessions: SessionManager) -> None:
+async def test_a_session_ends_at_once_and_its_logout_returns_when_that_is_durable(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
     token = (await sessions.log_in("alice", "alice123", caller())).token
-    principal = sessions.authenticate(token, SHELL)
-    gateway.database.pragma("query_only", True)
-    with pytest.raises(apsw.ReadOnlyError):
-        sessions.log_out(principal)
-    assert sessions.authenticate(token, SHELL) == principal
+    gateway.may_commit.clear()
+    logout = asyncio.create_task(sessions.log_out(sessions.authenticate(token, SHELL)))
+    await run_ready_tasks()
+    assert (token_error(sessions, token), logout.done()) == (ENDED, False)
+    gateway.may_commit.set()
+    await logout
+    assert await gateway.store.sessions() == []
+
+
+async def test_a_session_is_neither_returned_nor_listed_before_it_is_durable(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    gateway.may_commit.clear()
+    login = asyncio.create_task(sessions.log_in("alice", "alice123", caller()))
+    await until(lambda: gateway.commits)
+    await run_ready_tasks()
+    assert (login.done(), sessions.list_sessions("alice")) == (False, [])
+    gateway.may_commit.set()
+    assert sessions.authenticate((await login).token, SHELL).user == "alice"
+
+
+@pytest.mark.parametrize("cause", ["logout everywhere", "new password", "user removed"])
+async def test_a_session_that_ends_while_its_commit_is_suspended_never_becomes_valid(
+    gateway: Gateway, sessions: SessionManager, cause: str
+) -> None:
+    principal = sessions.authenticate((await sessions.log_in("alice", "alice123", caller())).token, SHELL)
+    gateway.may_commit.clear()
+    tasks: list[asyncio.Task[Any]] = [asyncio.create_task(sessions.log_in("alice", "alice123", caller()))]
+    await until(lambda: len(gateway.commits) == 2)
+    if cause == "logout everywhere":
+        tasks.append(asyncio.create_task(sessions.log_out(principal, everywhere=True)))
+    elif cause == "new password":
+        tasks.append(asyncio.create_task(sessions.log_in("alice", "alice123", caller(), NEW)))
+    else:
+        sessions.use_users({"eve": USERS["eve"]})
+        sessions.use_users(USERS)
+    await until(lambda: len(gateway.commits) == 3)
+    gateway.may_commit.set()
+    login, *_ = await asyncio.gather(*tasks)
+    for later in (sessions, await gateway.start()):
+        assert token_error(later, login.token) == ENDED
+
+
+async def test_the_old_password_lets_nobody_in_while_its_change_is_being_committed(
+    gateway: Gateway, sessions: SessionManager
+) -> None:
+    gateway.may_commit.clear()
+    change = asyncio.create_task(sessions.log_in("alice", "alice123", caller(), NEW))
+    await until(lambda: gateway.commits)
+    assert (await login_error(sessions, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
+    gateway.may_commit.set()
+    await change
 
 
 async def test_logging_out_everywhere_ends_all_sessions_of_that_user_only(
@@ -310,8 +372,8 @@ async def test_logging_out_everywhere_ends_all_sessions_of_that_user_only(
 ) -> None:
     tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(3)]
     eve = (await sessions.log_in("eve", "eve123", caller())).token
-    sessions.log_out(sessions.authenticate(tokens[1], SHELL), everywhere=True)
-    for later in (sessions, gateway.start()):
+    await sessions.log_out(sessions.authenticate(tokens[1], SHELL), everywhere=True)
+    for later in (sessions, await gateway.start()):
         assert [token_error(later, token) for token in tokens] == [ENDED] * 3
         assert later.authenticate(eve, SHELL).user == "eve"
 
@@ -321,7 +383,7 @@ async def test_users_see_their_valid_sessions_newest_first(gateway: Gateway, ses
     for _ in range(3):
         await sessions.log_in("alice", "alice123", caller())
         gateway.clock.now_s += 1500
-    for later in (sessions, gateway.start()):
+    for later in (sessions, await gateway.start()):
         assert [(session.certificate, session.created_at) for session in later.list_sessions("alice")] == [
             ("client/shell", began + 3000),
             ("client/shell", began + 1500),
@@ -345,18 +407,18 @@ async def test_expired_sessions_are_deleted_at_the_users_next_login(
         await sessions.log_in("alice", "alice123", caller())
     gateway.clock.now_s += 3600
     await sessions.log_in("alice", "alice123", caller())
-    assert gateway.database.execute("SELECT count(*) FROM session").get == 1
+    assert len(await gateway.store.sessions()) == 1
 
 
 @pytest.mark.parametrize("restart", [False, True])
 async def test_no_session_lasts_longer_because_a_clock_is_set_back(gateway: Gateway, restart: bool) -> None:
     """A token issued while the clock was hours ahead must not become valid when that time arrives."""
     steady = Clock()
-    sessions = gateway.start(monotonic=steady)
+    sessions = await gateway.start(monotonic=steady)
     token = (await sessions.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s -= 6 * 3600
     if restart:
-        sessions = gateway.start(monotonic=steady)
+        sessions = await gateway.start(monotonic=steady)
     assert token_error(sessions, token) == "the token is not valid: log in again"
     steady.now_s += 6 * 3600
     gateway.clock.now_s += 6 * 3600
@@ -382,7 +444,7 @@ async def test_a_new_password_ends_all_sessions_but_the_one_that_chose_it(
     old = (await sessions.log_in("alice", "alice123", caller())).token
     eve = (await sessions.log_in("eve", "eve123", caller())).token
     new = (await sessions.log_in("alice", "alice123", caller(), NEW)).token
-    for later in (sessions, gateway.start()):
+    for later in (sessions, await gateway.start()):
         assert token_error(later, old) == ENDED
         assert later.authenticate(new, SHELL).user == "alice"
         assert later.authenticate(eve, SHELL).user == "eve"
@@ -427,7 +489,7 @@ async def test_a_password_set_later_by_the_operator_replaces_the_users_own_perma
     assert token_error(sessions, token) == ENDED
     assert (await sessions.log_in("alice", "reset by hand", caller())).user == "alice"
     sessions.use_users(USERS)
-    for later in (sessions, gateway.start()):
+    for later in (sessions, await gateway.start()):
         assert (await login_error(later, "alice", NEW)).code is grpc.StatusCode.UNAUTHENTICATED
         assert (await later.log_in("alice", "alice123", caller())).user == "alice"
 
@@ -447,18 +509,8 @@ async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(
     """Otherwise response times would reveal which users exist and have chosen a password."""
     costly = replace(USERS["alice"], password_hash=hash_password("alice123", COSTLY))
     assert cost_of(costly.password_hash) == cost_of(COSTLY)
-    await gateway.start({"alice": costly}).log_in("alice", "alice123", caller(), NEW)
-    assert cost_of(gateway.database.execute("SELECT password_hash FROM password_override").get) == cost_of(COSTLY)
-
-
-async def test_sessions_and_passwords_are_stored_in_the_gateways_file(tmp_path: Path) -> None:
-    for password, new in (("alice123", NEW), (NEW, "")):
-        store = GatewayStore.open(tmp_path / "gateway.db")
-        sessions = SessionManager(USERS, TokenIssuer(TokenKeys(KEY), "payments.local"), store.sessions)
-        await sessions.log_in("alice", password, caller(), new)
-        assert len(sessions.list_sessions("alice")) == (1 if new else 2)
-        sessions.close()
-        store.close()
+    await (await gateway.start({"alice": costly})).log_in("alice", "alice123", caller(), NEW)
+    assert cost_of((await gateway.store.password_overrides())["alice"].password_hash) == cost_of(COSTLY)
 
 
 # -- users that change while the gateway runs -------------------------------------
@@ -483,7 +535,7 @@ async def test_a_changed_user_has_no_session_any_more(
     eve = (await sessions.log_in("eve", "eve123", caller())).token
     users = {"eve": USERS["eve"], **changed}
     if restart:
-        sessions = gateway.start(users)
+        sessions = await gateway.start(users)
     else:
         sessions.use_users(users)
     assert token_error(sessions, alice) == ENDED
@@ -499,14 +551,14 @@ async def test_reverting_a_change_does_not_revive_the_sessions_it_ended(
     stolen = (await sessions.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s += 0.001
     if restart:
-        sessions = gateway.start(changed)
+        sessions = await gateway.start(changed)
     else:
         sessions.use_users(changed)
     gateway.clock.now_s += 0.001
     sessions.use_users(USERS)
     gateway.clock.now_s += 0.001
     new = (await sessions.log_in("alice", "alice123", caller())).token
-    for now_or_later in (sessions, gateway.start()):
+    for now_or_later in (sessions, await gateway.start()):
         assert token_error(now_or_later, stolen) == ENDED
         assert now_or_later.authenticate(new, SHELL).user == "alice"
 
@@ -523,7 +575,7 @@ async def test_a_disabled_user_gets_the_same_error_as_an_unknown_one(sessions: S
 async def test_a_user_who_is_removed_during_the_password_check_is_not_logged_in(
     gateway: Gateway, monkeypatch: pytest.MonkeyPatch, function: str, result: object, new: str
 ) -> None:
-    sessions, slow = gateway.start(), SlowHashing()
+    sessions, slow = await gateway.start(), SlowHashing()
     monkeypatch.setattr(module, function, lambda *args: [slow(*args), result][1])
     login = asyncio.create_task(sessions.log_in("alice", "alice123", caller(), new))
     assert await asyncio.to_thread(slow.entered.acquire, timeout=10)

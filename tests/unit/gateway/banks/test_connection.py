@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from weakref import ref
 
 import pytest
+from msgspec.structs import replace
 from tenacity import wait_fixed, wait_none
 
 from interbank.v1 import bank_pb2 as pb
@@ -17,24 +18,24 @@ from nodes.gateway.banks import connection as connection_module
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
-from tests.support.databases import make_gateway_store
 from tests.support.logs import SILENT
 from tests.support.timing import run_ready_tasks, until
 from tests.unit.gateway.banks.fake_bank import FakeChannel
 
 EMPTY = Batch([], [], genesis_head("gateway"))
-DECISION = EMPTY._replace(decisions=[DecisionMessage(bytes(16), "alice", 1, commit=True)])
+DECISION = replace(EMPTY, decisions=[DecisionMessage(bytes(16), "alice", 1, commit=True)])
 NEVER = wait_fixed(3600)
 
 
 class Peer:
     """Both ends of a running connection: the bank's channels, and the engine that gets its events."""
 
-    def __init__(self):
+    def __init__(self, state):
         self.channels = []
         self.events = []
         self.handshake = pb.CompareHeadsResponse()
-        self.divergence = DivergenceCheck(make_gateway_store())
+        self.divergence = DivergenceCheck()
+        self._state = state
         self.connection = BankConnection("HDFC", self._open_channel, self, SILENT, token_keys=list)
         self.connection.dial("localhost:1")
         self.running = asyncio.create_task(self.connection.run())
@@ -55,6 +56,9 @@ class Peer:
         await run_ready_tasks()
         return channel
 
+    def query(self, function):
+        return function(self._state)
+
     def bank_connected(self, *_):
         self.events.append("connected")
         self.connection.send(EMPTY)
@@ -67,11 +71,11 @@ class Peer:
 
 
 @pytest.fixture
-async def peer(monkeypatch):
+async def peer(state, monkeypatch):
     for backoff in ("_DIAL_BACKOFF", "_FLAPPING_BACKOFF", "_RENEWAL_BACKOFF"):
         monkeypatch.setattr(connection_module, backoff, wait_none())
     monkeypatch.setattr(connection_module, "_DIAL_INTERVAL_MIN_S", 0)
-    peer = Peer()
+    peer = Peer(state)
     yield peer
     assert not peer.running.done() or peer.running.cancelled()
     await cancel_all(peer.running)
@@ -114,11 +118,11 @@ async def test_a_registration_cuts_the_backoff_short_but_not_the_minimum_interva
 
 
 @pytest.mark.parametrize("opening", [pb.TransactResponse(), None], ids=["hangs up", "sends a malformed opening"])
-async def test_a_registration_does_not_cut_short_the_backoff_of_a_flapping_bank(monkeypatch, opening):
+async def test_a_registration_does_not_cut_short_the_backoff_of_a_flapping_bank(state, monkeypatch, opening):
     monkeypatch.setattr(connection_module, "_FLAPPING_BACKOFF", NEVER)
     monkeypatch.setattr(connection_module, "_DIAL_INTERVAL_MIN_S", 0)
     monkeypatch.setattr(connection_module, "_STABLE_AFTER_S", 3600)
-    peer = Peer()
+    peer = Peer(state)
     channel = await peer.opening(1)
     channel.respond(opening)
     channel.hang_up()

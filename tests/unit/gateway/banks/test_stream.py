@@ -4,11 +4,12 @@ import asyncio
 
 import grpc
 import pytest
+from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.core.hash_chain import ChainHead
-from nodes.core.models import DecisionMessage, Prepare
+from nodes.core.models import DecisionMessage, Payment, Prepare
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import stream as stream_module
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, BankStream, Barrier, Batch, InFlightWindow, coalesce
@@ -26,8 +27,8 @@ def decisions(*numbers):
 
 
 def payment(number):
-    prepare = Prepare(bytes([number + 100]) * 16, "alice", 1, "HDFC", "bob", "ICICI", 5, "INR")
-    return decisions(number)._replace(prepares=[prepare])
+    prepare = Prepare(Payment(bytes([number + 100]) * 16, "alice", "HDFC", "bob", "ICICI", 5, "INR", ""), 1)
+    return replace(decisions(number), prepares=[prepare])
 
 
 def barrier(number):

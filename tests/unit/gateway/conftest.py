@@ -1,0 +1,57 @@
+"""The gateway's store in a file of its own, whose commits a test can suspend."""
+
+import asyncio
+
+import pytest
+
+from nodes.gateway.batch import begin_epoch
+from nodes.storage import database_at
+
+
+class SuspendingStore:
+    """A store whose commits wait while ``may_commit`` is clear. ``is_suspended`` is set meanwhile."""
+
+    def __init__(self, store):
+        self._store = store
+        self.may_commit, self.is_suspended = asyncio.Event(), asyncio.Event()
+        self.may_commit.set()
+        self.is_closed = False
+
+    def __getattr__(self, name):
+        return getattr(self._store, name)
+
+    async def commit(self, changes):
+        self.is_suspended.set()
+        await self.may_commit.wait()
+        self.is_suspended.clear()
+        await self._store.commit(changes)
+
+    async def close(self):
+        if not self.is_closed:
+            self.is_closed = True
+            await self._store.close()
+
+
+@pytest.fixture
+async def open_store(tmp_path):
+    """Return a function that opens a store by its name. All are closed after the test."""
+    stores = []
+
+    async def open_store(name="gateway"):
+        stores.append(SuspendingStore(await database_at(tmp_path / f"{name}.db").open_gateway()))
+        return stores[-1]
+
+    yield open_store
+    for store in stores:
+        await store.close()
+
+
+@pytest.fixture
+async def store(open_store):
+    return await open_store()
+
+
+@pytest.fixture
+async def state(store):
+    """Return a gateway in its first epoch, whose payments do not time out."""
+    return await begin_epoch(store, timeout_ms=600_000)
