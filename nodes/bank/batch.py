@@ -178,10 +178,11 @@ async def _load(state: BankState, messages: list[Received]) -> dict[PaymentKey, 
     payments = [prepare.payment for message in messages for prepare in message.prepares]
     if missing := state.participant.missing_accounts(payments):
         ledger.cache(await state.store.load_accounts(missing))
-    not_held = [key for message in messages for each in message.decisions if (key := each.key) not in ledger.holds]
+    decided = [(each.payment_id, each.payer) for message in messages for each in message.decisions]
+    not_held = [key for key in decided if key not in ledger.holds]
     if not_held:
         failpoint("bank.decision.without-hold")
-    keys = [payment.key for payment in payments] + not_held
+    keys = [(each.payment_id, each.payer) for each in payments] + not_held
     recorded = await state.store.load_entries(keys) if keys else {}
     if recorded:
         failpoint("bank.message.duplicate")

@@ -144,7 +144,7 @@ class Ledger:
         credit.incoming += hold.amount_minor
         self.accounts[debit.name] = self._changed[debit.name] = debit
         self.accounts[credit.name] = self._changed[credit.name] = credit
-        key = hold.key
+        key = hold.payment_id, hold.payer
         self.holds[key] = self._placed[key] = hold
 
     def release(self, hold: Hold) -> None:
@@ -179,7 +179,7 @@ class Ledger:
         credit.posted += posted_minor
         self._changed[debit.name] = debit
         self._changed[credit.name] = credit
-        key = hold.key
+        key = hold.payment_id, hold.payer
         del self.holds[key]
         # A hold that was placed in this batch never reaches the database.
         if self._placed.pop(key, None) is None:

@@ -47,6 +47,7 @@ from nodes.core.models import (
 )
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
+# For the same reason, the path of a payment spells out its key instead of using the property.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
 
 
@@ -84,7 +85,7 @@ class Participant:
 
         ``is_authorized`` is the result of `nodes.bank.authorization`. Without it, no hold is placed.
         """
-        key = prepare.payment.key
+        key = prepare.payment.payment_id, prepare.payment.payer
         hold = self.ledger.holds.get(key)
         if hold is not None:
             if hold.epoch > prepare.epoch:
@@ -102,7 +103,7 @@ class Participant:
 
     def decide(self, message: DecisionMessage) -> Contradiction | None:
         """Apply a decision, or return the contradiction that prevents it. A duplicate is ignored."""
-        key = message.key
+        key = message.payment_id, message.payer
         hold = self.ledger.holds.get(key)
         if hold is not None:
             return self._decide_held(message, hold)
@@ -194,7 +195,7 @@ class Participant:
         self._record(Entry(*about.key, about.epoch, sequence, Outcome.DECLINED, reason, self._now_us))
 
     def _record(self, entry: Entry) -> None:
-        self._recorded[entry.key] = entry
+        self._recorded[entry.payment_id, entry.payer] = entry
         self.ledger.record(entry)
 
 
