@@ -13,7 +13,7 @@ from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank
-from nodes.core.models import Outcome
+from nodes.core.models import Kind, Outcome
 from nodes.core.validation import ProtocolError, validate_keys, validate_references
 from nodes.wire.codec import head_from_proto, hold_from_proto, keys_from_proto
 
@@ -70,6 +70,9 @@ def validate_holds(response: pb.ListInDoubtResponse) -> None:
 def validate_ledger_records(records: Sequence[Entry | Hold]) -> None:
     """Validate the entries and holds of payments that were read directly from a bank's database."""
     validate_keys(records)
+    validate_references(record.reference for record in records if record.reference)
+    if not {record.kind for record in records} <= set(Kind):
+        raise ProtocolError("transactions: must have a known kind")
     for record in records:
         _validate_time(record.at_us)
         if isinstance(record, Hold) or record.outcome == Outcome.COMMITTED:
