@@ -1,6 +1,6 @@
 """The invariants of every state of the small cluster."""
 
-from nodes.core.models import Outcome, Payment, Vote, VoteKind
+from nodes.core.models import Outcome, Payment, TransactionKey, Vote, VoteKind
 from tests.simulation.model.nodes import BankState, GatewayState, Message
 
 OPENING_MINOR = 200
@@ -18,11 +18,11 @@ def check_state(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
 
 def check_votes(bank: BankState, sent: list[Message]) -> str:
     """Return a yes vote that was sent but is not on the bank's disk, not even for a newer epoch; empty if none."""
-    known = [(entry.payment_id, entry.payer, entry.epoch) for entry in (*bank.disk.holds, *bank.disk.journal)]
+    known = *bank.disk.holds, *bank.disk.journal
     for message in sent:
         vote = message.content
         if message.sender == bank.name and isinstance(vote, Vote) and vote.kind is VoteKind.YES:
-            epochs = [epoch for *key, epoch in known if tuple(key) == vote[:2]]
+            epochs = [record.epoch for record in known if record.key == vote.key]
             if max(epochs, default=0) < vote.epoch:
                 return f"I4 {bank.name} voted yes in epoch {vote.epoch} and has forgotten it"
     return ""
@@ -41,16 +41,18 @@ def _check_reported(gateway: GatewayState) -> str:
 
 def _check_atomicity(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     committed = {
-        (*decision.payment.key, decision.epoch) for decision in gateway.disk.decisions if decision.is_committed
+        TransactionKey(*decision.payment.key, decision.epoch)
+        for decision in gateway.disk.decisions
+        if decision.is_committed
     }
     for bank in banks:
-        posted = [entry[:3] for entry in bank.disk.journal if entry.outcome is Outcome.COMMITTED]
-        aborted = [entry[:3] for entry in bank.disk.journal if entry.outcome is not Outcome.COMMITTED]
+        posted = [entry.transaction for entry in bank.disk.journal if entry.outcome is Outcome.COMMITTED]
+        aborted = [entry.transaction for entry in bank.disk.journal if entry.outcome is not Outcome.COMMITTED]
         if not committed.issuperset(posted):
             return f"I2 {bank.name} has posted what was not decided"
         if committed.intersection(aborted):
             return f"I2 {bank.name} has aborted what was committed"
-        if len({transaction[:2] for transaction in posted}) != len(posted):
+        if len({transaction.key for transaction in posted}) != len(posted):
             return f"I6 {bank.name} has posted a payment twice"
     return ""
 
@@ -58,7 +60,7 @@ def _check_atomicity(gateway: GatewayState, banks: tuple[BankState, ...]) -> str
 def _check_money(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     owned = sum(row[2] for bank in banks for row in bank.disk.accounts if not row[0].startswith("@"))
     posted = {
-        (bank.name, *entry[:2])
+        (bank.name, *entry.key)
         for bank in banks
         for entry in bank.disk.journal
         if entry.outcome is Outcome.COMMITTED

@@ -2,21 +2,33 @@
 
 A state has what is on disk, and what is in memory where that differs. The functions build the real rules from
 the state, process one real batch, and read the state back. They are pure, so each result is cached.
+The clock stands still, and hash chains are not part of a state.
 """
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Coordinator, Decided
+from nodes.core.coordinator import Coordinator, Decided, Request
+from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.ledger import Account, Hold, Ledger
 from nodes.core.models import DecisionMessage, Outcome, Payment, Prepare, Reason, TransactionKey, Vote, VoteKind
 from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_batch
-from tests.simulation.model.stores import BankDisk, GatewayDisk, PlainBankStore, PlainGatewayStore
+from tests.simulation.model.stores import (
+    AccountRow,
+    BankDisk,
+    GatewayDisk,
+    PlainBankStore,
+    PlainGatewayStore,
+    account_rows,
+    sort_holds,
+)
+from tests.simulation.simulator.process import finish
 
 TIMEOUT_MS = 1000
 GATEWAY = "gateway"
+_PEER: Any = "peer"
+"""Stands in for the callbacks that only an engine calls."""
 
 
 class Violation(Exception):
@@ -70,7 +82,7 @@ class BankState(NamedTuple):
 
     name: str
     disk: BankDisk
-    memory: tuple[tuple[tuple[str, str, int, int, int], ...], tuple[Hold, ...]] | None
+    memory: tuple[tuple[AccountRow, ...], tuple[Hold, ...]] | None
     done: tuple[int, int] = (0, 0)
 
 
@@ -80,8 +92,8 @@ class BankState(NamedTuple):
 def start_gateway(disk: GatewayDisk, reported: frozenset[tuple[Payment, Outcome]]) -> GatewayState:
     """Start the gateway from its disk, with a new epoch, no payments in flight and no connections."""
     store = PlainGatewayStore(disk)
-    epoch = store.begin_epoch()
-    return GatewayState(store.disk, epoch, store.last_sequence(), (), (), reported)
+    epoch = finish(store.begin_epoch())
+    return GatewayState(store.disk, epoch, len(disk.decisions), (), (), reported)
 
 
 def step_gateway(
@@ -94,12 +106,15 @@ def step_gateway(
     now_ms = len(state.open)
     if isinstance(event, Event) and event.what == "deadline":
         now_ms = TIMEOUT_MS
-    result = gateway_batch.process_batch(rules, store, _gateway_events(event), gateway_batch.Now(now_ms, 0))
+    node = gateway_batch.GatewayState(rules, HashChain(genesis_head(GATEWAY)), store)  # type: ignore[arg-type]
+    results: list[gateway_batch.BatchResult] = []
+    finish(gateway_batch.process_batch(node, _gateway_events(event), gateway_batch.Now(now_ms, 0), results.append))
+    [result] = results
     if result.effects.contradictions:
         raise Violation(f"the gateway meets a contradiction: {result.effects.contradictions[0]}")
     reported = {
         (answer.decision.payment, answer.decision.outcome)
-        for _, answer in result.effects.answers
+        for _, answer in result.effects.answers[_PEER]
         if isinstance(answer, Decided)
     }
     return _read_coordinator(rules, store, state.reported | reported), _gateway_messages(result)
@@ -111,9 +126,9 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
     rules.connected.update(dict.fromkeys(banks, True))
     for number, (payment, voters) in enumerate(state.open):
         rules.set_clock(number, 0)
-        rules.begin(payment, "client", None)
+        rules.begin(Request(payment, _PEER), {})
         for bank in voters:
-            rules.count_vote(bank, Vote(*payment.key, state.epoch, VoteKind.YES, Reason.NONE))
+            rules.count_vote(bank, Vote(*payment.key, state.epoch, VoteKind.YES, Reason.NONE), 0)
     rules.take_effects()
     rules.connected.update({bank: bank in state.connected for bank in banks})
     return rules
@@ -122,11 +137,11 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
 def _gateway_events(event: Event | Message) -> list[gateway_batch.Event]:
     match event:
         case Event("begin", Payment() as payment):
-            return [gateway_batch.Begin(payment, "client")]
+            return [gateway_batch.Begin([Request(payment, _PEER)])]
         case Event("disconnect", str(bank)):
             return [gateway_batch.Disconnected(bank)]
         case Message(bank, _, Vote() as vote):
-            return [gateway_batch.Voted(bank, [vote], [])]
+            return [gateway_batch.Voted(bank, [vote], [], 0)]
         case Message(bank, _, Opening(in_doubt)):
             return [gateway_batch.Connected(bank, list(in_doubt))]
         case Message(bank, _, InquiryMessage(transaction)):
@@ -167,7 +182,9 @@ def step_bank(state: BankState, event: Event | Message) -> tuple[BankState, list
     participant = Participant(state.name, ledger)
     if isinstance(event, Event) and event.what == "ask":
         return state, [Message(state.name, GATEWAY, InquiryMessage(each)) for each in participant.in_doubt()]
-    sent = bank_batch.process_batch(participant, store, [_bank_event(event)], 0)
+    node = bank_batch.BankState(participant, HashChain(genesis_head(state.name)), store)  # type: ignore[arg-type]
+    sent: list[bank_batch.Response] = []
+    finish(bank_batch.process_batch(node, [_bank_event(event)], 0, sent.append))
     if sent[0].contradictions:
         raise Violation(f"{state.name} meets a contradiction: {sent[0].contradictions[0]}")
     messages = [Message(state.name, GATEWAY, vote) for vote in sent[0].votes]
@@ -177,32 +194,21 @@ def step_bank(state: BankState, event: Event | Message) -> tuple[BankState, list
 
 
 def _build_ledger(state: BankState) -> tuple[PlainBankStore, Ledger]:
-    store = PlainBankStore(state.disk)
-    if state.memory is None:
-        return store, Ledger(store.load_account, store.holds())
-    accounts = {row[0]: Account(*row) for row in state.memory[0]}
-    return store, Ledger(accounts.get, state.memory[1])
+    rows, holds = state.memory or (state.disk.accounts, state.disk.holds)
+    return PlainBankStore(state.disk), Ledger([Account(*row) for row in rows], holds, len(state.disk.journal))
 
 
 def _bank_event(event: Event | Message) -> bank_batch.Event:
     match event:
         case Message(_, _, Prepare() as prepare):
-            return bank_batch.Received([prepare], [True], [], "stream")
+            return bank_batch.Received([prepare], [True], [], _PEER)
         case Message(_, _, DecisionMessage() as decision):
-            return bank_batch.Received([], [], [decision], "stream")
+            return bank_batch.Received([], [], [decision], _PEER)
         case _:
-            return bank_batch.StreamOpened("stream")
+            return bank_batch.StreamOpened(_PEER)
 
 
 def _read_ledger(before: BankState, ledger: Ledger, store: PlainBankStore) -> BankState:
-    accounts = tuple(_rows(ledger, (row[0] for row in store.disk.accounts)))
-    holds = tuple(sorted(ledger.holds.values()))
+    accounts, holds = account_rows(ledger.accounts.values()), sort_holds(ledger.holds.values())
     is_as_on_disk = (accounts, holds) == (store.disk.accounts, store.disk.holds)
     return before._replace(disk=store.disk, memory=None if is_as_on_disk else (accounts, holds))
-
-
-def _rows(ledger: Ledger, names: Iterable[str]) -> Iterable[tuple[str, str, int, int, int]]:
-    for name in names:
-        account = ledger.account(name)
-        assert account is not None, "what is on disk can be found"
-        yield account.name, account.currency, account.posted, account.held, account.incoming

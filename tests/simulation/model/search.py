@@ -154,11 +154,11 @@ def describe(node: str, event: Event | Message) -> str:
 def _quote(content: object) -> str:
     match content:
         case Prepare():
-            return f"prepare {_name((content.payment_id, content.payer, content.epoch))}"
+            return f"prepare {_name(TransactionKey(*content.payment.key, content.epoch))}"
         case DecisionMessage():
-            return f"{'commit' if content.commit else 'abort'} {_name(content[:3])}"
+            return f"{'commit' if content.commit else 'abort'} {_name(content.transaction)}"
         case Vote():
-            return f"{content.kind.name.lower()} to {_name(content[:3])}"
+            return f"{content.kind.name.lower()} to {_name(content.transaction)}"
         case Opening(in_doubt):
             return f"in doubt here: {', '.join(map(_name, in_doubt)) or 'nothing'}"
         case InquiryMessage(transaction):
@@ -168,4 +168,4 @@ def _quote(content: object) -> str:
 
 
 def _name(transaction: TransactionKey) -> str:
-    return f"payment {transaction[0][0]} of epoch {transaction[2]}"
+    return f"payment {transaction.payment_id[0]} of epoch {transaction.epoch}"

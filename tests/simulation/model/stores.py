@@ -5,11 +5,26 @@ and revisited. test_stores.py compares these stores with the real ones.
 """
 
 from collections.abc import Collection, Iterable
+from operator import attrgetter
 from typing import NamedTuple
 
-from nodes.core.heuristic import Resolution
+from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
-from nodes.core.models import Contradiction, Decision, PaymentKey
+from nodes.core.models import Decision, PaymentKey
+from nodes.storage.interface import GatewayChanges
+
+AccountRow = tuple[str, str, int, int, int]
+"""(name, currency, posted, held, incoming). An `Account` is mutable, so it cannot be part of a state."""
+
+
+def account_rows(accounts: Iterable[Account]) -> tuple[AccountRow, ...]:
+    """Return accounts as values, ordered by name."""
+    return tuple(sorted((each.name, each.currency, each.posted, each.held, each.incoming) for each in accounts))
+
+
+def sort_holds(holds: Iterable[Hold]) -> tuple[Hold, ...]:
+    """Return holds ordered by key."""
+    return tuple(sorted(holds, key=attrgetter("key")))
 
 
 class ConstraintError(Exception):
@@ -29,31 +44,21 @@ class PlainGatewayStore:
     def __init__(self, disk: GatewayDisk) -> None:
         self.disk = disk
 
-    def begin_epoch(self) -> int:
+    async def begin_epoch(self) -> int:
         """Raise the epoch and return it."""
         self.disk = self.disk._replace(epoch=self.disk.epoch + 1)
         return self.disk.epoch
 
-    def last_sequence(self) -> int:
-        """Return the sequence of the newest decision."""
-        return max((decision.sequence for decision in self.disk.decisions), default=0)
-
-    def load_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
+    async def load_decisions(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Decision]:
         """Return the decisions by key, for those keys that have one."""
         requested = set(keys)
         return {
             decision.payment.key: decision for decision in self.disk.decisions if decision.payment.key in requested
         }
 
-    def commit(
-        self,
-        decisions: Collection[Decision],
-        _: Collection[Contradiction],
-        _now_us: int,
-        _resolutions: Collection[Resolution] = (),
-    ) -> None:
+    async def commit(self, changes: GatewayChanges) -> None:
         """Commit a batch."""
-        after = (*self.disk.decisions, *decisions)
+        after = (*self.disk.decisions, *changes.decisions)
         keys = {decision.payment.key for decision in after}
         if len(keys) != len(after) or len({decision.sequence for decision in after}) != len(after):
             raise ConstraintError("a payment is decided once")
@@ -61,9 +66,9 @@ class PlainGatewayStore:
 
 
 class BankDisk(NamedTuple):
-    """A bank's durable state. ``accounts`` has (name, currency, posted, held, incoming) by name, holds by key."""
+    """A bank's durable state. Accounts are ordered by name, and holds by key."""
 
-    accounts: tuple[tuple[str, str, int, int, int], ...]
+    accounts: tuple[AccountRow, ...]
     holds: tuple[Hold, ...] = ()
     journal: tuple[Entry, ...] = ()
 
@@ -74,15 +79,15 @@ class PlainBankStore:
     def __init__(self, disk: BankDisk) -> None:
         self.disk = disk
 
-    def load_account(self, name: str) -> Account | None:
-        """Return the account."""
-        return next((Account(*row) for row in self.disk.accounts if row[0] == name), None)
+    async def load_accounts(self, names: Collection[str]) -> list[Account]:
+        """Return those of the accounts that exist."""
+        return [Account(*row) for row in self.disk.accounts if row[0] in names]
 
-    def holds(self) -> list[Hold]:
+    async def holds(self) -> list[Hold]:
         """Return all holds."""
         return list(self.disk.holds)
 
-    def load_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
+    async def load_entries(self, keys: Iterable[PaymentKey]) -> dict[PaymentKey, Entry]:
         """Return the newest epoch's entry by key, for those keys that have one."""
         requested = set(keys)
         found: dict[PaymentKey, Entry] = {}
@@ -92,7 +97,7 @@ class PlainBankStore:
                 found[key] = entry
         return found
 
-    def commit(self, changes: LedgerChanges, _now_us: int) -> None:
+    async def commit(self, changes: LedgerChanges, _chain: ChainPage) -> None:
         """Commit a batch."""
         holds = {hold.key: hold for hold in self.disk.holds}
         for key in changes.released:
@@ -101,14 +106,14 @@ class PlainBankStore:
             if holds.setdefault(hold.key, hold) is not hold:
                 raise ConstraintError("a payment has one hold")
         journal = (*self.disk.journal, *changes.entries)
-        if len({entry[:3] for entry in journal}) != len(journal):
+        if len({entry.transaction for entry in journal}) != len(journal):
             raise ConstraintError("a transaction ends once")
+        if len({entry.sequence for entry in journal}) != len(journal):
+            raise ConstraintError("a sequence is used once")
         accounts = {row[0]: row for row in self.disk.accounts}
         for account in changes.accounts:
             row = account.name, account.currency, account.posted, account.held, account.incoming
             if (account.is_customer and account.available < 0) or min(account.held, account.incoming) < 0:
                 raise ConstraintError("an account's sums have limits")
             accounts[account.name] = row
-        self.disk = BankDisk(
-            tuple(sorted(accounts.values())), tuple(sorted(holds.values())), tuple(Entry(*e) for e in journal)
-        )
+        self.disk = BankDisk(tuple(sorted(accounts.values())), sort_holds(holds.values()), journal)

@@ -4,13 +4,23 @@ import apsw
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, Outcome, Payment, Reason
-from nodes.storage.sqlite import bank as bank_store
-from nodes.storage.sqlite import gateway as gateway_store
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
-from tests.simulation.model.stores import BankDisk, ConstraintError, GatewayDisk, PlainBankStore, PlainGatewayStore
+from nodes.storage.interface import GatewayChanges
+from nodes.storage.sqlite import migrate
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from nodes.storage.sqlite.schema import Schema
+from tests.simulation.model.stores import (
+    BankDisk,
+    ConstraintError,
+    GatewayDisk,
+    PlainBankStore,
+    PlainGatewayStore,
+    account_rows,
+)
+from tests.simulation.simulator.process import finish
 
 IDS = [bytes([number]) * 16 for number in range(3)]
 USERS = ["alice", "bob"]
@@ -25,9 +35,12 @@ holds = st.builds(
     lambda key, epoch, at_us: Hold(*key, epoch, "alice", "@ICICI/INR", 5, "INR", at_us), keys, epochs, st.just(7)
 )
 entries = st.builds(
-    lambda key, epoch, outcome: Entry(*key, epoch, outcome, Reason.NONE, "alice", "bob", 5, "INR", 7),
+    lambda key, epoch, sequence, outcome: Entry(
+        *key, epoch, sequence, outcome, Reason.NONE, 7, "alice", "bob", 5, "INR"
+    ),
     keys,
     epochs,
+    st.integers(1, 20),
     st.sampled_from([Outcome.COMMITTED, Outcome.DECLINED]),
 )
 changes = st.builds(
@@ -47,16 +60,16 @@ decisions = st.builds(
 )
 
 
-def connect(schema: str) -> apsw.Connection:
+def connect(schema: Schema) -> apsw.Connection:
     connection = apsw.Connection(":memory:")
-    connection.execute(schema)
+    migrate(connection, schema)
     return connection
 
 
 def attempt(connection: apsw.Connection | None, write, *what) -> bool:
     """Write, and return whether the store accepted it."""
     try:
-        write(*what)
+        finish(write(*what))
     except (apsw.ConstraintError, ConstraintError):
         if connection is not None and connection.in_transaction:
             connection.execute("ROLLBACK")
@@ -67,34 +80,30 @@ def attempt(connection: apsw.Connection | None, write, *what) -> bool:
 @settings(max_examples=60, deadline=None)
 @given(st.lists(changes, max_size=6))
 def test_the_plain_bank_store_behaves_like_the_real_one(batches):
-    connection = connect(bank_store.SCHEMA)
-    real, plain = BankStore(connection), PlainBankStore(BankDisk(()))
+    connection = connect("bank")
+    real, plain = SqliteBankStore(connection), PlainBankStore(BankDisk(()))
     for batch in batches:
-        is_written = attempt(connection, real.commit, batch, 1)
-        assert attempt(None, plain.commit, batch, 1) == is_written
+        is_written = attempt(connection, real.commit, batch, ChainPage())
+        assert attempt(None, plain.commit, batch, ChainPage()) == is_written
         if not is_written:
             return  # the process ends
-        assert real.load_entries(KEYS) == plain.load_entries(KEYS)
-        assert sorted(real.holds()) == sorted(plain.holds())
-        for name in ACCOUNTS:
-            assert show(real.load_account(name)) == show(plain.load_account(name))
-
-
-def show(account: Account | None) -> tuple | None:
-    return account and (account.name, account.currency, account.posted, account.held, account.incoming)
+        assert finish(real.load_entries(KEYS)) == finish(plain.load_entries(KEYS))
+        assert set(finish(real.holds())) == set(finish(plain.holds()))
+        assert account_rows(finish(real.load_accounts(ACCOUNTS))) == account_rows(
+            finish(plain.load_accounts(ACCOUNTS))
+        )
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(decisions, max_size=2), max_size=5), st.integers(0, 3))
 def test_the_plain_gateway_store_behaves_like_the_real_one(batches, starts):
-    connection = connect(gateway_store.SCHEMA)
-    real, plain = GatewayStore(connection), PlainGatewayStore(GatewayDisk())
+    connection = connect("gateway")
+    real, plain = SqliteGatewayStore(connection), PlainGatewayStore(GatewayDisk())
     for _ in range(starts):
-        assert real.begin_epoch() == plain.begin_epoch()
+        assert finish(real.begin_epoch()) == finish(plain.begin_epoch())
     for batch in batches:
-        is_written = attempt(connection, real.commit, batch, [], 1)
-        assert attempt(None, plain.commit, batch, [], 1) == is_written
+        is_written = attempt(connection, real.commit, GatewayChanges(batch))
+        assert attempt(None, plain.commit, GatewayChanges(batch)) == is_written
         if not is_written:
             return
-        assert real.load_decisions(KEYS) == plain.load_decisions(KEYS)
-        assert real.last_sequence() == plain.last_sequence()
+        assert finish(real.load_decisions(KEYS)) == finish(plain.load_decisions(KEYS))

@@ -8,6 +8,7 @@ run is a *schedule*: a safety phase full of faults, then a liveness phase in whi
 WHAT FAILS. Each schedule picks its own rate for each of these faults:
 
 - a process crashes, within a transaction or between two sends; a node is paused past every timeout
+- a store suspends before or after a call; the schedule goes on meanwhile, and the node may crash
 - messages are lost, duplicated, reordered or replayed; streams break; a bank is partitioned; days pass
 - shells are killed during a call; users cancel payments, reuse ids and are suspended
 - the gateway sends a prepare that no payer authorized
@@ -15,8 +16,9 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 
 In one schedule out of four, streams deliver in order, as TCP does. Those schedules also take snapshots.
 
-WHAT IS CHECKED. Invariants I1 to I14, listed in invariants.py. Each batch of a node is checked before its messages
-are sent, and the disks after each phase. At the end no client may be waiting, and no money may be held.
+WHAT IS CHECKED. Invariants I1 to I14 and I17, listed in invariants.py. Each batch of a node is checked before its
+messages are sent, each reader against the disk, and the disks after each phase. At the end no client may be
+waiting, and no money may be held.
 
 HOW TO RUN IT. The same seed gives exactly the same events. The simulator must catch every mutant (a deliberate
 bug), and reach every row of the protocol's state tables.
@@ -33,6 +35,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     events.py                           the ordinary events
     node_faults.py, shell_faults.py     the faults, with a table of weights at the top of each
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
+    process.py                          a node's queue, its step in progress, and the store that suspends
     gateway.py, bank.py                 the simulated nodes: receive, process a batch, send
     shell.py, callers.py                the clients; the schedule continues while a shell waits
     invariants.py, oracle.py            the invariants, and the independent readers of the disks
@@ -47,22 +50,24 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
 WHAT IS NOT REAL. The rules, batches, stores, hash chains, snapshot barrier, outbox and outbox sender are the
 product's own code. The rest has a stand-in, and is tested in tests/unit and tests/integration:
 
+    the engines, asyncio        process.py
     streams and TLS             network.py; `BankChannel` replaces `BankConnection`
     authentication              `Gateway.pay` builds the authorization that the payment service would
     payment lookup              `Gateway._find` replaces GetPayment
     token verification          `bank._is_authorized` replaces `nodes.bank.authorization`; the rule is real
-    a bank's handshake          `bank.compare` replaces CompareHeads
+    a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
 
 HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and its subject. #01 is a payment id.
 
     request, retry, save PAYMENT   a caller sends or retries a payment; a user saves one in the outbox
     deliver FROM TO KIND ...       a message arrives; KIND is the receiver's method that handles it
-    batch NODE COUNT               NODE processes its COUNT queued messages
+    batch NODE COUNT               NODE continues its step, if any, and processes its COUNT queued events
+    wait NODE WHERE                the store of NODE suspends, before or after a call
     time                           time passes, and the gateway processes a batch
     ask BANK                       BANK inquires about its in-doubt transactions
     arm crash NAME NUMBER          NAME will crash at this statement of its next transaction, if it has as many
-    crash NAME WHERE; down NAME    it crashes between two sends; it is down, and only its disk is left
+    crash NAME WHERE; down NAME    it crashes while it waits or sends; it is down, and only its disk is left
     start, break                   a node starts; a bank's stream breaks
     partition or heal BANK         BANK's messages are blocked in both directions, or flow again
     pause or resume NODE           NODE stops as by SIGSTOP, or continues

@@ -17,6 +17,8 @@ from tests.simulation.simulator.schedule import Result, run_schedule
 # Run the garbage collector seldom, as nodes do. Here, so that it also applies to the processes of `--jobs`.
 gc.set_threshold(100_000, 20, 50)
 
+_PROGRESS_EVERY = 10_000
+
 
 @click.command()
 @click.option("--schedules", "count", default=1, help="How many, from --seed upwards.")
@@ -42,7 +44,9 @@ def main(count: int, seed: int, jobs: int, log: bool, rows: bool, digests: bool)
         schedules += 1
         events += result.events
         cpu_s += result.cpu_s
-        reached += result.reached
+        reached.update(result.reached)
+        if schedules % _PROGRESS_EVERY == 0 and schedules < count and not digests:
+            print(f"{schedules:,} of {count:,} schedules in {time.monotonic() - started:.0f} s", flush=True)
         if digests:
             print(result.digest, flush=True)
         if interrupt.was_received:

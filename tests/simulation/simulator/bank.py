@@ -1,115 +1,154 @@
 """A bank as a simulated process."""
 
-from typing import TYPE_CHECKING, NamedTuple
-
-from nodes.bank.codec import snapshot_to_proto
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
+from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened
+from nodes.bank.engine import snapshot_to_proto
 from nodes.core import authorization
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
-from nodes.core.ledger import Ledger
-from nodes.core.models import Prepare, TransactionKey
-from nodes.core.participant import Participant
+from nodes.core.models import Prepare
 from nodes.gateway.banks.handshake import Challenge
-from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.wire.codec import head_to_proto, key_to_proto
-from tests.simulation.simulator.network import GATEWAY, Message
+from tests.simulation.simulator.network import GATEWAY, USERS, Message
+from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.process import Process, SuspendingStore, finish
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 TOKEN_EXPIRES_US = 2**62
 
-
-class HandshakeResponse(NamedTuple):
-    """A bank's response when its stream is opened, like `CompareHeadsResponse`."""
-
-    head: ChainHead | None
-    checkpoint: PeerCheckpoint | None
-    knows_committed: bool
-    posted: TransactionKey | None
-
-    def write(self) -> pb.CompareHeadsResponse:
-        """Return it as the wire message."""
-        return pb.CompareHeadsResponse(
-            entry=head_to_proto(self.head) if self.head else None,
-            peer_checkpoint=pb.ChainHead(number=self.checkpoint.number, hash=self.checkpoint.hash)
-            if self.checkpoint
-            else None,
-            knows_committed=self.knows_committed,
-            posted=key_to_proto(self.posted) if self.posted else None,
-        )
+Reader = Callable[[BankState], Coroutine[Any, Any, None]]
 
 
-def compare(store: BankStore, ledger: Ledger, asked: Challenge) -> HandshakeResponse:
+class Stream(NamedTuple):
+    """Stands in for a `StreamWriter`: the gateway's epoch, and how many streams the bank had lost before."""
+
+    epoch: int
+    lost_before: int
+
+
+async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse:
     """Answer the gateway's divergence check, as `BankService.CompareHeads` does."""
-    head = store.chain.head_at(asked.checkpoint.number) if asked.checkpoint else None
-    knows = asked.committed is None or bank_batch.knows_committed(ledger, store, asked.committed)
-    return HandshakeResponse(head, store.chain.last_checkpoint(GATEWAY), knows, store.newest_posted())
+    entry = await state.store.chain_entry(asked.checkpoint.number) if asked.checkpoint else None
+    checkpoint = state.chain.buffered.get(GATEWAY) or await state.store.newest_checkpoint(GATEWAY)
+    posted = await state.store.newest_posted()
+    return pb.CompareHeadsResponse(
+        entry=head_to_proto(entry) if entry else None,
+        peer_checkpoint=pb.ChainHead(number=checkpoint.number, hash=checkpoint.hash) if checkpoint else None,
+        knows_committed=asked.committed is None or await bank_batch.knows_committed(state, asked.committed),
+        posted=key_to_proto(posted) if posted else None,
+    )
 
 
-class Bank:
+class Bank(Process):
     """Queues messages, processes them in batches, and sends the responses. It can crash before any send."""
 
     def __init__(self, name: str, world: "World") -> None:
-        self.name = name
-        self._world = world
-        self.store = BankStore(world.disks[name].connection)
-        self.ledger = Ledger(self.store.load_account, self.store.holds())
+        super().__init__(name, world)
+        self.store = SqliteBankStore(world.disks[name].connection)
+        store: Any = SuspendingStore(self.store, world)
+        self.state = finish(bank_batch.load_state(name, store))
+        self.ledger = self.state.participant.ledger
         self.ledger._CACHED_ACCOUNTS_MAX = world.cached_accounts
-        self.participant = Participant(name, self.ledger)
-        self.inbox: list[bank_batch.Event] = []
+        self._lost_streams = 0
 
     # -- what arrives -----------------------------------------------------------
 
     def open(self, message: Message) -> None:
-        """Accept a stream from the gateway, with its challenge for the divergence check."""
-        self.inbox.append(bank_batch.StreamOpened(message.body))
+        """Accept a stream from the gateway."""
+        self.inbox.append(StreamOpened(self._stream(message.body)))
 
     def receive(self, message: Message) -> None:
         """Receive a message on the gateway's stream, and authorize its prepares."""
-        epoch, (prepares, decisions, head, barrier) = message.body
-        authorized = list(map(_is_authorized, prepares))
-        snapshot = barrier or (0, False, False)
-        self.inbox.append(bank_batch.Received(prepares, authorized, decisions, epoch, 1, *snapshot, head))
+        epoch, batch = message.body
+        authorized = list(map(_is_authorized, batch.prepares))
+        event = Received(batch.prepares, authorized, batch.decisions, self._stream(epoch), 1, head=batch.head)
+        if batch.barrier is not None:
+            event.snapshot_number, event.retain_state = batch.barrier.snapshot_number, batch.barrier.retain_state
+        self.inbox.append(event)
 
     def receive_decisions(self, message: Message) -> None:
         """Receive the response to an inquiry."""
-        self.inbox.append(bank_batch.Received([], [], message.body, None))
+        self.inbox.append(Received([], [], message.body, None))
 
     def lose_stream(self) -> None:
         """Record that the stream is gone. Responses to earlier messages on it go nowhere."""
-        self.inbox = [event._replace(stream=None) for event in self.inbox]
+        self._lost_streams += 1
 
-    # -- what it does -----------------------------------------------------------
+    def _stream(self, epoch: int) -> Any:
+        return Stream(epoch, self._lost_streams)
+
+    # -- readers ----------------------------------------------------------------
+
+    def query(self, run: Reader) -> None:
+        """Queue a function that runs between two batches."""
+        self.inbox.append(Query(run))
+
+    def query_first(self, run: Reader) -> None:
+        """Like `query`, but at once if no step is suspended, as if the queued events had arrived later."""
+        if self.step is None:
+            finish(run(self.state))
+        else:
+            self.query(run)
 
     def ask(self) -> None:
         """Inquire about all in-doubt transactions."""
-        in_doubt = self.participant.in_doubt()
-        if in_doubt:
-            self._world.network.send(self.name, GATEWAY, "inquire", in_doubt)
 
-    def process_batch(self) -> None:
-        """Process the queued events and send the responses, unless the process crashes first."""
-        world = self._world
-        events, self.inbox = self.inbox, []
-        held = dict(self.ledger.holds)
+        async def inquire(state: BankState) -> None:
+            if in_doubt := state.participant.in_doubt():
+                self._world.network.send(self.name, GATEWAY, "inquire", in_doubt)
+
+        self.query_first(inquire)
+
+    def read(self) -> None:
+        """Queue a reader of the balances, the holds and the chain head."""
+
+        async def read(state: BankState) -> None:
+            self._world.observer.bank_read(self, await state.store.load_accounts(USERS))
+
+        self.query(read)
+
+    # -- one batch --------------------------------------------------------------
+
+    async def _process_batch(self, events: list[bank_batch.Event]) -> None:
+        if not events:
+            return
+        world, now_us = self._world, self._world.now_ms * 1000
         world.coverage.count_bank_batch(self.ledger, self.store, events)
-        answers = bank_batch.process_batch(self.participant, self.store, events, world.now_ms * 1000)
-        world.observer.bank_processed(self, held, events, answers)
-        for response in answers:
-            if response.stream is None:
-                continue
-            world.maybe_crash(self.name, "before answering")
-            if response.number == 0:
-                epoch, asked = response.stream
-                body = epoch, response.in_doubt, asked, compare(self.store, self.ledger, asked)
-                world.network.send(self.name, GATEWAY, "receive_opening", body)
-            else:
-                snapshot = None if response.snapshot is None else snapshot_to_proto(response.snapshot, self.name)
-                answer = response.stream, snapshot, self.store.chain.head, response.votes, response.contradictions
-                world.network.send(self.name, GATEWAY, "receive_response", answer)
+        unanswered = [event for event in events if not isinstance(event, Query)]
+        held, responses = dict(self.ledger.holds), list[Response]()
+
+        def send(response: Response) -> None:
+            """Collect the responses up to a barrier, which share a commit. Then check and send them."""
+            nonlocal held, responses
+            require(unanswered, f"I10 {self.name} responds once to each message and barrier", response)
+            responses.append(response)
+            count = len(responses)
+            if count == len(unanswered) or getattr(unanswered[count - 1], "snapshot_number", 0):
+                world.observer.bank_processed(self, held, unanswered[:count], responses, now_us)
+                for each in responses:
+                    self._send(each)
+                del unanswered[:count]
+                held, responses = dict(self.ledger.holds), []
+
+        await bank_batch.process_batch(self.state, events, now_us, send)
+        require(not unanswered, f"I10 {self.name} responds once to each message and barrier", unanswered)
+
+    def _send(self, response: Response) -> None:
+        world, stream = self._world, response.stream
+        if not isinstance(stream, Stream) or stream.lost_before != self._lost_streams:
+            return
+        world.maybe_crash(self.name, "before answering")
+        if response.number == 0:
+            world.network.send(self.name, GATEWAY, "receive_opening", (stream.epoch, response.in_doubt))
+        else:
+            snapshot = None if response.snapshot is None else snapshot_to_proto(response.snapshot, self.name)
+            answer = stream.epoch, snapshot, self.state.chain.head, response.votes, response.contradictions
+            world.network.send(self.name, GATEWAY, "receive_response", answer)
 
 
 def _is_authorized(prepare: Prepare) -> bool:
@@ -117,4 +156,4 @@ def _is_authorized(prepare: Prepare) -> bool:
     if prepare.authorization is None:
         return False
     claims = authorization.TokenClaims(prepare.authorization.token, 0, TOKEN_EXPIRES_US)
-    return authorization.is_authorized(prepare.payment_fields, prepare.authorization, claims)
+    return authorization.is_authorized(prepare.payment, prepare.authorization, claims)

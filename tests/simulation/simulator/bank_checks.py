@@ -6,22 +6,26 @@ from typing import TYPE_CHECKING, NamedTuple
 from nodes.bank import batch as bank_batch
 from nodes.core import authorization
 from nodes.core.ledger import Account, Hold, clearing_account
-from nodes.core.models import DecisionMessage, PaymentKey, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, Payment, PaymentKey, Prepare, Reason, TransactionKey, Vote, VoteKind
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
 from tests.simulation.simulator.network import CURRENCIES
-from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.oracle import read_accounts, read_head, read_holds, require
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 
 class BankBatchChecks(NamedTuple):
-    """The checks of a committed batch, before anything is sent. ``held`` has the holds from before the batch."""
+    """The checks of a committed batch, or of its part up to a barrier, before anything is sent.
+
+    ``held`` has the holds from before, and ``now_us`` is the time at which the batch began.
+    """
 
     bank: Bank
     held: Mapping[PaymentKey, Hold]
-    events: list[bank_batch.Event]
+    events: list[bank_batch.Received | bank_batch.StreamOpened]
     answers: list[bank_batch.Response]
+    now_us: int
     world: "World"
 
     @property
@@ -42,28 +46,48 @@ class BankBatchChecks(NamedTuple):
     def check(self) -> None:
         """Run all checks, and record the bank's votes and the aborts that it knows of."""
         name, observer = self.bank.name, self.world.observer
+        self._check_durable()
         for response in self.answers:
             require(not response.contradictions, f"I2 {name} finds no contradiction", response.contradictions)
             for vote in response.votes:
                 if vote.kind is VoteKind.YES:
                     self._check_yes(vote)
-                    observer.yes.add((name, vote[:3]))
+                    observer.yes.add((name, vote.transaction))
                 elif vote.kind is not VoteKind.COMMITTED:
                     require(self._is_justified(vote), f"I10 {name} votes no only with a true reason", vote)
-                    hold = self.bank.ledger.holds.get(vote[:2])
+                    hold = self.bank.ledger.holds.get(vote.key)
                     is_released = hold is None or hold.epoch > vote.epoch
                     require(
                         is_released, f"I11 {name} keeps no hold for a transaction that it declines", (vote, hold)
                     )
-                    observer.no.setdefault((name, vote[:3]), vote.reason or Reason.ABORTED_BY_BANK)
+                    observer.no.setdefault((name, vote.transaction), vote.reason or Reason.ABORTED_BY_BANK)
         self._check_completeness()
         self._check_holds()
-        observer.aborted.update((name, message[:3]) for message in self.decisions if not message.commit)
+        self._check_cache()
+        observer.aborted.update((name, message.transaction) for message in self.decisions if not message.commit)
+
+    def _check_durable(self) -> None:
+        """Check that the disk has everything that the responses may rest on."""
+        bank, disk = self.bank, self.world.disks[self.bank.name]
+        head, kept = read_head(disk), read_holds(disk)
+        is_durable = head == bank.state.chain.head and head.last_sequence == bank.ledger.last_sequence
+        require(is_durable, f"I17 {bank.name} responds only when its journal is durable", head)
+        is_durable = len(kept) == len(bank.ledger.holds) and {*kept} == {*bank.ledger.holds.values()}
+        require(is_durable, f"I17 {bank.name} responds only when its holds are durable", (kept, bank.ledger.holds))
+        self.world.observer.checked_entries[bank.name] = head.last_sequence
+
+    def _check_cache(self) -> None:
+        """Check that a full cache has only the accounts that must stay: the bank's own, and those of holds."""
+        accounts, holds = self.bank.ledger.accounts, self.bank.ledger.holds.values()
+        if len(accounts) > self.world.cached_accounts + 2 * len(holds):
+            held = {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
+            idle = [name for name, account in accounts.items() if account.is_customer and name not in held]
+            require(not idle, f"I10 the account cache of {self.bank.name} is bounded", idle)
 
     # -- votes ------------------------------------------------------------------
 
     def _check_yes(self, vote: Vote) -> None:
-        name, transaction = self.bank.name, vote[:3]
+        name, transaction = self.bank.name, vote.transaction
         require(self._is_ordered(vote), f"I14 {name} votes yes only on authorized payments", vote)
         is_late = (name, transaction) in self.world.observer.aborted
         require(not is_late, f"I4 {name} never votes yes after an abort", vote)
@@ -71,79 +95,89 @@ class BankBatchChecks(NamedTuple):
         require(not has_declined, f"I4 {name} never votes yes after voting no", vote)
         # A transaction that it has posted does not count: a yes would move money again if the gateway had lost the
         # decision.
-        hold = self.bank.ledger.holds.get(vote[:2])
-        is_held = hold is not None and hold[:3] == vote[:3]
+        hold = self.bank.ledger.holds.get(vote.key)
+        is_held = hold is not None and hold.transaction == vote.transaction
         require(is_held or self._may_end(vote), f"I4 {name} has a hold for each yes vote", vote)
         if hold is not None:
             # Check this now: the other bank usually declines an excessive amount too, and then no trace of it is
             # left.
-            accounts = map(self.bank.ledger.account, (hold.debit_account, hold.credit_account))
+            accounts = map(self.bank.ledger.accounts.get, (hold.debit_account, hold.credit_account))
             require(
                 all(map(self._is_within_limits, accounts)), f"I5 {name} places holds only within the limits", hold
             )
 
     def _is_within_limits(self, account: Account | None) -> bool:
-        assert account is not None
+        assert account is not None, "the accounts of a hold stay cached"
         balance_max = self.world.balance_max
         floor = 0 if account.is_customer else -balance_max
         return floor <= account.posted - account.held and account.posted + account.incoming <= balance_max
 
     def _is_ordered(self, vote: Vote) -> bool:
         """Return whether the payer has ordered this transaction."""
-        asked = [prepare for prepare in self.prepares if prepare[:3] == vote[:3] and prepare.authorization]
-        return vote[:3] not in self.world.observer.unauthorized and all(map(_is_ordered, asked))
+        asked = [
+            prepare
+            for prepare in self.prepares
+            if _transaction_of(prepare) == vote.transaction and prepare.authorization
+        ]
+        return vote.transaction not in self.world.observer.unauthorized and all(map(_is_ordered, asked))
 
     def _is_justified(self, vote: Vote) -> bool:
         """Return whether a no vote is justified by an earlier outcome, or else by the ledger."""
         name = self.bank.name
         if vote.kind is VoteKind.ABORTED:
-            ended = [message[:3] for message in self.decisions if not message.commit]
+            ended = [message.transaction for message in self.decisions if not message.commit]
             ended += [transaction for bank, transaction in self.world.observer.aborted if bank == name]
         else:
             ended = [transaction for bank, transaction in self.world.observer.no if bank == name]
-        if any(each[:2] == vote[:2] and each[2] >= vote.epoch for each in ended):
+        if any(each.key == vote.key and each.epoch >= vote.epoch for each in ended):
             return True
         return vote.kind is not VoteKind.ABORTED and self._is_reason_true(vote)
 
     def _is_reason_true(self, vote: Vote) -> bool:
         """Return whether the reason that the bank gives is true."""
-        bank, prepare = self.bank, next(prepare for prepare in self.prepares if prepare[:3] == vote[:3])
-        if vote[:3] in self.world.observer.unauthorized:
+        bank = self.bank
+        payment = next(
+            prepare.payment for prepare in self.prepares if _transaction_of(prepare) == vote.transaction
+        )
+        if vote.transaction in self.world.observer.unauthorized:
             return vote.reason is Reason.NOT_AUTHORIZED  # Any other reason would leak account data.
         match vote.reason:
             case Reason.PAYER_ACCOUNT_NOT_FOUND | Reason.PAYEE_ACCOUNT_NOT_FOUND:
-                payer, payee = (prepare.payer_bank, prepare.payer), (prepare.payee_bank, prepare.payee)
+                payer, payee = (payment.payer_bank, payment.payer), (payment.payee_bank, payment.payee)
                 name, user = payer if vote.reason is Reason.PAYER_ACCOUNT_NOT_FOUND else payee
                 return name == bank.name and not any(
                     user in users and name in banks for users, banks in CURRENCIES.values()
                 )
             case Reason.CURRENCY_MISMATCH:
-                sides = (prepare.payer_bank, prepare.payer), (prepare.payee_bank, prepare.payee)
-                users, _ = CURRENCIES[prepare.currency]
+                sides = (payment.payer_bank, payment.payer), (payment.payee_bank, payment.payee)
+                users, _ = CURRENCIES[payment.currency]
                 return any(name == bank.name and user not in users for name, user in sides)
-            case Reason.INSUFFICIENT_FUNDS if prepare.payer_bank == bank.name:
-                payer = bank.ledger.account(prepare.payer)
-                return payer is not None and (
-                    self._has_moved_more() or payer.posted - payer.held < prepare.amount_minor
-                )
+            case Reason.INSUFFICIENT_FUNDS if payment.payer_bank == bank.name:
+                payer = self._stored_account(payment.payer)
+                return payer is not None and (self._has_moved_more() or payer.available < payment.amount_minor)
             case Reason.BALANCE_LIMIT_EXCEEDED:
-                return self._has_moved_more() or self._is_past_limit(prepare)
+                return self._has_moved_more() or self._is_past_limit(payment)
         return False
 
     def _has_moved_more(self) -> bool:
         """Return whether balances may have changed since the vote. Earlier decisions are already included."""
         return not len(self.prepares) == 1 == len(_list_prepares(self.events[-1:]))
 
-    def _is_past_limit(self, prepare: Prepare) -> bool:
+    def _is_past_limit(self, payment: Payment) -> bool:
         """Return whether a payment would take an account here beyond the largest balance, held or owed."""
-        ledger, balance_max = self.bank.ledger, self.world.balance_max
-        is_payer, is_payee = (name == self.bank.name for name in (prepare.payer_bank, prepare.payee_bank))
-        currency = prepare.currency
-        debit = ledger.account(prepare.payer if is_payer else clearing_account(prepare.payer_bank, currency))
-        credit = ledger.account(prepare.payee if is_payee else clearing_account(prepare.payee_bank, currency))
-        lowest = (debit.posted - debit.held if debit else 0) - prepare.amount_minor
-        highest = (credit.posted + credit.incoming if credit else 0) + prepare.amount_minor
+        balance_max = self.world.balance_max
+        is_payer, is_payee = (name == self.bank.name for name in (payment.payer_bank, payment.payee_bank))
+        currency = payment.currency
+        debit = self._stored_account(payment.payer if is_payer else clearing_account(payment.payer_bank, currency))
+        credit = self._stored_account(
+            payment.payee if is_payee else clearing_account(payment.payee_bank, currency)
+        )
+        lowest = (debit.posted - debit.held if debit else 0) - payment.amount_minor
+        highest = (credit.posted + credit.incoming if credit else 0) + payment.amount_minor
         return highest > balance_max or (lowest < -balance_max and not is_payer)
+
+    def _stored_account(self, name: str) -> Account | None:
+        return read_accounts(self.world.disks[self.bank.name]).get(name)
 
     # -- what must not be omitted -----------------------------------------------
 
@@ -153,15 +187,15 @@ class BankBatchChecks(NamedTuple):
         barrier = [event.snapshot_number if isinstance(event, bank_batch.Received) else 0 for event in self.events]
         answered = [response.snapshot.number if response.snapshot else 0 for response in self.answers]
         require(answered == barrier, f"I10 {name} responds once to each message and barrier", (barrier, answered))
-        prepares, voted = self.prepares, {vote[:3] for response in self.answers for vote in response.votes}
+        prepares, voted = self.prepares, {vote.transaction for response in self.answers for vote in response.votes}
         for prepare in prepares:
-            if prepare[:3] not in voted:
-                attempts = (*held.values(), *holds.values(), *prepares)
-                is_over = any(each[:2] == prepare[:2] and each.epoch > prepare.epoch for each in attempts)
+            if _transaction_of(prepare) not in voted:
+                attempts = (*held.values(), *holds.values(), *map(_transaction_of, prepares))
+                is_over = any(each.key == prepare.payment.key and each.epoch > prepare.epoch for each in attempts)
                 require(is_over, f"I10 {name} votes on each prepare that no newer epoch supersedes", prepare)
         for response in self.answers:
             if response.stream is not None and response.number == 0:
-                kept = {hold[:3]: hold.at_us for key, hold in held.items() if holds.get(key) == hold}
+                kept = {hold.transaction: hold.at_us for key, hold in held.items() if holds.get(key) == hold}
                 require(
                     kept.keys() <= {*response.in_doubt}, f"I4 {name} lists all its in-doubt transactions", kept
                 )
@@ -172,11 +206,10 @@ class BankBatchChecks(NamedTuple):
 
     def _check_holds(self) -> None:
         name, held, holds = self.bank.name, self.held, self.bank.ledger.holds
-        [(kept,)] = self.world.disks[name].rows("SELECT count(*) FROM hold")
-        require(kept == len(holds), f"I4 {name} has all its holds on disk", (kept, holds))
-        now_us = self.world.now_ms * 1000
-        wrong = [hold for key, hold in holds.items() if hold.at_us != now_us and hold != held.get(key)]
+        wrong = [hold for key, hold in holds.items() if hold.at_us != self.now_us and hold != held.get(key)]
         require(not wrong, f"I11 {name} dates its holds, to inquire about the old ones", wrong)
+        for hold in holds.values():
+            self.world.observer.held_at_us[name, hold.transaction] = hold.at_us
         for key, hold in held.items():
             now = holds.get(key)
             if now is None or now.epoch != hold.epoch:
@@ -185,22 +218,26 @@ class BankBatchChecks(NamedTuple):
     def _may_end(self, hold: Hold | Vote) -> bool:
         """Return whether the bank has received the decision on a hold, or a prepare of a later epoch."""
         is_decided = any(
-            message[:2] == hold[:2]
+            message.key == hold.key
             and (message.epoch == hold.epoch or (message.epoch > hold.epoch and not message.commit))
             for message in self.decisions
         )
         return is_decided or any(
-            prepare[:2] == hold[:2] and prepare.epoch > hold.epoch for prepare in self.prepares
+            prepare.payment.key == hold.key and prepare.epoch > hold.epoch for prepare in self.prepares
         )
 
 
-def _list_prepares(events: list[bank_batch.Event]) -> list[Prepare]:
+def _list_prepares(events: list[bank_batch.Received | bank_batch.StreamOpened]) -> list[Prepare]:
     return [prepare for event in events if isinstance(event, bank_batch.Received) for prepare in event.prepares]
 
 
 def _is_ordered(prepare: Prepare) -> bool:
     """Return whether a prepare carries an order by its payer for exactly this payment."""
     assert prepare.authorization is not None
-    token, ordered, accepted_at_us = prepare.authorization
-    is_same = ordered == authorization.fingerprint((*prepare[:2], *prepare[3:8]))
-    return token == prepare.payer and is_same and 0 <= accepted_at_us <= TOKEN_EXPIRES_US
+    order, payment = prepare.authorization, prepare.payment
+    is_same = order.fingerprint == authorization.fingerprint(payment)
+    return order.token == payment.payer and is_same and 0 <= order.accepted_at_us <= TOKEN_EXPIRES_US
+
+
+def _transaction_of(prepare: Prepare) -> TransactionKey:
+    return TransactionKey(*prepare.payment.key, prepare.epoch)

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
 from nodes.core.models import Payment, PaymentKey
 from tests.simulation.simulator.gateway import Call
@@ -33,10 +35,10 @@ class Callers:
         payment = draw_payment(self._world, payment_id, self._payers)
         if self._world.rng.random() < 0.03:
             odd = self._world.rng.choice(_ODD_USERS)
-            payment = payment._replace(payer=odd, payee=USERS[0])
+            payment = replace(payment, payer=odd, payee=USERS[0])
             if odd == DOLLAR_USER and payment.payer_bank != payment.payee_bank:
                 payer_bank, payee_bank = self._world.rng.sample(CURRENCIES["USD"][1], 2)
-                payment = payment._replace(payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD")
+                payment = replace(payment, payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD")
         self._request(payment)
 
     def request_from(self, bank: str, payers: Sequence[str] = USERS, amount_minor: int = 1) -> None:
@@ -95,7 +97,7 @@ class Callers:
             self._answered.add(key)
 
     def _send(self, payment: Payment) -> None:
-        self._world.observer.requested.add(payment)
+        self._world.observer.requested[payment] = None
         self._world.network.send(CALLERS, GATEWAY, "pay", Call(CALLERS, 0, payment))
 
     def _change(self, payment: Payment) -> Payment:
@@ -111,7 +113,7 @@ class Callers:
             {"currency": "USD"},
             {"memo": "rent"},
         ]
-        return payment._replace(**rng.choice(changed))
+        return replace(payment, **rng.choice(changed))
 
 
 def draw_payment(world: "World", payment_id: bytes, payers: int) -> Payment:

@@ -11,8 +11,8 @@ from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
 from nodes.core.models import Outcome, Payment, PaymentKey, TransactionKey, Vote, VoteKind
 from nodes.gateway import batch as gateway_batch
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import BankStore, GatewayStore
+from tests.simulation.simulator.process import finish
 
 COORDINATOR_ROWS = (
     "begin: nothing known -> in flight",
@@ -72,13 +72,13 @@ class Coverage(Counter[str]):
         """Count the row that the first event of a batch reaches. Call this before the batch."""
         if not self.is_on:
             return
-        match events[0] if events else None:
+        match next((event for event in events if not isinstance(event, gateway_batch.Query)), None):
             case None:
                 deadline_ms = rules.next_deadline_ms()
                 if deadline_ms is not None and deadline_ms <= now_ms:
                     self["deadline -> declined"] += 1
-            case gateway_batch.Begin(payment, _):
-                self["begin: " + _describe_begin(rules, store, payment)] += 1
+            case gateway_batch.Begin([request]):
+                self["begin: " + _describe_begin(rules, store, request.payment)] += 1
             case gateway_batch.Voted(bank, [vote, *_], _):
                 self["vote: " + _describe_vote(rules, bank, vote)] += 1
             case gateway_batch.Inquiry(_, [transaction, *_], _):
@@ -94,17 +94,17 @@ class Coverage(Counter[str]):
         """Count the row that the first message of a batch reaches. Call this before the batch."""
         if not self.is_on:
             return
-        match events[0]:
+        match next((event for event in events if not isinstance(event, bank_batch.Query)), None):
             case bank_batch.Received(_, _, [message, *_]):
-                known = _describe_known(ledger, store, message[:2], message.epoch)
+                known = _describe_known(ledger, store, message.key, message.epoch)
                 self[f"{'commit' if message.commit else 'abort'}: {known}"] += 1
             case bank_batch.Received([prepare, *_], _):
-                known = _describe_known(ledger, store, prepare[:2], prepare.epoch)
+                known = _describe_known(ledger, store, prepare.payment.key, prepare.epoch)
                 self[f"prepare: {known}"] += 1
 
 
 def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -> str:
-    decision = store.load_decisions([payment.key]).get(payment.key)
+    decision = finish(store.load_decisions([payment.key])).get(payment.key)
     pending = rules.in_flight.get(payment.key)
     if decision is not None:
         outcome = decision.outcome.name.lower()
@@ -129,7 +129,7 @@ def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -
 
 
 def _describe_vote(rules: Coordinator, bank: str, vote: Vote) -> str:
-    key = vote[:2]
+    key = vote.key
     pending = rules.in_flight.get(key)
     if pending is None:
         return "nothing in flight"
@@ -144,8 +144,8 @@ def _describe_vote(rules: Coordinator, bank: str, vote: Vote) -> str:
 
 
 def _describe_inquiry(rules: Coordinator, store: GatewayStore, transaction: TransactionKey) -> str:
-    key, epoch = transaction[:2], transaction[2]
-    decision = store.load_decisions([key]).get(key)
+    key, epoch = transaction.key, transaction.epoch
+    decision = finish(store.load_decisions([key])).get(key)
     if decision is not None:
         if decision.epoch != epoch:
             return "decided in another epoch -> abort"
@@ -158,7 +158,7 @@ def _describe_inquiry(rules: Coordinator, store: GatewayStore, transaction: Tran
 
 def _describe_known(ledger: Ledger, store: BankStore, key: PaymentKey, epoch: int) -> str:
     hold = ledger.holds.get(key)
-    entry = store.load_entries([key]).get(key)
+    entry = finish(store.load_entries([key])).get(key)
     known = hold or entry
     if known is None:
         return "nothing"

@@ -18,10 +18,9 @@ class Killed(Exception):
     """Raised at the point where the process crashes."""
 
 
-def make_image(schema: str, fill: Callable[[apsw.Connection], None] = lambda _: None) -> bytes:
+def make_image(fill: Callable[[apsw.Connection], object]) -> bytes:
     """Create a database from which many disks can start."""
     connection = apsw.Connection(":memory:")
-    connection.execute(schema)
     fill(connection)
     return connection.serialize("main")
 
@@ -69,6 +68,6 @@ class Disk:
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
 
-    def rows(self, query: str) -> list[tuple]:
+    def rows(self, query: str, *bindings: int) -> list[tuple]:
         """Read directly, without a store."""
-        return self.connection.execute(query).fetchall()
+        return self.connection.execute(query, bindings).fetchall()

@@ -43,10 +43,8 @@ class BaseEvents:
                 self._world.process_batch(message.to)
 
     def _process_any(self) -> None:
-        world = self._world
-        waiting = [node for node in NODES if (process := world.process(node)) is not None and process.inbox]
-        if waiting:
-            world.process_batch(self._rng.choice(waiting))
+        if busy := self._world.list_busy():
+            self._world.process_batch(self._rng.choice(busy))
 
     def _advance_clock(self) -> None:
         self._world.advance_clock(self._rng.choice((1, 500, TIMEOUT_MS - 2, TIMEOUT_MS, 2500)))

@@ -1,23 +1,38 @@
 """The gateway as a simulated process. It loses its memory when it crashes."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from interbank.errors import NotFound, PermissionDenied
+from msgspec.structs import replace
+
+from interbank.errors import ClientError, NotFound, PermissionDenied
 from interbank.models import PaymentView
 from interbank.v1 import bank_pb2 as pb
+from nodes.bank.batch import BankState
 from nodes.core import authorization
-from nodes.core.authorization import PayerAuthorization
-from nodes.core.coordinator import Coordinator
-from nodes.core.models import DecisionMessage, Outcome, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.coordinator import Answer, Request
+from nodes.core.models import (
+    DecisionMessage,
+    Outcome,
+    PayerAuthorization,
+    Payment,
+    PaymentKey,
+    Reason,
+    TransactionKey,
+)
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_batch
-from nodes.gateway.banks.handshake import DivergenceCheck
+from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.barrier import SnapshotBarrier
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.gateway.batch import GatewayState
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.network import BANKS, GATEWAY, Message
+from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.process import Process, SuspendingStore, finish
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -35,6 +50,10 @@ class Call(NamedTuple):
     number: int
     payment: Payment
 
+    def __call__(self, answers: list[tuple[Request, Answer]]) -> None:
+        """Make it a `Reply`, under which the results of a batch list its answers."""
+        raise AssertionError("only the engine delivers answers")
+
 
 class StateBefore(NamedTuple):
     """The state before a batch: payments in flight, unavailable banks, and the number of waiting callers."""
@@ -42,6 +61,8 @@ class StateBefore(NamedTuple):
     in_flight: set[PaymentKey]
     unavailable: set[str]
     callers_before: int
+    now_ms: int
+    """The time at which the batch began."""
 
 
 class BankChannel:
@@ -67,7 +88,7 @@ class BankChannel:
             return
         self._waiting = []
         self._world.network.send(
-            GATEWAY, self._bank, "receive", (self._epoch, batch._replace(decisions=decisions))
+            GATEWAY, self._bank, "receive", (self._epoch, replace(batch, decisions=decisions))
         )
 
     def disconnect(self) -> None:
@@ -76,27 +97,21 @@ class BankChannel:
         self._waiting = []
 
 
-class Gateway:
+class Gateway(Process):
     """Queues events, processes them in batches, and sends the results. It can crash before any send."""
 
     def __init__(self, world: "World") -> None:
-        self._world = world
-        self.store = GatewayStore(world.disks[GATEWAY].connection)
-        self.coordinator = Coordinator(
-            epoch=self.store.begin_epoch(),
-            last_sequence=self.store.last_sequence(),
-            timeout_ms=TIMEOUT_MS,
-            capacity=world.capacity,
-            bank_capacity=world.bank_capacity,
-        )
-        self.divergence = DivergenceCheck(self.store)
+        super().__init__(GATEWAY, world)
+        self.store = SqliteGatewayStore(world.disks[GATEWAY].connection)
+        store: Any = SuspendingStore(self.store, world)
+        limits = {"timeout_ms": TIMEOUT_MS, "capacity": world.capacity, "bank_capacity": world.bank_capacity}
+        self.state = finish(gateway_batch.begin_epoch(store, **limits))
+        self.coordinator = self.state.coordinator
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
-        self.inbox: list[gateway_batch.Event] = []
-        self._deferred_lookups: list[Call] = []
-        """Lookups that found nothing, and are repeated after the next batch."""
-        epoch = self.coordinator.epoch
-        self.channels = {bank: BankChannel(bank, world, epoch) for bank in BANKS}
-        self.barrier = SnapshotBarrier(self.coordinator, self.store.chain, self.channels)  # type: ignore[arg-type]
+        self.divergence = DivergenceCheck()
+        self.channels = {bank: BankChannel(bank, world, self.coordinator.epoch) for bank in BANKS}
+        self.barrier = SnapshotBarrier(self.coordinator, self.state.chain, self.channels)  # type: ignore[arg-type]
+        self._requests_received = self._requests_processed = 0
         self.is_snapshotting = False
         self.inquiring = 0
         """The number of unanswered inquiries by banks."""
@@ -111,39 +126,67 @@ class Gateway:
         else:
             payment = call.payment
             token = PayerAuthorization(
-                payment.payer, authorization.fingerprint(payment[:-1]), self._world.now_ms * 1000
+                payment.payer, authorization.fingerprint(payment), self._world.now_ms * 1000
             )
-            self.inbox.append(gateway_batch.Begin(payment, call, token))
+            self._requests_received += 1
+            self.inbox.append(gateway_batch.Begin([Request(payment, call, token)]))
 
     def look_up(self, message: Message) -> None:
         """Return the state of a payment to a client, as `PaymentService.GetPayment` does."""
         call: Call = message.body
-        found = self._find(call)
-        if found is None:
-            self._deferred_lookups.append(call)
-            self.inbox.append(gateway_batch.Tick())
-        else:
-            self._world.network.send(GATEWAY, message.sender, "answer", (call, found))
 
-    def _find(self, call: Call) -> PaymentView | PermissionDenied | None:
-        key = call.payment.key
+        def answer(found: PaymentView | ClientError) -> None:
+            self._world.maybe_crash(GATEWAY, "before answering a client")
+            self._world.network.send(GATEWAY, call.client, "answer", (call, found))
+
         if call.payment.payer in self._world.suspended:
-            return PermissionDenied("suspended")
-        if key in self.coordinator.in_flight:
-            return _view(self.coordinator.in_flight[key].payment, Outcome.PENDING, Reason.NONE)
-        for decision in self.store.decisions_of(call.payment.payment_id):
-            if decision.payment.key == key:
-                return _view(decision.payment, decision.outcome, decision.reason)
-        return None
+            self._world.network.send(GATEWAY, call.client, "answer", (call, PermissionDenied("suspended")))
+        else:
+            self._find(call.payment.key, lambda found: answer(found or NotFound("there is no such payment")))
+
+    def read(self) -> None:
+        """Queue a lookup of some payment that a client has asked for."""
+        if payment := self._world.observer.choose_requested():
+            self._find(payment.key, lambda _: None)
+
+    def _find(self, key: PaymentKey, reply: Callable[[PaymentView | None], None]) -> None:
+        requests_before = self._requests_received
+
+        async def find(state: GatewayState) -> None:
+            found = None
+            if pending := state.coordinator.in_flight.get(key):
+                found = _view(pending.payment, Outcome.PENDING, Reason.NONE)
+            elif decision := (await state.store.load_decisions([key])).get(key):
+                found = _view(decision.payment, decision.outcome, decision.reason)
+            self._world.observer.gateway_read(self, key, found)
+            is_current = self._requests_processed >= requests_before
+            require(is_current, "I17 a lookup takes all earlier requests into account", key)
+            reply(found)
+
+        self.inbox.append(gateway_batch.Query(find))
+
+    def start_handshake(self, bank: str) -> None:
+        """Compare the databases in three queries. Each waits in a node's queue, and is lost in a crash."""
+
+        async def challenge(state: GatewayState) -> None:
+            asked = await self.divergence.challenge(state, bank)
+            if process := self._world.banks[bank]:
+                process.query(partial(respond, asked))
+
+        async def respond(asked: Challenge, state: BankState) -> None:
+            self.inbox.append(gateway_batch.Query(partial(check, asked, await compare(state, asked))))
+
+        async def check(asked: Challenge, response: pb.CompareHeadsResponse, state: GatewayState) -> None:
+            self._world.observer.handshake_completed(await self.divergence.check(state, bank, asked, response))
+
+        self.inbox.append(gateway_batch.Query(challenge))
 
     def receive_opening(self, message: Message) -> None:
-        """Receive the first message of a bank's stream: its in-doubt transactions and its handshake response."""
-        epoch, in_doubt, asked, compared = message.body
-        bank = message.sender
-        if self._world.network.is_fifo and epoch != self.coordinator.epoch:
-            return  # it belongs to a stream of the previous gateway process, which has ended
-        self._world.observer.handshake_completed(self.divergence.check(bank, asked, compared.write()))
-        self.connect(bank, in_doubt)
+        """Receive the first message of a bank's stream, which lists its in-doubt transactions."""
+        epoch, in_doubt = message.body
+        # Over TCP, it cannot come from a stream of the previous gateway process.
+        if not self._world.network.is_fifo or epoch == self.coordinator.epoch:
+            self.connect(message.sender, in_doubt)
 
     def connect(self, bank: str, in_doubt: list[TransactionKey]) -> None:
         """Use a bank's new stream from now on."""
@@ -152,13 +195,15 @@ class Gateway:
 
     def receive_response(self, message: Message) -> None:
         """Receive a bank's response on the stream, with the head of its chain."""
-        epoch, snapshot, head, *results = message.body
-        self.store.chain.add_checkpoint(message.sender, head)
+        epoch, snapshot, head, votes, contradictions = message.body
+        self.state.chain.add_checkpoint(message.sender, head)
         self._world.observer.head_received(GATEWAY, message.sender, head)
         if snapshot is not None and epoch == self.coordinator.epoch:
             # Responses on a stream of the previous gateway process are ignored.
             self.barrier.acknowledge(message.sender, snapshot)
-        self.inbox.append(gateway_batch.Voted(message.sender, *results))
+        # The extra microsecond tells it from the time of a batch, and from 0, which means that there was no vote.
+        arrived_at_us = self._world.now_ms * 1000 + 1
+        self.inbox.append(gateway_batch.Voted(message.sender, votes, contradictions, arrived_at_us))
 
     def inquire(self, message: Message) -> None:
         """Receive a bank's inquiry."""
@@ -191,18 +236,25 @@ class Gateway:
         """Return the number of callers that wait for payments in flight."""
         return sum(len(pending.waiters) for pending in self.coordinator.in_flight.values())
 
-    def process_batch(self) -> None:
-        """Process the queued events, and send the results."""
-        world = self._world
-        events, self.inbox = self.inbox, []
+    def list_changed_streams(self) -> list[str]:
+        """Return the banks whose stream has opened or closed since the batch began. A barrier waits for them."""
+        changes = gateway_batch.Connected, gateway_batch.Disconnected
+        return [event.bank for event in self.inbox if isinstance(event, changes)]
+
+    async def _process_batch(self, events: list[gateway_batch.Event]) -> None:
+        world, coordinator = self._world, self.coordinator
         now = gateway_batch.Now(BOOTED_MS + world.now_ms, world.now_ms * 1000)
-        world.coverage.count_gateway_batch(self.coordinator, self.store, events, now.monotonic_ms)
-        callers_before = self.count_waiting() + sum(isinstance(event, gateway_batch.Begin) for event in events)
-        unavailable = {bank for bank, is_connected in self.coordinator.connected.items() if not is_connected}
-        before = StateBefore({*self.coordinator.in_flight}, unavailable, callers_before)
-        result = gateway_batch.process_batch(self.coordinator, self.store, events, now)
-        world.observer.gateway_processed(self, before, events, result)
-        self._send(result)
+        world.coverage.count_gateway_batch(coordinator, self.store, events, now.monotonic_ms)
+        requests = sum([isinstance(event, gateway_batch.Begin) for event in events])
+        unavailable = {bank for bank, is_connected in coordinator.connected.items() if not is_connected}
+        before = StateBefore({*coordinator.in_flight}, unavailable, self.count_waiting() + requests, world.now_ms)
+
+        def send(result: gateway_batch.BatchResult) -> None:
+            world.observer.gateway_processed(self, before, events, result)
+            self._requests_processed += requests
+            self._send(result)
+
+        await gateway_batch.process_batch(self.state, events, now, send)
 
     def _send(self, result: gateway_batch.BatchResult) -> None:
         """Send the results of a batch, unless the process crashes first."""
@@ -210,21 +262,26 @@ class Gateway:
         for bank in sorted({*effects.prepares, *effects.decision_messages}):
             world.maybe_crash(GATEWAY, "before sending to a bank")
             messages = effects.prepares.get(bank, []), effects.decision_messages.get(bank, [])
-            self.channels[bank].send(Batch(*messages, self.store.chain.head))
-        self.barrier.send_barrier()
+            self.channels[bank].send(Batch(*messages, self.state.chain.head))
+        if not self.list_changed_streams():
+            self.barrier.send_barrier()
         for inquiry, decisions in result.inquiries:
             world.maybe_crash(GATEWAY, "before answering an inquiry")
             self.inquiring += 1
             self.barrier.answer_inquiry(partial(self._answer_inquiry, inquiry.bank, decisions))
-        deferred, self._deferred_lookups = self._deferred_lookups, []
-        lookups = [(call, self._find(call) or NotFound(f"{call.client} has no such payment")) for call in deferred]
-        for call, answer in (*effects.answers, *lookups):
+        for call, answer in list_answers(result):
             world.maybe_crash(GATEWAY, "before answering a client")
             world.network.send(GATEWAY, call.client, "answer", (call, answer))
 
     def _answer_inquiry(self, bank: str, decisions: list[DecisionMessage]) -> None:
         self.inquiring -= 1
         self._world.network.send(GATEWAY, bank, "receive_decisions", decisions)
+
+
+def list_answers(result: gateway_batch.BatchResult) -> list[tuple[Call, Answer]]:
+    """Return the answers of a batch, each with the call that it goes to."""
+    replies: Any = result.effects.answers
+    return [(call, answer) for call, answers in replies.items() for _, answer in answers]
 
 
 def _view(payment: Payment, outcome: Outcome, reason: Reason) -> PaymentView:

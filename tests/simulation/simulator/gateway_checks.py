@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.core import heuristic
 from nodes.core.coordinator import Answer, BankUnavailable, BankUnknown, Decided, IdempotencyConflict, Overloaded
-from nodes.core.models import Decision, DecisionMessage, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.models import Decision, DecisionMessage, Payment, PaymentKey, Reason, TransactionKey, VoteKind
 from nodes.gateway import batch as gateway_batch
-from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore
-from tests.simulation.simulator.network import BANKS
-from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore, list_answers
+from tests.simulation.simulator.network import BANKS, GATEWAY
+from tests.simulation.simulator.oracle import read_head, require
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -30,12 +30,16 @@ class GatewayBatchChecks(NamedTuple):
 
     def check(self) -> None:
         """Run all checks, and record the decisions."""
-        self._check_callers()
+        answers = list_answers(self.result)
+        self._check_callers(len(answers))
         self._check_connections()
         self._check_in_flight()
         effects = self.result.effects
         if not self.events and not effects.decisions:
             return
+        if effects.decisions:
+            self._check_durable()
+        self._record_events()
         self._check_started()
         self._check_decisions_sent()
         self._check_banks_answered()
@@ -50,18 +54,35 @@ class GatewayBatchChecks(NamedTuple):
         answered = [(inquiry.bank, decisions) for inquiry, decisions in self.result.inquiries]
         for bank, decisions in (*effects.decision_messages.items(), *answered):
             self._check_decision_messages(bank, decisions)
-        for call, answer in effects.answers:
+        for call, answer in answers:
             self._check_answer(call, answer)
-        answers = [(call.payment.key, answer) for call, answer in effects.answers if isinstance(answer, Decided)]
-        new = {key for key, answer in answers if not answer.replayed}
+        new = {call.payment.key for call, answer in answers if isinstance(answer, Decided) and not answer.replayed}
         require(new == effects.decisions.keys(), "I6 only earlier decisions are marked as replayed", answers)
+
+    def _check_durable(self) -> None:
+        head, state = read_head(self.world.disks[GATEWAY]), self.gateway.state
+        is_durable = head == state.chain.head and head.last_sequence == state.coordinator.last_sequence
+        require(is_durable, "I17 the gateway sends a decision only when it is durable", head)
+
+    def _record_events(self) -> None:
+        """Record which payments were started, and when each bank's first vote arrived, up to the first no."""
+        observer = self.world.observer
+        for prepares in self.result.effects.prepares.values():
+            observer.started.update([prepare.payment.key for prepare in prepares])
+        for event in self.events:
+            if isinstance(event, gateway_batch.Voted):
+                for vote in event.votes:
+                    if vote.transaction not in observer.vetoed:
+                        observer.voted_at_us.setdefault((event.bank, vote.transaction), event.arrived_at_us)
+                    if vote.kind is not VoteKind.YES:
+                        observer.vetoed.add(vote.transaction)
 
     # -- the gateway's state after the batch ------------------------------------
 
-    def _check_callers(self) -> None:
+    def _check_callers(self, answered: int) -> None:
         callers_before, callers_after = (
             self.before.callers_before,
-            len(self.result.effects.answers) + self.gateway.count_waiting(),
+            answered + self.gateway.count_waiting(),
         )
         require(
             callers_after == callers_before,
@@ -73,10 +94,10 @@ class GatewayBatchChecks(NamedTuple):
         """Check which banks the gateway considers connected, since payments and snapshots depend on that."""
         gateway, known = self.gateway, self.gateway.coordinator.connected
         for bank, channel in gateway.channels.items():
-            require(
-                known.get(bank) is channel.is_connected, "I10 the gateway knows which banks are unavailable", bank
-            )
-        lost = gateway.is_snapshotting and [bank for bank in gateway.barrier.pending_banks if not known[bank]]
+            is_known = known.get(bank) is channel.is_connected or bank in gateway.list_changed_streams()
+            require(is_known, "I10 the gateway knows which banks are unavailable", bank)
+        awaited = gateway.barrier.pending_banks if gateway.is_snapshotting else []
+        lost = [bank for bank in awaited if not gateway.channels[bank].is_connected]
         require(not lost, "I10 no snapshot waits for an unavailable bank", lost)
         is_answered = gateway.is_snapshotting or not gateway.inquiring
         require(is_answered, "I10 an inquiry is answered, at the latest when a snapshot ends", gateway.inquiring)
@@ -86,7 +107,7 @@ class GatewayBatchChecks(NamedTuple):
         coordinator, world = self.gateway.coordinator, self.world
         in_flight = coordinator.in_flight.values()
         due_ms = min((pending.created_at_us // 1000 + TIMEOUT_MS for pending in in_flight), default=None)
-        is_in_time = due_ms is None or due_ms > world.now_ms
+        is_in_time = due_ms is None or due_ms > self.before.now_ms
         require(is_in_time, "I10 nothing stays in flight past its timeout", due_ms)
         deadline_ms = coordinator.next_deadline_ms()
         is_known = deadline_ms == (due_ms and BOOTED_MS + due_ms)
@@ -114,11 +135,11 @@ class GatewayBatchChecks(NamedTuple):
     def _check_decisions_sent(self) -> None:
         effects = self.result.effects
         for key, decision in effects.decisions.items():
-            transaction = *key, decision.epoch
+            transaction = TransactionKey(*key, decision.epoch)
             for bank in decision.payment.banks:
                 if bank not in self._unavailable_banks() and (bank, transaction) not in self.world.observer.no:
                     is_sent = any(
-                        message[:3] == transaction for message in effects.decision_messages.get(bank, ())
+                        message.transaction == transaction for message in effects.decision_messages.get(bank, ())
                     )
                     require(is_sent, f"I10 {bank} is sent each decision at once while it is connected", decision)
 
@@ -140,7 +161,7 @@ class GatewayBatchChecks(NamedTuple):
         for event in self.events:
             if isinstance(event, gateway_batch.Connected):
                 self._check_in_doubt_answered(event.in_doubt, effects.decision_messages.get(event.bank, []))
-                prepared = {prepare[:2] for prepare in effects.prepares.get(event.bank, ())}
+                prepared = {prepare.payment.key for prepare in effects.prepares.get(event.bank, ())}
                 awaited = {key for key in coordinator.in_flight if coordinator.awaits(event.bank, key)}
                 require(
                     awaited <= prepared,
@@ -151,8 +172,8 @@ class GatewayBatchChecks(NamedTuple):
     def _check_in_doubt_answered(self, in_doubt: list[TransactionKey], decisions: list[DecisionMessage]) -> None:
         coordinator = self.gateway.coordinator
         in_flight = self.before.in_flight | coordinator.in_flight.keys() | self.result.effects.decisions.keys()
-        for transaction in {*in_doubt}.difference(message[:3] for message in decisions):
-            is_in_flight = transaction[:2] in in_flight and transaction[2] == coordinator.epoch
+        for transaction in {*in_doubt}.difference(message.transaction for message in decisions):
+            is_in_flight = transaction.key in in_flight and transaction.epoch == coordinator.epoch
             require(
                 is_in_flight, "I10 an inquiry is answered for every transaction that is not in flight", transaction
             )
@@ -160,11 +181,20 @@ class GatewayBatchChecks(NamedTuple):
     # -- what may be decided and sent -------------------------------------------
 
     def _check_decision(self, key: PaymentKey, decision: Decision) -> None:
-        observer, banks, transaction = self.world.observer, decision.payment.banks, (*key, decision.epoch)
+        observer, banks, transaction = (
+            self.world.observer,
+            decision.payment.banks,
+            TransactionKey(*key, decision.epoch),
+        )
         require(key not in observer.decided, "I3 a payment is decided once", (observer.decided.get(key), decision))
         require(decision.payment in observer.requested, "I7 only requested payments are decided", decision)
-        is_dated = decision.decided_at_us == self.world.now_ms * 1000
+        is_dated = decision.decided_at_us == self.before.now_ms * 1000
         require(is_dated, "I9 each decision records its time", decision)
+        payment, times = decision.payment, (decision.payer_voted_at_us, decision.payee_voted_at_us)
+        arrived = tuple(
+            observer.voted_at_us.get((bank, transaction), 0) for bank in (payment.payer_bank, payment.payee_bank)
+        )
+        require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
         if decision.is_committed:
             have_agreed = all((bank, transaction) in observer.yes for bank in banks)
             require(have_agreed, "I2 a commit has a yes vote from every bank", decision)
@@ -184,7 +214,7 @@ class GatewayBatchChecks(NamedTuple):
             require(is_commit == message.commit, f"I2 {bank} is sent the recorded decision", (message, decision))
             is_party = decision is None or decision.epoch != message.epoch or bank in decision.payment.banks
             require(is_party, f"I2 {bank} is sent decisions on its own payments only", (message, decision))
-            status = self.gateway.coordinator.in_doubt_status(message[:3], decision)
+            status = self.gateway.coordinator.in_doubt_status(message.transaction, decision)
             require(
                 status.commit is is_commit, "I8 an operator sees the same decision as a bank", (message, status)
             )
@@ -228,6 +258,6 @@ class GatewayBatchChecks(NamedTuple):
 
 def _differing_fields(known: Payment, asked: Payment) -> set[str]:
     """Return the names of the fields that differ, as clients know them."""
-    pairs = zip(Payment._fields, known, asked, strict=True)
-    differing = {name.removesuffix("_bank") for name, one, other in pairs if one != other}
+    names = [name for name in Payment.__struct_fields__ if getattr(known, name) != getattr(asked, name)]
+    differing = {name.removesuffix("_bank") for name in names}
     return {f"{name}_account" if name in ("payer", "payee") else name for name in differing}

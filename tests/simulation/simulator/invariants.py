@@ -21,6 +21,7 @@ checks of I4.
     I14  every hold is authorized by the payer (also tests/integration/security)
     I15  a node has one supervisor and one process (tests/unit/orchestrator)
     I16  logs, status and command lines contain no secret (tests/integration/security)
+    I17  no reader sees, and no message carries, what is not durable; a lookup finds every started payment
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.
@@ -102,15 +103,15 @@ def i1_money_is_conserved(evidence: Evidence) -> None:
 
 
 def _posted_keys(ledger_rows: LedgerRows) -> set[PaymentKey]:
-    return {transaction[:2] for transaction in posted_transactions(ledger_rows.journal)}
+    return {transaction.key for transaction in posted_transactions(ledger_rows.journal)}
 
 
 def i2_banks_apply_the_decisions(evidence: Evidence) -> None:
     """A bank posts only what was decided, in the same epoch, and aborts nothing that was committed."""
     for name, ledger_rows in evidence.banks.items():
         for entry in ledger_rows.journal:
-            if entry.payment_id is not None:
-                decision = evidence.decisions.get(entry[:2])
+            if entry.payment_id:
+                decision = evidence.decisions.get(entry.key)
                 is_commit = decision is not None and decision.is_committed and decision.epoch == entry.epoch
                 is_posted = entry.outcome == Outcome.COMMITTED
                 claim = "posts only what was" if is_posted else "aborts nothing that was"
@@ -134,12 +135,12 @@ def i4_votes_are_durable(evidence: Evidence) -> None:
     newest: dict[tuple[str, PaymentKey], int] = {}
     for name, ledger_rows in evidence.banks.items():
         for record in (*ledger_rows.journal, *ledger_rows.holds):
-            key = name, record[:2]
+            key = name, record.key
             newest[key] = max(newest.get(key, 0), record.epoch)
     observer = evidence.observer
     for what, transactions in (("yes of", observer.yes), ("no of", observer.no), ("abort at", observer.aborted)):
         for bank, transaction in transactions:
-            is_kept = newest.get((bank, transaction[:2]), 0) >= transaction[2]
+            is_kept = newest.get((bank, transaction.key), 0) >= transaction.epoch
             require(is_kept, f"I4 each {what} {bank} is on its disk", transaction)
 
 
@@ -181,6 +182,8 @@ def i9_journals_are_append_only(evidence: Evidence) -> None:
             ledger_rows.journal[: len(earlier)] == earlier, f"I9 the journal of {name} is append-only", earlier
         )
         evidence.observer.journals[name] = ledger_rows.journal
+        sequences = [entry.sequence for entry in ledger_rows.journal]
+        require(sequences == [*range(1, len(sequences) + 1)], f"I9 the journal of {name} has no gaps", sequences)
         times = [entry.at_us for entry in ledger_rows.journal]
         require(times == sorted(times), f"I9 the journal of {name} is in time order", times)
 
@@ -189,13 +192,23 @@ def i9_entries_name_both_sides(evidence: Evidence) -> None:
     """Each entry debits and credits the accounts that its payment names, or the other bank in their place."""
     for name, ledger_rows in evidence.banks.items():
         for entry in ledger_rows.journal:
-            if entry.payment_id is not None and entry.outcome == Outcome.COMMITTED:
-                paid = evidence.decisions[entry[:2]].payment
+            if entry.payment_id and entry.outcome == Outcome.COMMITTED:
+                paid = evidence.decisions[entry.key].payment
                 is_payer, is_payee = paid.payer_bank == name, paid.payee_bank == name
                 debit = paid.payer if is_payer else clearing_account(paid.payer_bank, paid.currency)
                 credit = paid.payee if is_payee else clearing_account(paid.payee_bank, paid.currency)
-                is_right = entry[5:9] == (debit, credit, paid.amount_minor, paid.currency)
+                found = entry.debit_account, entry.credit_account, entry.amount_minor, entry.currency
+                is_right = found == (debit, credit, paid.amount_minor, paid.currency)
                 require(is_right, f"I9 {name} debits and credits the right accounts", (entry, paid))
+
+
+def i9_entries_date_their_holds(evidence: Evidence) -> None:
+    """Each posting records when its hold was placed."""
+    for name, ledger_rows in evidence.banks.items():
+        for entry in ledger_rows.journal:
+            if entry.payment_id and entry.outcome == Outcome.COMMITTED:
+                held_at_us = evidence.observer.held_at_us.get((name, entry.transaction))
+                require(entry.held_at_us == held_at_us, f"I9 {name} records the time of each hold", entry)
 
 
 _OUTCOMES: dict[int, set[Outcome | None]] = {
@@ -274,6 +287,7 @@ SAFETY: tuple[Invariant, ...] = (
     i9_accounts_match_the_journal,
     i9_journals_are_append_only,
     i9_entries_name_both_sides,
+    i9_entries_date_their_holds,
     i12_the_outbox_matches_the_gateway,
 )
 LIVENESS: tuple[Invariant, ...] = (

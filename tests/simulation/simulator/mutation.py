@@ -10,7 +10,6 @@ import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import click
@@ -29,12 +28,10 @@ def applied(mutant: Mutant) -> Iterator[None]:
     source = textwrap.dedent(inspect.getsource(original))
     if source.count(mutant.right) != 1:
         raise LookupError(f"the mutant {mutant.name!r} does not fit {mutant.function} any more: {mutant.right!r}")
-    module = mutant.owner if isinstance(mutant.owner, ModuleType) else inspect.getmodule(mutant.owner)
-    assert module is not None
     namespace: dict[str, Any] = {}
     # Outside its class statement, a method cannot call super() without arguments.
     source = source.replace("super()", f"super({mutant.owner.__name__}, self)")
-    exec(source.replace(mutant.right, mutant.wrong), vars(module), namespace)
+    exec(source.replace(mutant.right, mutant.wrong), original.__globals__, namespace)
     setattr(mutant.owner, mutant.function, namespace[mutant.function])
     try:
         yield

@@ -7,8 +7,8 @@ The kind of a message is the name of the receiver's method that handles it (`Wor
     look_up             a shell    gateway    `Call`
     answer              gateway    a client   `Call`, and the answer or error
   on a bank's stream:
-    open                gateway    a bank     epoch, `Challenge`
-    receive_opening     a bank     gateway    epoch, in-doubt transactions, `Challenge`, `HandshakeResponse`
+    open                gateway    a bank     epoch
+    receive_opening     a bank     gateway    epoch, in-doubt transactions
     receive             gateway    a bank     epoch, `Batch` with prepares, decisions and a snapshot barrier
     receive_response    a bank     gateway    epoch, snapshot or None, chain head, votes, contradictions
   outside the stream:

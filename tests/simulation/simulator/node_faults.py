@@ -1,8 +1,12 @@
 """Faults of the gateway, the banks and the network between them, while callers send and retry payments."""
 
+from typing import Any
+
+from msgspec.structs import replace
+
 from nodes.core import authorization
-from nodes.core.authorization import PayerAuthorization
-from nodes.core.models import Prepare
+from nodes.core.models import PayerAuthorization, Payment, Prepare, TransactionKey
+from nodes.gateway.banks.stream import Batch
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import TIMEOUT_MS
@@ -86,22 +90,30 @@ class NodeFaults:
         """
         world, rng = self._world, self._rng
         (bank, other_bank), (payer, other) = rng.sample(BANKS, 2), rng.sample(USERS, 2)
-        fields = rng.randbytes(16), payer, bank, other, bank, 1, "INR"
-        others = rng.randbytes(16), other, other_bank, payer, other_bank, 2, "USD"
-        at, now_us = rng.randrange(len(fields)), world.now_ms * 1000
-        another = (*fields[:at], others[at], *fields[at + 1 :])
+        payment = Payment(rng.randbytes(16), payer, bank, other, bank, 1, "INR", "")
+        changed: list[dict[str, Any]] = [
+            {"payment_id": rng.randbytes(16)},
+            {"payer": other},
+            {"payer_bank": other_bank},
+            {"payee": payer},
+            {"payee_bank": other_bank},
+            {"amount_minor": 2},
+            {"currency": "USD"},
+            {"reference": payment.key},
+        ]
+        now_us = world.now_ms * 1000
         wrong = (
-            (other, fields, now_us),
-            (payer, fields, -1),
-            (payer, fields, TOKEN_EXPIRES_US + 1),
-            (payer, another, now_us),
+            (other, payment, now_us),
+            (payer, payment, -1),
+            (payer, payment, TOKEN_EXPIRES_US + 1),
+            (payer, replace(payment, **rng.choice(changed)), now_us),
         )
         token, ordered, accepted_at_us = rng.choice(wrong)
         order = PayerAuthorization(token, authorization.fingerprint(ordered), accepted_at_us)
         epoch = world.gateway.coordinator.epoch if world.gateway else 1
-        prepare = Prepare(*fields[:2], epoch, *fields[2:], order)
-        world.observer.unauthorized.add(prepare[:3])
-        world.network.send(GATEWAY, bank, "receive", (epoch, ([prepare], [], None, None)))
+        world.observer.unauthorized.add(TransactionKey(*payment.key, epoch))
+        batch = Batch([Prepare(payment, epoch, order)], [], None)  # type: ignore[arg-type]
+        world.network.send(GATEWAY, bank, "receive", (epoch, batch))
 
     def _request_snapshot(self) -> None:
         """Request a snapshot. Sometimes this replaces an unfinished one, as if that had timed out."""

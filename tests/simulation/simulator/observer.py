@@ -8,30 +8,35 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthenticated
-from interbank.models import PaymentRequest
+from interbank.models import PaymentRequest, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
 from nodes.core.hash_chain import ChainHead
-from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decision, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.ledger import Account, Entry, Hold
+from nodes.core.models import Decision, Outcome, Payment, PaymentKey, Reason, TransactionKey
 from nodes.core.validation import format_payment_id, parse_payment
 from nodes.gateway import batch as gateway_batch
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
-from tests.simulation.simulator.bank import Bank
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from tests.simulation.simulator.bank import Bank, Stream
 from tests.simulation.simulator.bank_checks import BankBatchChecks
 from tests.simulation.simulator.gateway import Call, Gateway, StateBefore
 from tests.simulation.simulator.gateway_checks import GatewayBatchChecks
-from tests.simulation.simulator.network import GATEWAY
+from tests.simulation.simulator.network import GATEWAY, USERS
 from tests.simulation.simulator.oracle import (
     SavedPayment,
     Violation,
+    read_accounts,
     read_checkpoints,
-    read_ledger,
+    read_decisions,
+    read_head,
+    read_holds,
+    read_journal,
     read_outbox,
     require,
 )
+from tests.simulation.simulator.process import finish
 from tests.simulation.simulator.snapshot_checks import SnapshotChecks
 
 if TYPE_CHECKING:
@@ -42,8 +47,17 @@ class Observer:
     """What was observed so far."""
 
     def __init__(self, world: "World") -> None:
-        self.requested: set[Payment] = set()
-        """All requested payments."""
+        self.requested: dict[Payment, None] = {}
+        """All requested payments, in order."""
+        self.started: set[PaymentKey] = set()
+        """Payments whose prepares the running gateway has sent."""
+        self.voted_at_us: dict[tuple[str, TransactionKey], int] = {}
+        """When each bank's first vote reached the gateway, unless the transaction was ``vetoed`` by then."""
+        self.vetoed: set[TransactionKey] = set()
+        self.held_at_us: dict[tuple[str, TransactionKey], int] = {}
+        """When each hold was placed."""
+        self.checked_entries: dict[str, int] = {}
+        """The length of each bank's journal when it last responded."""
         self.decided: dict[PaymentKey, Decision] = {}
         """All durable decisions, recorded in the batch that made them."""
         self.reported_decisions: set[tuple[Payment, Decision]] = set()
@@ -79,20 +93,30 @@ class Observer:
     def gateway_started(self, gateway: Gateway) -> None:
         """Check what the gateway finds on its disk, which may include a decision committed just before a crash."""
         self._check_startup(GATEWAY, gateway.store)
-        for decision in gateway.store.decisions_since(0):
+        self.started.clear()
+        for decision in finish(gateway.store.read_decisions(0, gateway.coordinator.last_sequence)):
             known = self.decided.setdefault(decision.payment.key, decision)
             require(known == decision, "I3 a decision never changes", (known, decision))
 
     def bank_started(self, bank: Bank) -> None:
         """Check what a bank knows when it starts."""
         self._check_startup(bank.name, bank.store)
-        kept, known = read_ledger(self._world.disks[bank.name]).holds, [*bank.ledger.holds.values()]
-        require(sorted(kept) == sorted(known), f"I4 {bank.name} restarts with all its holds", (kept, known))
+        disk = self._world.disks[bank.name]
+        kept, known = read_holds(disk), [*bank.ledger.holds.values()]
+        require({*kept} == {*known}, f"I4 {bank.name} restarts with all its holds", (kept, known))
+        # It may have crashed after a commit and before the responses.
+        for hold in known:
+            self.held_at_us.setdefault((bank.name, hold.transaction), hold.at_us)
+        for entry in read_journal(disk, after=self.checked_entries.get(bank.name, 0)):
+            if entry.reason:
+                self.no.setdefault((bank.name, entry.transaction), entry.reason)
+            elif entry.outcome == Outcome.DECLINED:
+                self.aborted.add((bank.name, entry.transaction))
         since = [hold.at_us for hold in known]
         require(since == sorted(since), f"I11 {bank.name} inquires about its oldest holds first", since)
 
-    def _check_startup(self, node: str, store: GatewayStore | BankStore) -> None:
-        altered = store.check_tampering()
+    def _check_startup(self, node: str, store: SqliteGatewayStore | SqliteBankStore) -> None:
+        altered = finish(store.check_tampering())
         require(not altered, f"I9 {node} passes its tamper check at startup", altered)
         # After a start it only knows what is on its disk about other chains.
         self.last_checkpoint = {
@@ -116,19 +140,20 @@ class Observer:
         self,
         bank: Bank,
         held: Mapping[PaymentKey, Hold],
-        events: list[bank_batch.Event],
+        events: list[bank_batch.Received | bank_batch.StreamOpened],
         answers: list[bank_batch.Response],
+        now_us: int,
     ) -> None:
         """Check what a bank has done and is about to send. ``held`` has its holds from before the batch."""
         for event in events:
             if isinstance(event, bank_batch.Received) and event.head:
                 self.head_received(bank.name, GATEWAY, event.head)
         for response in answers:
-            if response.snapshot is not None and response.stream is not None:
-                self.snapshots.answer(bank.name, response.stream, response.snapshot)
-                is_known = response is not answers[-1] or response.snapshot.in_doubt == len(bank.ledger.holds)
+            if response.snapshot is not None and isinstance(response.stream, Stream):
+                self.snapshots.answer(bank.name, response.stream.epoch, response.snapshot)
+                is_known = response.snapshot.in_doubt == len(bank.ledger.holds)
                 require(is_known, f"I13 {bank.name} reports its number of holds at a snapshot", response.snapshot)
-        BankBatchChecks(bank, held, events, answers, self._world).check()
+        BankBatchChecks(bank, held, events, answers, now_us, self._world).check()
 
     def head_received(self, peer: str, node: str, head: ChainHead) -> None:
         """Record a chain head that a node has received."""
@@ -137,6 +162,34 @@ class Observer:
     def handshake_completed(self, difference: str) -> None:
         """Check that the handshake finds no divergence, since no disk was lost or replaced."""
         require(not difference, "I9 the gateway and the banks never diverge", difference)
+
+    # -- readers ----------------------------------------------------------------
+
+    def choose_requested(self) -> Payment | None:
+        """Return one of the payments that were requested last, if there is any."""
+        return self._world.rng.choice([*self.requested][-3:]) if self.requested else None
+
+    def gateway_read(self, gateway: Gateway, key: PaymentKey, found: PaymentView | None) -> None:
+        """Check what a reader of the gateway sees: the chain head, and what it has ``found`` under a key."""
+        disk = self._world.disks[GATEWAY]
+        stored = next((each.outcome for each in read_decisions(disk) if each.payment.key == key), None)
+        expected = stored or (Outcome.PENDING if key in self.started else None)
+        is_right = (found and found.outcome) == (expected and expected.name.lower())
+        require(is_right, "I17 a lookup finds what is in flight or durably decided", (key, found, expected))
+        head = gateway.state.chain.head
+        require(head == read_head(disk), "I17 a reader of the gateway sees a durable chain head", head)
+
+    def bank_read(self, bank: Bank, loaded: list[Account]) -> None:
+        """Check what a reader of a bank sees: the accounts, ``loaded`` or cached, the holds and the chain head."""
+        disk, ledger, claim = self._world.disks[bank.name], bank.ledger, f"I17 a reader of {bank.name} sees"
+        stored = read_accounts(disk)
+        require({account.name for account in loaded} == {*USERS}, f"{claim} every account", loaded)
+        wrong = [
+            account for account in (*loaded, *ledger.accounts.values()) if account != stored.get(account.name)
+        ]
+        require(not wrong, f"{claim} durable balances", wrong)
+        require({*ledger.holds.values()} == {*read_holds(disk)}, f"{claim} durable holds", ledger.holds)
+        require(bank.state.chain.head == read_head(disk), f"{claim} a durable chain head", bank.state.chain.head)
 
     # -- clients ----------------------------------------------------------------
 
@@ -150,7 +203,7 @@ class Observer:
     @contextmanager
     def sending(self, user: str, payment: Payment) -> Iterator[None]:
         """Check what a shell is about to send, and record whether anything may come of it."""
-        self.requested.add(payment)
+        self.requested[payment] = None
         self._check_sent(user, payment)
         had_left = payment in self._sent
         self._sent.add(payment)

@@ -5,10 +5,11 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from interbank.outbox import OutboxState
-from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decision, Outcome, Payment, Reason, TransactionKey, make
+from nodes.core.hash_chain import ChainHead, genesis_head
+from nodes.core.ledger import Account, Entry, Hold
+from nodes.core.models import Decision, Outcome, Payment, Reason, TransactionKey
 from tests.simulation.simulator.disk import Disk
-from tests.simulation.simulator.network import USERS
+from tests.simulation.simulator.network import GATEWAY, USERS
 
 
 class Violation(AssertionError):
@@ -21,7 +22,17 @@ def require(holds: object, claim: str, evidence: object) -> None:
         raise Violation(f"{claim}: {evidence}")
 
 
-_ENTRY, _HOLD = ", ".join(Entry._fields), ", ".join(Hold._fields)
+_HOLD = "payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us"
+_ENTRY = (
+    "payment_id, payer, epoch, sequence, outcome, reason, at_us, debit_account, credit_account, amount_minor,"
+    " currency, held_at_us"
+)
+_DECISION = (
+    "sequence, epoch, outcome, reason, created_at_us, decided_at_us, payer_voted_at_us, payee_voted_at_us,"
+    " payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo"
+)
+_OUTCOMES = {outcome.value: outcome for outcome in Outcome}
+_REASONS = {reason.value: reason for reason in Reason}
 
 Sums = tuple[int, int, int]
 """The sums of an account: (posted, held, incoming)."""
@@ -52,29 +63,45 @@ class SavedPayment(NamedTuple):
 
 def read_decisions(disk: Disk) -> list[Decision]:
     """Return the gateway's decisions, oldest first."""
-    rows = disk.rows("SELECT * FROM decision ORDER BY sequence")
-    return [
-        Decision(sequence, epoch, Payment(*fields), Outcome(outcome), Reason(reason), created_at_us, decided_at_us)
-        for sequence, epoch, *fields, outcome, reason, created_at_us, decided_at_us in rows
-    ]
+    rows = disk.rows(f"SELECT {_DECISION} FROM decision ORDER BY sequence")
+    return [Decision(*row[:2], Payment(*row[8:]), _OUTCOMES[row[2]], _REASONS[row[3]], *row[4:8]) for row in rows]
 
 
-def read_journal(disk: Disk) -> list[Entry]:
-    """Return a bank's journal, oldest first. Opening balances have no payment id."""
-    return [make(Entry, row) for row in disk.rows(f"SELECT {_ENTRY} FROM journal ORDER BY sequence")]
+def read_journal(disk: Disk, after: int = 0) -> list[Entry]:
+    """Return a bank's journal after a sequence, oldest first. Opening balances have no payment id."""
+    rows = disk.rows(f"SELECT {_ENTRY} FROM journal WHERE sequence > ? ORDER BY sequence", after)
+    return [Entry(*row) for row in rows]
+
+
+def read_holds(disk: Disk) -> list[Hold]:
+    """Return a bank's holds."""
+    return [Hold(*row) for row in disk.rows(f"SELECT {_HOLD} FROM hold")]
+
+
+def read_accounts(disk: Disk) -> dict[str, Account]:
+    """Return a bank's accounts by name."""
+    return {
+        row[0]: Account(*row) for row in disk.rows("SELECT name, currency, posted, held, incoming FROM account")
+    }
 
 
 def read_ledger(disk: Disk) -> LedgerRows:
     """Return a bank's records."""
-    holds = [make(Hold, row) for row in disk.rows(f"SELECT {_HOLD} FROM hold")]
     accounts = disk.rows("SELECT name, posted, held, incoming FROM account")
-    return LedgerRows(read_journal(disk), holds, {account[0]: account[1:] for account in accounts})
+    return LedgerRows(read_journal(disk), read_holds(disk), {account[0]: account[1:] for account in accounts})
+
+
+def read_head(disk: Disk) -> ChainHead:
+    """Return the newest entry of a node's hash chain. Only the gateway's can be empty."""
+    require(not disk.connection.in_transaction, "I17 a commit leaves no transaction open", "")
+    rows = disk.rows("SELECT number, last_sequence, hash FROM chain_entry ORDER BY number DESC LIMIT 1")
+    return ChainHead(*rows[0]) if rows else genesis_head(GATEWAY)
 
 
 def read_outbox(disk: Disk, users: Iterable[str] = USERS) -> list[SavedPayment]:
     """Return what users have saved, in the order of saving."""
     rows = disk.rows("SELECT user, payment_id, state, reason, saved_at FROM item ORDER BY number")
-    return [make(SavedPayment, row) for row in rows if row[0] in users]
+    return [SavedPayment(*row) for row in rows if row[0] in users]
 
 
 def read_checkpoints(disk: Disk) -> dict[str, tuple[int, bytes]]:
@@ -90,13 +117,13 @@ def read_checkpoints(disk: Disk) -> dict[str, tuple[int, bytes]]:
 
 def posted_transactions(journal: Iterable[Entry]) -> list[TransactionKey]:
     """Return the payments that moved money at a bank, oldest first."""
-    return [entry[:3] for entry in journal if entry.outcome == Outcome.COMMITTED and entry.payment_id is not None]
+    return [entry.transaction for entry in journal if entry.outcome == Outcome.COMMITTED and entry.payment_id]
 
 
 def committed_transactions(decisions: Iterable[Decision], bank: str) -> list[TransactionKey]:
     """Return the payments that must move money at a bank, oldest first."""
     return [
-        (*decision.payment.key, decision.epoch)
+        TransactionKey(*decision.payment.key, decision.epoch)
         for decision in decisions
         if decision.is_committed and bank in decision.payment.banks
     ]

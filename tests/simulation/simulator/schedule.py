@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from tests.simulation.simulator.events import BaseEvents, Event
 from tests.simulation.simulator.invariants import check_liveness, check_safety
-from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
+from tests.simulation.simulator.network import BANKS, GATEWAY, USERS
 from tests.simulation.simulator.node_faults import NodeFaults
 from tests.simulation.simulator.oracle import Violation, require
 from tests.simulation.simulator.shell_faults import ShellFaults
@@ -101,6 +101,7 @@ class SafetyPhase:
         world.network.duplication_rate = rng.choice([0, 0.05, 0.2, 0.5])
         world.network.reordering = rng.choice([1, 1, 3])
         world.crash_rate = rng.choice([0, 0.01, 0.05])
+        world.suspension_rate = rng.choice([0, 0.1, 0.5])
         world.phase = self
         base = BaseEvents(world)
         nodes, shells = (
@@ -135,7 +136,7 @@ class SafetyPhase:
         self._first()
         while self._upcoming:
             self.step()
-        world.crash_rate = 0.0
+        world.crash_rate = world.suspension_rate = 0.0
 
     def _schedule_next(self, *events: Event) -> None:
         """Replace the next events by these."""
@@ -181,12 +182,13 @@ class LivenessPhase:
     def run(self) -> None:
         """Run until every client has an answer and nothing is in doubt. Raises `Violation` after too long."""
         world = self._world
+        self._process_queues()
         self._reconnect()
         while True:
             for shell in world.shells.values():
                 shell.deliver()
             is_waiting = world.callers.retry_unanswered()
-            while world.network.in_transit:
+            while self._is_busy():
                 self.step()
             if not is_waiting and not any(bank and bank.ledger.holds for bank in world.banks.values()):
                 self._take_last_snapshot()
@@ -216,31 +218,35 @@ class LivenessPhase:
         taken = snapshots.taken
         gateway.start_snapshot(retain_state=True)
         self._world.process_batch(GATEWAY)
-        while self._world.network.in_transit:
+        while self._is_busy():
             self.step()
         require(
             snapshots.taken > taken, "I10 a snapshot succeeds when nothing fails", gateway.barrier.pending_banks
         )
 
     def step(self) -> None:
-        """Deliver everything in transit. If there is nothing, let time pass and banks inquire."""
+        """Deliver and process everything in transit. If there is nothing, let time pass and banks inquire."""
         world = self._world
         self._steps_left -= 1
         if not self._steps_left:
             raise Violation(f"I10 everything finishes: not within {_STEPS} steps, {self._waiting()}")
-        messages = world.network.take_all()
-        if messages:
-            for message in messages:
+        if self._is_busy():
+            for message in world.network.take_all():
                 world.deliver(message)
-            for node in NODES:
-                if (process := world.process(node)) is not None and process.inbox:
-                    world.process_batch(node)
+            self._process_queues()
             return
         for bank in world.banks.values():
             if bank is not None:
                 bank.ask()
         world.now_ms += _PAUSE_MS
         world.process_batch(GATEWAY)
+
+    def _is_busy(self) -> bool:
+        return bool(self._world.network.in_transit or self._world.list_busy())
+
+    def _process_queues(self) -> None:
+        for node in self._world.list_busy():
+            self._world.process_batch(node)
 
     def _waiting(self) -> dict[str, list]:
         """Return what each party is still waiting for."""

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 OUTBOX = "outbox"
 """The name of the disk that all shells share, as on one machine."""
-OUTBOX_IMAGE = make_image(client_outbox._SCHEMA)
+OUTBOX_IMAGE = make_image(lambda connection: connection.execute(client_outbox._SCHEMA))
 _EXISTING_FILE = Path(__file__)
 
 

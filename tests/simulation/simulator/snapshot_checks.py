@@ -6,12 +6,12 @@ money is conserved across the banks. These checks know nothing about how a snaps
 
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
-
-from nodes.storage.sqlite.snapshot import AccountsSnapshot
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
+from nodes.bank.snapshot import AccountsSnapshot
 from nodes.core import settlement
 from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Entry
@@ -38,13 +38,9 @@ SnapshotId = tuple[int, int]
 
 
 class BankAtBarrier(NamedTuple):
-    """A bank at a snapshot: ``kept`` as it recorded it, ``response`` as it sent it, and its journal up to then.
-
-    ``accounts`` is what an auditor reads afterwards. It is None if the bank did not retain it, or has crashed.
-    """
+    """A bank at a snapshot: ``kept`` as it recorded it, ``response`` as it sent it, and its journal up to then."""
 
     kept: bank_batch.LedgerSnapshot
-    accounts: dict[str, Sums] | None
     response: pb.BankSnapshot
     journal: list[Entry]
 
@@ -57,7 +53,7 @@ class SnapshotChecks:
         self._decided: dict[SnapshotId, int] = {}
         """The number of decisions when each barrier was sent."""
         self._answers: dict[tuple[SnapshotId, str], bank_batch.LedgerSnapshot] = {}
-        self._shown: dict[str, tuple[AccountsSnapshot | None, dict[str, Sums]]] = {}
+        self._shown: dict[str, tuple[AccountsSnapshot, dict[str, Sums]]] = {}
         """What an auditor last saw of each bank."""
         self._world = world
 
@@ -97,18 +93,24 @@ class SnapshotChecks:
             require(is_kept == retain_state, f"I13 {name} retains its state for an audit", bank.kept)
             _check_payments(name, bank, before)
             _check_dues(name, bank, before)
-            _check_accounts(name, bank)
             _check_holds(name, bank, before)
-            self._check_shown(name, bank)
+            if process := self._world.banks[name]:
+                process.query_first(partial(self._check_accounts, name, bank))
 
-    def _check_shown(self, name: str, bank: BankAtBarrier) -> None:
-        """Check that the previous snapshot still reads the same, since an auditor may read it late."""
+    async def _check_accounts(self, name: str, bank: BankAtBarrier, state: bank_batch.BankState) -> None:
+        """Check the accounts kept for an audit against the journal and holds of that moment.
+
+        The previous snapshot must still read the same, since an auditor may read it late.
+        """
         if name in self._shown:
-            kept, accounts = self._shown[name]
-            found = self._read_accounts(name, kept)
-            require(found in (None, accounts), f"I13 a snapshot of {name} is unchanged by the next one", found)
-        if bank.accounts is not None:
-            self._shown[name] = bank.kept.accounts, bank.accounts
+            previous, shown = self._shown[name]
+            found = await _read_accounts(name, previous, state)
+            require(found in (None, shown), f"I13 a snapshot of {name} is unchanged by the next one", found)
+        if bank.kept.accounts and (accounts := await _read_accounts(name, bank.kept.accounts, state)) is not None:
+            kept, folded = without_empty(accounts), fold(bank.journal, bank.kept.holds)
+            claim = f"I1 the accounts of {name} at a snapshot match its journal and holds"
+            require(kept == folded, claim, (kept, folded))
+            self._shown[name] = bank.kept.accounts, accounts
 
     def _bank_at_barrier(self, number: SnapshotId, snapshot: pb.BankSnapshot) -> BankAtBarrier:
         kept = self._answers.get((number, snapshot.bank))
@@ -116,20 +118,20 @@ class SnapshotChecks:
         require(is_of_this, "I13 a snapshot consists of the responses to its own barrier", (number, snapshot))
         assert kept is not None
         journal = read_journal(self._world.disks[snapshot.bank])[: kept.head.last_sequence]
-        return BankAtBarrier(kept, self._read_accounts(snapshot.bank, kept.accounts), snapshot, journal)
+        return BankAtBarrier(kept, snapshot, journal)
 
-    def _read_accounts(self, bank: str, kept: AccountsSnapshot | None) -> dict[str, Sums] | None:
-        """Read the accounts page by page as an auditor would, after whatever has happened since the snapshot."""
-        process = self._world.banks[bank]
-        require(kept is None or not kept.is_expired, f"I13 {bank} retains a snapshot until it is read", kept)
-        if kept is None or process is None or kept not in process.store._snapshots:
-            return None
-        accounts: dict[str, Sums] = {}
-        has_more = True
-        while has_more:
-            page, has_more = kept.page(len(accounts), 2)
-            accounts |= {account.name: (account.posted, account.held, account.incoming) for account in page}
-        return accounts
+
+async def _read_accounts(name: str, kept: AccountsSnapshot, state: bank_batch.BankState) -> dict[str, Sums] | None:
+    """Read the accounts page by page as an auditor would. Return None if the bank has restarted since."""
+    require(not kept.is_expired, f"I13 {name} retains a snapshot until it is read", kept)
+    if kept not in state.snapshots:
+        return None
+    accounts: dict[str, Sums] = {}
+    has_more = True
+    while has_more:
+        page, has_more = await kept.page(len(accounts), 2)
+        accounts |= {account.name: (account.posted, account.held, account.incoming) for account in page}
+    return accounts
 
 
 def _due_minor(bank: BankAtBarrier) -> Counter[tuple[str, str]]:
@@ -159,7 +161,7 @@ def _check_settlement(positions: dict[str, dict[str, Clearing]]) -> None:
 def _check_paid_in(positions: dict[str, dict[str, Clearing]], journals: list[Entry]) -> None:
     found, expected = settlement.sum_paid_in(positions), Counter[str]()
     for entry in journals:
-        if entry.payment_id is None:
+        if not entry.payment_id:
             expected[entry.currency] += entry.amount_minor
     require(found == expected, "I13 a snapshot reports the money paid in", (found, expected))
 
@@ -180,15 +182,6 @@ def _check_dues(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Deci
             expected[payment.payer_bank, payment.currency] -= payment.amount_minor
     found = _due_minor(bank)
     require(found == expected, f"I13 the positions of {name} match the earlier commits", (found, expected))
-
-
-def _check_accounts(name: str, bank: BankAtBarrier) -> None:
-    """Check that the accounts kept for an audit match the journal and holds of that moment."""
-    if bank.accounts is not None:
-        kept, folded = without_empty(bank.accounts), fold(bank.journal, bank.kept.holds)
-        require(
-            kept == folded, f"I1 the accounts of {name} at a snapshot match its journal and holds", (kept, folded)
-        )
 
 
 def _check_holds(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Decision]) -> None:

@@ -3,16 +3,22 @@
 It also checks that a stale copy of a disk is detected by any node that has a newer checkpoint of it.
 """
 
+from collections.abc import Iterable
+
 import apsw
-from nodes.storage.sqlite.chain_table import ChainTable
+from msgspec.structs import replace
 
 from nodes.bank import batch as bank_batch
-from nodes.core.hash_chain import PeerCheckpoint, extend_chain, genesis_head
-from nodes.core.ledger import Ledger
+from nodes.bank.batch import BankState
+from nodes.core.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
+from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision
+from nodes.gateway import batch as gateway_batch
 from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.gateway.batch import GatewayState
+from nodes.storage.interface import Counters, GatewayChanges, GatewayStore
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
@@ -25,6 +31,7 @@ from tests.simulation.simulator.oracle import (
     read_ledger,
     require,
 )
+from tests.simulation.simulator.process import finish
 from tests.simulation.simulator.world import SPARE_DISKS, World
 
 _PAGE = 2
@@ -39,27 +46,26 @@ def check_stores(world: World) -> int:
         _check_history(world.gateway.store, decisions, user)
     if world.copies:
         _check_banks(world.gateway.store, decisions)
-    for node in NODES:
-        chain = _store_of(world, node).chain
-        if world.copies:  # Only as often as disks are copied: a bug here shows in most schedules.
-            _check_checkpoints(world, node, chain)
+    if world.copies:  # Only as often as disks are copied: a bug here shows in most schedules.
+        for node in NODES:
+            process = world.process(node)
+            assert process is not None, "all nodes run in the liveness phase"
+            _check_checkpoints(world, node, process.state)
             _check_aborted(world, node)
-            breaks = chain.check_entries(whole=True)
+            breaks = finish(process.store.check_tampering())
             require(not breaks, f"I9 the hash chain of {node} is intact", breaks)
     return sum(_check_stale_copy(world, node, image) for node, image in world.copies.items())
-
-
-def _store_of(world: World, node: str) -> GatewayStore | BankStore:
-    process = world.process(node)
-    assert process is not None, "all nodes run in the liveness phase"
-    return process.store
 
 
 def _check_history(store: GatewayStore, decisions: list[Decision], user: str) -> None:
     """Check the gateway's count of payments, and that a user's history is complete, newest first."""
     committed = sum(decision.is_committed for decision in decisions)
-    counters = store.counters()
-    require(counters == (committed, len(decisions) - committed), "I8 the counters match the decisions", counters)
+    counters = finish(store.counters())
+    require(
+        counters == Counters(committed, len(decisions) - committed),
+        "I8 the counters match the decisions",
+        counters,
+    )
     found = _read_history(store, user, len(decisions))
     expected = [decision.sequence for decision in reversed(decisions) if _concerns(decision, user)]
     require(found == expected, f"I8 the history of {user} is complete and in order", (found, expected))
@@ -69,10 +75,10 @@ def _check_banks(store: GatewayStore, decisions: list[Decision]) -> None:
     """Check that the gateway keeps the newest address of each bank, and forgets none that has paid or was paid."""
     for address in ("old", "new"):
         for bank in BANKS:
-            store.save_bank(bank, address)
-    forgotten = store.forget_banks(())
+            finish(store.save_bank(bank, address))
+    forgotten = finish(store.forget_banks(()))
     known = {bank: "new" for bank in BANKS if committed_transactions(decisions, bank)}
-    found = store.banks()
+    found = finish(store.banks())
     require(
         found == known and {*forgotten}.isdisjoint(known),
         "I8 no bank with a committed payment is forgotten",
@@ -85,7 +91,7 @@ def _read_history(store: GatewayStore, user: str, most: int) -> list[int]:
     found: list[int] = []
     page = [2**62]
     while page and len(found) <= most:
-        page = [decision.sequence for decision in store.history(user, page[-1], _PAGE)]
+        page = [decision.sequence for decision in finish(store.history(user, page[-1], _PAGE))]
         found += page
     return found
 
@@ -98,35 +104,39 @@ def _check_aborted(world: World, node: str) -> None:
     """Check that a bank does not claim to know as committed what it has only aborted."""
     if bank := world.banks.get(node):
         journal = read_journal(world.disks[node])
-        posted = {transaction[:2] for transaction in posted_transactions(journal)}
+        posted = {transaction.key for transaction in posted_transactions(journal)}
         for entry in journal:
-            if entry.payment_id is not None and entry[:2] not in posted:
-                is_known = bank_batch.knows_committed(bank.ledger, bank.store, entry[:3])
+            if entry.payment_id and entry.key not in posted:
+                is_known = finish(bank_batch.knows_committed(bank.state, entry.transaction))
                 require(not is_known, f"I9 {node} does not vouch for a commit that it lacks", entry)
 
 
-def _check_checkpoints(world: World, node: str, chain: ChainTable) -> None:
+def _check_checkpoints(world: World, node: str, state: GatewayState | BankState) -> None:
     """Check that a node stores its buffered peer checkpoints in a later batch."""
-    connection = world.disks[node].connection
     latest = {
         other: checkpoint for (peer, other), checkpoint in world.observer.last_checkpoint.items() if peer == node
     }
-    known = [_last_checkpoints(chain, latest)]
+    known = [_last_checkpoints(state, latest)]
     if node == GATEWAY:
-        chain.flush_checkpoints()  # as if it were stopped now
+        state.chain.flush_checkpoints()  # as if it were stopped now
     else:
-        connection.execute("BEGIN")
-        chain.append([], (world.now_ms + 10_000) * 1000)
-        connection.execute("COMMIT")
-    known += [_last_checkpoints(chain, latest), read_checkpoints(world.disks[node])]
+        state.chain.append([], (world.now_ms + 10_000) * 1000)
+    _commit_chain(state)
+    known += [_last_checkpoints(state, latest), read_checkpoints(world.disks[node])]
     require(known == [latest] * 3, f"I9 {node} stores the newest checkpoint of each peer", (known, latest))
 
 
-def _last_checkpoints(
-    chain: ChainTable, nodes: dict[str, tuple[int, bytes]]
-) -> dict[str, tuple[int, bytes] | None]:
-    checkpoint = {node: chain.last_checkpoint(node) for node in nodes}
-    return {node: entry and (entry.number, entry.hash) for node, entry in checkpoint.items()}
+def _last_checkpoints(state: GatewayState | BankState, nodes: Iterable[str]) -> dict[str, object]:
+    found = {node: state.chain.buffered.get(node) or finish(state.store.newest_checkpoint(node)) for node in nodes}
+    return {node: checkpoint and (checkpoint.number, checkpoint.hash) for node, checkpoint in found.items()}
+
+
+def _commit_chain(state: GatewayState | BankState) -> None:
+    page = state.chain.take_changes()
+    if isinstance(state, GatewayState):
+        finish(state.store.commit(GatewayChanges(chain=page)))
+    else:
+        finish(state.store.commit(LedgerChanges(), page))
 
 
 # -- stale copies----------------------------------------------------------------
@@ -136,74 +146,79 @@ def _check_stale_copy(world: World, node: str, image: bytes) -> int:
     """Check that an old copy is noticed, even if its node has continued from it and its chain is as long again."""
     copy = SPARE_DISKS[node]
     copy.restore(image)
-    store = GatewayStore(copy.connection) if node == GATEWAY else BankStore(copy.connection)
-    chain = store.chain
+    state: GatewayState | BankState
     if node == GATEWAY:
-        _check_forgery(chain, copy.connection)
-    _check_newest_payments(world, node, store, copy)
-    checkpoint = {
+        store = SqliteGatewayStore(copy.connection)
+        _check_forgery(store, copy.connection)
+        state = finish(gateway_batch.begin_epoch(store, timeout_ms=1))
+    else:
+        state = finish(bank_batch.load_state(node, SqliteBankStore(copy.connection)))
+    _check_newest_payments(world, node, state, copy)
+    checkpoints = {
         peer: PeerCheckpoint(node, *entry)
         for (peer, of), entry in world.observer.last_checkpoint.items()
         if of == node
     }
-    newer = {peer: entry for peer, entry in checkpoint.items() if entry.number > chain.head.number}
-    for peer, entry in newer.items():
-        require(check_gateway_checkpoint(chain, (), peer, entry), f"I9 a stale copy of {node} is detected", entry)
+
+    def is_detected(peer: str) -> str:
+        return finish(check_gateway_checkpoint(state.store, (), peer, checkpoints[peer]))  # type: ignore[arg-type]
+
+    newer = {peer: each.number for peer, each in checkpoints.items() if each.number > state.chain.head.number}
+    require(all(map(is_detected, newer)), f"I9 a stale copy of {node} is detected", newer)
     if newer:
-        newest = max(entry.number for entry in newer.values())
-        while chain.head.number < newest:
-            chain.append([], 0, actions=["something else"])
-        found = [check_gateway_checkpoint(chain, (), peer, entry) for peer, entry in checkpoint.items()]
-        require(any(found), f"I9 a stale copy of {node} is detected after its chain has grown again", newest)
-    if isinstance(store, BankStore):
-        _check_emptied(store, copy)
+        while state.chain.head.number < max(newer.values()):
+            state.chain.append([], 0, actions=["something else"])
+        _commit_chain(state)
+        claim = f"I9 a stale copy of {node} is detected after its chain has grown again"
+        require(any(map(is_detected, checkpoints)), claim, newer)
+    if isinstance(state, BankState):
+        _check_emptied(state, copy)
     return len(newer)
 
 
-def _check_emptied(store: BankStore, copy: Disk) -> None:
+def _check_emptied(state: BankState, copy: Disk) -> None:
     """Check that an emptied account still counts as open: opened again, it would start with money."""
     copy.connection.execute("UPDATE account SET held = 0, posted = 0")
-    unopened = store.missing_accounts(dict.fromkeys(USERS, 1))
-    require(not unopened, "I1 an emptied account is not opened again", unopened)
+    opened = finish(bank_batch.open_accounts(state, dict.fromkeys(USERS, 0), "INR", 0))
+    require(not opened, "I1 an emptied account is not opened again", opened)
 
 
-def _check_newest_payments(world: World, node: str, store: GatewayStore | BankStore, copy: Disk) -> None:
+def _check_newest_payments(world: World, node: str, state: GatewayState | BankState, copy: Disk) -> None:
     """Check that a stale copy is detected by the newest payment that it lacks, even without a checkpoint."""
     assert world.gateway is not None
     claim = f"I9 a stale copy of {node} is detected exactly if it lacks the newest payment"
-    if isinstance(store, BankStore):
+    if isinstance(state, BankState):
         ledger_rows, decisions = read_ledger(copy), read_decisions(world.disks[GATEWAY])
         newest = committed_transactions(decisions, node)[-1:]
-        known = {*posted_transactions(ledger_rows.journal), *(hold[:3] for hold in ledger_rows.holds)}
-        ledger = Ledger(store.load_account, store.holds())
-        difference = _compare_payments(world.gateway.divergence, node, store, ledger)
+        known = {*posted_transactions(ledger_rows.journal), *(hold.transaction for hold in ledger_rows.holds)}
+        difference = finish(_compare_payments(world.gateway.state, state))
         require(bool(difference) != known.issuperset(newest), claim, (newest, difference))
         return
     decisions = read_decisions(copy)
     for name, bank in world.banks.items():
         assert bank is not None
         newest = posted_transactions(read_journal(world.disks[name]))[-1:]
-        difference = _compare_payments(DivergenceCheck(store), name, bank.store, bank.ledger)
-        require(
-            bool(difference) != {*committed_transactions(decisions, name)}.issuperset(newest),
-            claim,
-            (newest, difference),
-        )
+        difference = finish(_compare_payments(state, bank.state))
+        is_known = {*committed_transactions(decisions, name)}.issuperset(newest)
+        require(bool(difference) != is_known, claim, (newest, difference))
 
 
-def _compare_payments(divergence: DivergenceCheck, bank: str, store: BankStore, ledger: Ledger) -> str:
+async def _compare_payments(gateway: GatewayState, bank: BankState) -> str:
     """Return the divergence between the gateway and a bank that their newest payments alone reveal."""
-    asked = divergence.challenge(bank)._replace(checkpoint=None)
-    return divergence.check(bank, asked, compare(store, ledger, asked)._replace(checkpoint=None).write())
+    divergence, name = DivergenceCheck(), bank.participant.bank
+    asked = replace(await divergence.challenge(gateway, name), checkpoint=None)
+    response = await compare(bank, asked)
+    response.ClearField("peer_checkpoint")
+    return await divergence.check(gateway, name, asked, response)
 
 
-def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
+def _check_forgery(store: SqliteGatewayStore, connection: apsw.Connection) -> None:
     """Alter the first decision of a copy. Then recompute its chain entry too, which the next entry reveals."""
-    first = chain.head_at(1)
+    first = finish(store.chain_entry(1))
     if first is None:
         return
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
-    # Alter a checkpoint, an id, a text and a number, since each is hashed in its own way.
+    # Alter a checkpoint, an id, a text and a number.
     for change in (
         "peer_checkpoint SET number = number + 1 WHERE entry = 1",
         "decision SET payment_id = CAST('sixteen letters!' AS BLOB) WHERE sequence = 1",
@@ -213,15 +228,12 @@ def _check_forgery(chain: ChainTable, connection: apsw.Connection) -> None:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         connection.execute(f"BEGIN; UPDATE {change}")
-        is_seen = not connection.changes() or chain.check_entries()
+        is_seen = not connection.changes() or finish(store.check_tampering())
         require(is_seen, "I9 an altered record is detected", (change, first))
-    checkpoints = [checkpoint for _, checkpoint in chain.checkpoints_between(0, 1)]
-    forged = extend_chain(
-        genesis_head(GATEWAY),
-        connection.execute(chain._select_records, (0, first.last_sequence)).fetchall(),
-        checkpoints,
-    )
+    checkpoints = [checkpoint for _, checkpoint in finish(store.read_chain(0, 1)).checkpoints]
+    altered = finish(store.read_decisions(0, first.last_sequence))
+    forged = extend_chain(genesis_head(GATEWAY), EntryContent(altered, checkpoints))
     connection.execute("UPDATE chain_entry SET hash = ? WHERE number = 1", (forged.hash,))
-    is_seen = chain.head.number == 1 or chain.check_entries()
+    is_seen = finish(store.chain_head()).number == 1 or finish(store.check_tampering())
     require(is_seen, "I9 a recomputed chain entry is detected", first)
     connection.execute("ROLLBACK")

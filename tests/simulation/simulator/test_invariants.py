@@ -4,6 +4,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.outbox import OutboxState
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
@@ -21,10 +22,17 @@ _PAYMENT = Payment(_ID, "alice", "HDFC", "bob", "ICICI", 100, "INR", "")
 _DECISION = Decision(1, 1, _PAYMENT, Outcome.COMMITTED, Reason.NONE, 0, 0)
 _ITEM = "alice", format_payment_id(_ID)
 _COMMIT = Outcome.COMMITTED, Reason.NONE
-_OPENING = [Entry(None, user, 0, *_COMMIT, "@paid-in/INR", user, OPENING_MINOR, "INR", 0) for user in USERS]
-_DOLLARS = Entry(None, DOLLAR_USER, 0, *_COMMIT, "@paid-in/USD", DOLLAR_USER, OPENING_MINOR, "USD", 0)
-_DEBIT = Entry(_ID, "alice", 1, *_COMMIT, "alice", "@ICICI/INR", 100, "INR", 0)
-_CREDIT = Entry(_ID, "alice", 1, *_COMMIT, "@HDFC/INR", "bob", 100, "INR", 0)
+
+
+def _entry(payment_id, payer, sequence, debit, credit, amount_minor, currency="INR"):
+    epoch = 1 if payment_id else 0
+    return Entry(payment_id, payer, epoch, sequence, *_COMMIT, 0, debit, credit, amount_minor, currency)
+
+
+_OPENING = [_entry(b"", user, at, "@paid-in/INR", user, OPENING_MINOR) for at, user in enumerate(USERS, 1)]
+_DOLLARS = _entry(b"", DOLLAR_USER, 4, "@paid-in/USD", DOLLAR_USER, OPENING_MINOR, "USD")
+_DEBIT = _entry(_ID, "alice", 5, "alice", "@ICICI/INR", 100)
+_CREDIT = _entry(_ID, "alice", 5, "@HDFC/INR", "bob", 100)
 _HOLD = Hold(bytes(16), "carol", 1, "carol", "@SBI/INR", 5, "INR", 0)
 
 
@@ -43,6 +51,7 @@ def _gather(*, decisions=(_DECISION,), state=OutboxState.COMMITTED, **changed):
     observer = Observer(SimpleNamespace())
     observer.decided[_PAYMENT.key] = _DECISION
     observer.reported_decisions.add((_PAYMENT, _DECISION))
+    observer.held_at_us = {(bank, _DEBIT.transaction): 0 for bank in _PAYMENT.banks}
     observer.saved_payments.append(_PAYMENT)
     ledger_rows = {"HDFC": _ledger(_DEBIT), "ICICI": _ledger(_CREDIT), "SBI": _ledger()}
     ledger_rows |= {name: changed.pop(name) for name in BANKS if name in changed}
@@ -53,22 +62,24 @@ def _gather(*, decisions=(_DECISION,), state=OutboxState.COMMITTED, **changed):
     )
 
 
-_TOO_MUCH = _CREDIT._replace(amount_minor=999)
+_TOO_MUCH = replace(_CREDIT, amount_minor=999)
 _BROKEN = [
     ("i1_money_is_conserved", {"ICICI": _ledger(_TOO_MUCH)}),
     ("i2_banks_apply_the_decisions", {"decisions": ()}),
-    ("i2_banks_apply_the_decisions", {"ICICI": _ledger(_CREDIT._replace(outcome=Outcome.DECLINED))}),
+    ("i2_banks_apply_the_decisions", {"ICICI": _ledger(replace(_CREDIT, outcome=Outcome.DECLINED))}),
     ("i3_decisions_are_immutable", {"decisions": ()}),
-    ("i3_decisions_are_immutable", {"decisions": (_DECISION._replace(outcome=Outcome.DECLINED),)}),
-    ("i4_votes_are_durable", {"yes": {("SBI", (_ID, "alice", 1))}}),
+    ("i3_decisions_are_immutable", {"decisions": (replace(_DECISION, outcome=Outcome.DECLINED),)}),
+    ("i4_votes_are_durable", {"yes": {("SBI", _DEBIT.transaction)}}),
     ("i5_balances_stay_within_their_limits", {"HDFC": _ledger(wrong={"alice": -301})}),
     ("i5_balances_stay_within_their_limits", {"HDFC": _ledger(wrong={"alice": BALANCE_MAX})}),
     ("i8_reported_outcomes_are_durable", {"decisions": ()}),
     ("i9_accounts_match_the_journal", {"HDFC": _ledger(_DEBIT, wrong={"alice": 1})}),
     ("i9_journals_are_append_only", {"journals": {"SBI": [*_OPENING, _CREDIT]}}),
-    ("i9_journals_are_append_only", {"HDFC": _ledger(_DEBIT._replace(at_us=-1))}),
+    ("i9_journals_are_append_only", {"HDFC": _ledger(replace(_DEBIT, at_us=-1))}),
     ("i9_entries_name_both_sides", {"ICICI": _ledger(_TOO_MUCH)}),
-    ("i9_entries_name_both_sides", {"ICICI": _ledger(_CREDIT._replace(currency="USD"))}),
+    ("i9_entries_name_both_sides", {"ICICI": _ledger(replace(_CREDIT, currency="USD"))}),
+    ("i9_journals_are_append_only", {"HDFC": _ledger(replace(_DEBIT, sequence=6))}),
+    ("i9_entries_date_their_holds", {"HDFC": _ledger(replace(_DEBIT, held_at_us=1))}),
     ("i10_every_commit_is_posted", {"ICICI": _ledger()}),
     ("i11_no_hold_remains", {"HDFC": _ledger(_DEBIT, holds=[_HOLD])}),
     ("i12_the_outbox_matches_the_gateway", {"state": None}),

@@ -11,12 +11,12 @@ from typing import Protocol
 import apsw
 
 from interbank.outbox import IN_FLIGHT_MAX_S
+from nodes.bank import batch as bank_batch
+from nodes.bank import snapshot as accounts_snapshot
 from nodes.core import participant
 from nodes.storage.sqlite import bank as bank_store
-from nodes.storage.sqlite import gateway as gateway_store
-from nodes.storage.sqlite import history_index
-from nodes.storage.sqlite import snapshot as accounts_snapshot
-from nodes.storage.sqlite.bank import BankStore
+from nodes.storage.sqlite import history_index, migrate
+from nodes.storage.sqlite.bank import SqliteBankStore
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.callers import Callers
 from tests.simulation.simulator.coverage import Coverage
@@ -24,6 +24,8 @@ from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import Gateway
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, GATEWAY, NODES, USERS, Message, Network
 from tests.simulation.simulator.observer import Observer
+from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.process import Process, finish
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
 
 OPENING_MINOR = 300
@@ -34,16 +36,17 @@ _LOW_BALANCE_MAX = 350
 
 def _make_bank_image(name: str) -> bytes:
     def fill(connection: apsw.Connection) -> None:
+        migrate(connection, "bank")
         connection.execute("INSERT INTO bank VALUES (?)", (name,))
-        store = BankStore(connection)
+        state = finish(bank_batch.load_state(name, SqliteBankStore(connection)))
         for currency, (users, banks) in CURRENCIES.items():
             if name in banks:
-                store.open_accounts(dict.fromkeys(users, OPENING_MINOR), currency, now_us=0)
+                finish(bank_batch.open_accounts(state, dict.fromkeys(users, OPENING_MINOR), currency, now_us=0))
 
-    return make_image(bank_store.SCHEMA, fill)
+    return make_image(fill)
 
 
-_IMAGES = {GATEWAY: make_image(gateway_store.SCHEMA)}
+_IMAGES = {GATEWAY: make_image(lambda connection: migrate(connection, "gateway"))}
 _IMAGES |= {name: _make_bank_image(name) for name in BANKS}
 _IMAGES[OUTBOX] = OUTBOX_IMAGE
 SPARE_DISKS = {node: Disk(_IMAGES[node]) for node in NODES}
@@ -89,13 +92,15 @@ class World:
         self._vary(bank_store, "_FULL_CHECK_ROWS_MAX", 0)
         self._vary(history_index, "_MERGE_THRESHOLD", 2)
         self._vary(history_index, "_SLICE_MIN", 1)
-        self._vary(history_index, "_ROWS_PER_USER_MAX", 1)
+        self._vary(history_index, "_SEQUENCES_PER_ROW", 1)
         # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
         self._replace(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
         self._replace(accounts_snapshot, "_LINGER_S", inf)
 
         self.crash_rate = 0.0
-        """The probability that a process crashes, in each batch and before each send."""
+        """The probability that a process crashes, in each batch, while it waits, and before each send."""
+        self.suspension_rate = 0.0
+        """The probability that a store suspends before a commit, and again after it."""
         self.paused: set[str] = set()
         """Nodes that receive messages but do nothing."""
         self.suspended: set[str] = set()
@@ -188,15 +193,19 @@ class World:
         """Return a node's process, if it is running."""
         return self.gateway if node == GATEWAY else self.banks[node]
 
+    def list_busy(self) -> list[str]:
+        """Return the nodes that have queued events or a suspended step."""
+        return [process.name for process in (self.gateway, *self.banks.values()) if process and process.has_work]
+
     def process_batch(self, node: str) -> None:
-        """Have a node process its queued messages. It may crash while it does."""
+        """Have a node continue its step and process its queue, until its store suspends. It may crash."""
         process = self.process(node)
-        if process is None or node in self.paused or not (process.inbox or node == GATEWAY):
+        if process is None or node in self.paused or not (process.has_work or node == GATEWAY):
             return
         self.trace("batch", node, len(process.inbox))
         self.maybe_arm_crash(node)
         try:
-            process.process_batch()
+            process.work()
             self.disks[node].disarm()
         except Killed:
             self.kill(node)
@@ -205,6 +214,8 @@ class World:
         """End a process. Everything that was not on its disk is lost."""
         self.trace("down", node)
         self.disks[node].roll_back()
+        if (process := self.process(node)) and process.step:
+            process.step.close()
         self.paused.discard(node)
         if node == GATEWAY:
             self.gateway = None
@@ -232,8 +243,9 @@ class World:
                 self.observer.gateway_started(self.gateway)
             else:
                 bank = self.banks[node] = Bank(node, self)
-                bank.store.open_accounts(_OPENING_MINOR, "INR", self.now_ms * 1000)  # all are there already
                 self.observer.bank_started(bank)
+                opened = finish(bank_batch.open_accounts(bank.state, _OPENING_MINOR, "INR", self.now_ms * 1000))
+                require(not opened, f"I1 {node} opens no account a second time", opened)
             self.disks[node].disarm()
         except Killed:
             self.kill(node)
@@ -242,10 +254,10 @@ class World:
             self.open_stream(bank_name)
 
     def open_stream(self, bank: str) -> None:
-        """Have the gateway open its stream to a bank, with a challenge for the divergence check."""
+        """Have the gateway open its stream to a bank, and run the divergence check."""
         if self.gateway is not None:
-            body = self.gateway.coordinator.epoch, self.gateway.divergence.challenge(bank)
-            self.network.send(GATEWAY, bank, "open", body)
+            self.gateway.start_handshake(bank)
+            self.network.send(GATEWAY, bank, "open", self.gateway.coordinator.epoch)
 
     def deliver(self, message: Message) -> None:
         """Hand a message to its receiver. If that is a node that is down, the message is lost."""
@@ -255,6 +267,8 @@ class World:
             self.observer.client_received(*message.body)
         if receiver is not None:
             getattr(receiver, message.kind)(message)
+            if isinstance(receiver, Process) and self.happens(0.05):
+                receiver.read()
 
 
 _HASH = re.compile(r""",? hash(?:=b|: )(['"])(?:\\.|(?!\1).)*\1""")

@@ -1,0 +1,107 @@
+"""What the simulated nodes share: a queue of events, a store that suspends, and one step in progress at a time.
+
+There is no event loop. A step is a coroutine that the schedule resumes by hand, so a seed decides everything
+that happens while the step waits for its store.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Generator
+from inspect import iscoroutine
+from types import coroutine
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator.world import World
+
+Result = TypeVar("Result")
+
+_READ_FACTOR = 0.25
+"""How often other calls suspend, relative to commits."""
+
+
+def finish(step: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine to its end, with nothing happening while it is suspended."""
+    try:
+        while True:
+            step.send(None)
+    except StopIteration as end:
+        return end.value
+
+
+class SuspendingStore:
+    """Wraps a store. Each call may suspend before it has any effect, and again after it has had its effect."""
+
+    def __init__(self, store: object, world: "World") -> None:
+        self._store = store
+        self._world = world
+
+    def __getattr__(self, name: str) -> Any:
+        method, world = getattr(self._store, name), self._world
+        factor = 1 if name == "commit" else _READ_FACTOR
+
+        async def suspending(call: Coroutine[Any, Any, Any]) -> Any:
+            try:
+                if world.happens(world.suspension_rate * factor):
+                    await _suspend(f"before {name}")
+                result = await call
+                if world.happens(world.suspension_rate * factor):
+                    await _suspend(f"after {name}")
+                return result
+            finally:
+                call.close()  # After a crash it may never have started.
+
+        def wrapper(*arguments: Any) -> Any:
+            call = method(*arguments)
+            return suspending(call) if world.suspension_rate and iscoroutine(call) else call
+
+        setattr(self, name, wrapper)
+        return wrapper
+
+
+@coroutine
+def _suspend(where: str) -> Generator[str, None, None]:
+    yield where
+
+
+class Process(ABC):
+    """A node's engine. It loses its memory, and the step in progress, when it crashes."""
+
+    def __init__(self, name: str, world: "World") -> None:
+        self.name = name
+        self.inbox: list[Any] = []
+        self.step: Coroutine[str, None, None] | None = None
+        """The batch that waits for the store, if there is one."""
+        self._world = world
+
+    @property
+    def has_work(self) -> bool:
+        """Whether events are queued, or a step is suspended."""
+        return bool(self.inbox or self.step)
+
+    def work(self) -> None:
+        """Continue the suspended step, if any, and then process the queue. Raises `Killed`."""
+        if self.step is not None:
+            self._continue(self.step)
+        if self.step is None:
+            events, self.inbox = self.inbox, []
+            self._continue(self._process_batch(events))
+
+    def _continue(self, step: Coroutine[str, None, None]) -> None:
+        self.step = None
+        try:
+            where = step.send(None)
+        except StopIteration:
+            return
+        self.step = step
+        self._world.trace("wait", self.name, where)
+        self._world.maybe_crash(self.name, where)
+        if self._world.happens(0.3):
+            self.read()
+
+    @abstractmethod
+    def read(self) -> None:
+        """Queue a reader, which compares what it sees with the disk."""
+
+    @abstractmethod
+    async def _process_batch(self, events: list[Any]) -> None:
+        """Process the events, check the results, and send them."""
