@@ -21,6 +21,7 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2_grpc
+from msgspec.structs import replace
 
 from interbank.names import Identity, PeerKind
 from interbank.v1 import (
@@ -31,13 +32,15 @@ from interbank.v1 import (
     payment_pb2_grpc,
     registry_pb2_grpc,
 )
-from nodes.audit.service import AuditService
+from nodes.audit.service import BankAuditService, GatewayAuditService
 from nodes.bank.authorization import TokenVerifier
+from nodes.bank.batch import load_state, open_accounts
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
-from nodes.core.authorization import PayerAuthorization, PaymentFields, fingerprint
-from nodes.core.coordinator import Coordinator
-from nodes.core.models import Payment, Prepare
+from nodes.core.authorization import fingerprint
+from nodes.core.coordinator import Coordinator, Request
+from nodes.core.hash_chain import HashChain, genesis_head
+from nodes.core.models import PayerAuthorization, Payment, Prepare
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -47,8 +50,7 @@ from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks import handshake
 from nodes.gateway.banks.stream import Batch
-from nodes.gateway.batch import Begin, Tick
-from nodes.gateway.codec import prepares_to_proto
+from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.context import Caller
@@ -64,13 +66,14 @@ from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.security.users import Role, User
-from nodes.storage.sqlite.bank import SCHEMA as BANK_SCHEMA
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import SCHEMA as GATEWAY_SCHEMA
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import Counters
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from nodes.storage.sqlite.schema import migrate
 from nodes.telemetry.logs import event_log
-from nodes.wire.codec import rows_to_proto
+from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.integration.fuzz import history
+from tests.support.in_process_cluster import complete
 
 
 class _Discard:
@@ -167,22 +170,26 @@ class LocalBank:
         self.is_connected, self.has_stale_stream = True, False
         self.divergence = self.last_error = ""
         self.connection = apsw.Connection(":memory:")
-        self.connection.execute(BANK_SCHEMA)
-        self.connection.execute("INSERT INTO bank VALUES (?)", (name,))
-        self.store = BankStore(self.connection)
-        self.store.open_accounts(OPENING_BALANCES, "INR", 0)
-        self.engine = BankEngine(name, self.store, TokenVerifier(CLUSTER), report=lambda _: None)
-        self.service = BankService(name, self.engine, self.store, SimpleNamespace(inquire=self._inquire))
+        migrate(self.connection, "bank")
+        self.connection.execute("INSERT INTO bank (name) VALUES (?)", (name,))
+        self.store = SqliteBankStore(self.connection)
+        state = complete(load_state(name, self.store))
+        complete(open_accounts(state, OPENING_BALANCES, "INR", 0))
+        self.engine = BankEngine(state, TokenVerifier(CLUSTER), report=lambda _: None)
+        self.service = BankService(name, self.engine, SimpleNamespace(inquire=self._inquire))
         self._gateway = gateway
         self._issuer = issuer
 
     def send(self, batch: Batch) -> None:
         epoch = batch.prepares[0].epoch if batch.prepares else 0
-        prepares, decisions = prepares_to_proto(batch.prepares), rows_to_proto(bank_pb2.Decisions, batch.decisions)
+        prepares, decisions = prepares_to_proto(batch.prepares), decisions_to_proto(batch.decisions)
         keys = self._issuer.public_keys()
         request = bank_pb2.TransactRequest(epoch=epoch, prepares=prepares, decisions=decisions, token_keys=keys)
         if batch.barrier is not None:
-            request.snapshot_number, request.retain_state, request.pause_checkpoints = batch.barrier
+            request.snapshot_number, request.retain_state = (
+                batch.barrier.snapshot_number,
+                batch.barrier.retain_state,
+            )
         self.engine.receive(request, self.respond)
 
     def respond(self, response: bank_pb2.TransactResponse) -> None:
@@ -202,10 +209,9 @@ class LocalBank:
         return await self.service.GetTotals(bank_pb2.GetTotalsRequest(), None)
 
     async def _inquire(self) -> tuple[int, int]:
-        held = list(self.engine.ledger.holds.values())
-        keys = [(hold.payment_id, hold.payer, hold.epoch) for hold in held[:1000]]
+        keys = [hold.transaction for hold in (await self.engine.holds())[:1000]]
         decisions = await self._gateway.inquire(self.name, keys)
-        self.engine.receive_decisions(rows_to_proto(bank_pb2.Decisions, decisions))
+        self.engine.receive_decisions(decisions_to_proto(decisions))
         return len(keys), len(decisions)
 
 
@@ -281,9 +287,9 @@ class FuzzCluster:
 
     def __init__(self) -> None:
         self.connection = apsw.Connection(":memory:")
-        self.connection.execute(GATEWAY_SCHEMA)
-        self.store = GatewayStore(self.connection)
-        epoch = self.store.begin_epoch()
+        migrate(self.connection, "gateway")
+        self.store = SqliteGatewayStore(self.connection)
+        epoch = complete(self.store.begin_epoch())
         issuer = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)
         self._issuer = issuer
         self._authenticate = lambda token, thumbprint: issuer.verify(token, thumbprint, time.time())
@@ -297,10 +303,11 @@ class FuzzCluster:
         checking = patch.multiple(sessions, hash_password=lambda *_: _PASSWORD_HASH, verify_password=_is_password)
         self._patches.enter_context(checking)
         self._patches.enter_context(patch.object(handshake, "_STARTUP_GRACE_S", 0))
-        self.sessions = SessionManager(users, issuer, self.store.sessions)
+        self.sessions = SessionManager(users, issuer, self.store.commit_sessions, ([], {}))
         self.sessions._limiter = LoginLimiter(count().__next__)
         self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
-        self.gateway = PaymentEngine(self._coordinator, self.store, record=lambda _: None, report=lambda _: None)
+        state = GatewayState(self._coordinator, HashChain(genesis_head("gateway")), self.store)
+        self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.add_bank(bank)  # type: ignore[arg-type]
@@ -320,8 +327,8 @@ class FuzzCluster:
             self.begin(payment)
         await self.wait_until_idle()
         for bank in self.banks.values():
-            bank.send(Batch([*map(self.authorize, history.IN_DOUBT)], [], self.store.chain.head))
-        self.issue_token("alice", "another certificate")
+            bank.send(Batch([*map(self.authorize, history.IN_DOUBT)], [], await self.store.chain_head()))
+        await self.issue_token("alice", "another certificate")
         await self.gateway.snapshots.take(retain_state=True)
         await self.wait_until_idle()
 
@@ -389,29 +396,26 @@ class FuzzCluster:
         """Return how many rows have ever changed, at gateway and banks."""
         return sum([connection.total_changes() for connection in self._connections])
 
-    def check_tampering(self) -> list[str]:
+    async def check_tampering(self) -> list[str]:
         """Return why a node would refuse to start from its databases as they are now."""
         stores = [self.store, *(bank.store for bank in self.banks.values())]
-        return [problem for store in stores for problem in store.check_tampering()]
+        return [problem for store in stores for problem in await store.check_tampering()]
 
     def begin(self, payment: Payment) -> None:
         """Queue a payment for the gateway's next batch."""
-        self.gateway.begin([Begin(payment, lambda _: None, self._authorization(payment[:-1]))])
+        self.gateway.begin([Request(payment, lambda _: None, self._authorization(payment))])
 
     def authorize(self, prepare: Prepare) -> Prepare:
         """Add the payer's authorization to a prepare."""
-        return prepare._replace(
-            authorization=self._authorization((prepare.payment_id, prepare.payer, *prepare[3:8]))
-        )
+        return replace(prepare, authorization=self._authorization(prepare.payment))
 
-    def _authorization(self, fields: PaymentFields) -> PayerAuthorization:
-        return PayerAuthorization(self._tokens[fields[1]], fingerprint(fields), time.time_ns() // 1000)
+    def _authorization(self, payment: Payment) -> PayerAuthorization:
+        return PayerAuthorization(self._tokens[payment.payer], fingerprint(payment), time.time_ns() // 1000)
 
-    def issue_token(self, user: str, thumbprint: str) -> str:
+    async def issue_token(self, user: str, thumbprint: str) -> str:
         """Create a session of ``user`` for that certificate, and return its token."""
-        return self.sessions._create_session(
-            self.sessions._users[user], Caller(SHELL, thumbprint, None), ended=[]
-        ).token
+        caller = Caller(SHELL, thumbprint, None)
+        return (await self.sessions._create_session(self.sessions._users[user], caller, ended=[])).token
 
     @property
     def token_keys(self) -> list[str]:
@@ -430,18 +434,16 @@ class FuzzCluster:
             log_out=self.sessions.log_out,
             list_sessions=self.sessions.list_sessions,
         )
-        payments = PaymentService(manager, self.gateway, self.store, audit_log)
+        payments = PaymentService(manager, self.gateway, audit_log)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
-        registry = RegistryService(self.gateway, self.store, audit_log, SimpleNamespace(dial=lambda *_: None))
+        registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
-        operator = OperatorService(self.gateway, self.store, audit_log)
+        operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
-        audit = AuditService(
-            self.store.chain, operator.snapshot_state, operator.read_records, self.store.resume_checkpoints
-        )
+        audit = GatewayAuditService(self.gateway.query, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(
-            self.gateway, self.store, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _TRANSACTION_LOG
+            self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _TRANSACTION_LOG
         )
         _add_monitoring(services, status.describe)
         return services
@@ -450,9 +452,7 @@ class FuzzCluster:
         services: Any = ServiceRegistry()
         bank = self.banks["ICICI"]
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, services)
-        audit = AuditService(
-            bank.store.chain, bank.engine.snapshots.get, bank.service.read_records, bank.store.resume_checkpoints
-        )
+        audit = BankAuditService(bank.engine.query, bank.engine.snapshots)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         _add_monitoring(services, lambda _: None)
         return services
@@ -475,6 +475,9 @@ class FuzzCluster:
         for interceptor in reversed(interceptors):
             find_handler = partial(interceptor.intercept_service, find_handler)
         return {(node, _short_name(name)): await find_handler(SimpleNamespace(method=name)) for name in rules}
+
+
+async def _record_nothing(*_: Any) -> None: ...
 
 
 def _is_password(password: str, _: str) -> bool:

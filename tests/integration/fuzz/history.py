@@ -2,7 +2,8 @@
 
 import random
 
-from nodes.core.models import Payment, Prepare, TransactionKey
+from nodes.core.models import Payment, TransactionKey
+from tests.support.prepares import make_prepare
 
 
 def _number(number: int) -> bytes:
@@ -17,11 +18,14 @@ DECIDED = [
     Payment(_number(1), "bob", "HDFC", "alice", "ICICI", 7, "INR", "under an id of alice"),
 ]
 SECRET = Payment(_number(5), "bob", "HDFC", "alice", "ICICI", 7, "USD", "declined, so alice must never see it")
-IN_DOUBT = [Prepare(_number(number), "alice", 2, "ICICI", "bob", "HDFC", 100, "INR") for number in range(6, 12)]
+IN_DOUBT = [make_prepare(payment_id=_number(number), epoch=2) for number in range(6, 12)]
 """Held by both banks for an epoch that has not begun at the gateway, so that only an operator can resolve them."""
 
-_TRANSACTIONS = [*((*payment.key, 1) for payment in [*DECIDED, SECRET]), *(prepare[:3] for prepare in IN_DOUBT)]
-IDS = [payment_id for payment_id, _, _ in _TRANSACTIONS]
+_TRANSACTIONS = [
+    *(TransactionKey(*payment.key, 1) for payment in [*DECIDED, SECRET]),
+    *(TransactionKey(*prepare.payment.key, prepare.epoch) for prepare in IN_DOUBT),
+]
+IDS = [transaction.payment_id for transaction in _TRANSACTIONS]
 
 
 def random_transaction(rng: random.Random) -> TransactionKey:

@@ -18,16 +18,16 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
+from msgspec.structs import replace
 
 from interbank.names import Identity
 from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
-from nodes.gateway.codec import prepares_to_proto
 from nodes.rpc.errors import RpcError
 from nodes.security.users import parse_users
-from nodes.wire.codec import key_to_proto, rows_to_proto
+from nodes.wire.codec import decisions_to_proto, key_to_proto, prepares_to_proto, votes_to_proto
 from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.shell import parser as shell_parser
 from tests.integration.fuzz import history
@@ -42,6 +42,8 @@ from tests.integration.fuzz.cluster import (
     FuzzCluster,
 )
 from tests.integration.fuzz.mutation import Mutator, change_text
+from tests.support.in_process_cluster import complete
+from tests.support.prepares import make_prepare
 
 CODE = grpc.StatusCode
 NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, CODE.CANCELLED, CODE.DATA_LOSS})
@@ -135,7 +137,7 @@ class RpcTarget:
             # An engine that has failed is a finding already, and has left its transaction half done.
             has_failed = any(task.done() for task in cluster.engine_tasks)
             await cluster.close()
-            if not has_failed and (altered := cluster.check_tampering()):
+            if not has_failed and (altered := await cluster.check_tampering()):
                 raise Finding(f"{self.name}: {altered[0]}, after {self.codes.total():,} requests")
 
 
@@ -182,17 +184,20 @@ class Transactions(RpcTarget):
 
     def _transact(self, rng: random.Random) -> bank_pb2.TransactRequest:
         epoch = rng.randint(1, 3)
-        prepare = Prepare(rng.randbytes(16), "alice", epoch, "ICICI", "bob", "HDFC", rng.randint(1, 100), "INR")
+        reference = rng.choice([None, history.random_transaction(rng).key])
+        prepare = make_prepare(
+            payment_id=rng.randbytes(16), epoch=epoch, amount_minor=rng.randint(1, 100), reference=reference
+        )
         if self._cluster is not None and rng.random() < 0.9:
             prepare = self._cluster.authorize(prepare)
         keys = self._cluster.token_keys if self._cluster is not None else []
         oldest = self._held.popleft() if len(self._held) == self._held.maxlen else prepare
         self._held.append(prepare)
-        decision = DecisionMessage(oldest.payment_id, "alice", oldest.epoch, rng.random() < 0.5)
+        decision = DecisionMessage(*oldest.payment.key, oldest.epoch, rng.random() < 0.5)
         return bank_pb2.TransactRequest(
             epoch=epoch,
             prepares=prepares_to_proto([prepare]),
-            decisions=rows_to_proto(bank_pb2.Decisions, [decision]),
+            decisions=decisions_to_proto([decision]),
             number=1,
             head=_HEAD,
             token_keys=keys,
@@ -214,7 +219,7 @@ class BankResponses(RpcTarget):
         except DecodeError:
             self.codes["undecodable"] += 1
             return
-        cluster.begin(history.DECIDED[0]._replace(payment_id=self._used.to_bytes(16)))
+        cluster.begin(replace(history.DECIDED[0], payment_id=self._used.to_bytes(16)))
         try:
             cluster.banks["HDFC"].respond(response)
             self.codes["accepted"] += 1
@@ -230,7 +235,7 @@ class BankResponses(RpcTarget):
         contradictions = [
             bank_pb2.Contradiction(transaction=_known_key(rng), received="commit", recorded="nothing")
         ]
-        votes = rows_to_proto(bank_pb2.Votes, [vote])
+        votes = votes_to_proto([vote])
         return bank_pb2.TransactResponse(
             votes=votes, contradictions=contradictions[: rng.randint(0, 1)], head=_HEAD
         )
@@ -294,7 +299,7 @@ class TokenTarget(TextTarget):
     def _open(self) -> FuzzCluster:
         if self._cluster is None:
             self._cluster = FuzzCluster()
-            self._token = self._cluster.issue_token("alice", "t")
+            self._token = complete(self._cluster.issue_token("alice", "t"))
             self._principal = self._cluster.sessions.authenticate(self._token, "t")
         return self._cluster
 
@@ -351,7 +356,6 @@ _AT_EVERY_NODE: list[tuple[str, Callable[[random.Random], Message]]] = [
     ("AuditService/ReadSnapshot", lambda _: audit_pb2.ReadSnapshotRequest(snapshot_number=1)),
     ("AuditService/ReadRecords", lambda _: audit_pb2.ReadRecordsRequest(until=100)),
     ("AuditService/ReadChain", lambda _: audit_pb2.ReadChainRequest(until=100)),
-    ("AuditService/ResumeCheckpoints", lambda _: audit_pb2.ResumeCheckpointsRequest()),
     ("NodeService/GetStatus", lambda _: operator_pb2.GetStatusRequest()),
     ("Health/Check", lambda _: health_pb2.HealthCheckRequest()),
     ("Health/Watch", lambda _: health_pb2.HealthCheckRequest()),

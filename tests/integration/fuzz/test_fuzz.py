@@ -8,8 +8,8 @@ import pytest
 from nodes.bank import engine as bank_engine
 from nodes.gateway.api import payments as payment_service
 from nodes.rpc.interceptors.authorization import load_access_rules
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.integration.fuzz.__main__ import fuzz
 from tests.integration.fuzz.cluster import SERVICES
 from tests.integration.fuzz.targets import BankResponses, Finding, RpcTarget, all_targets
@@ -41,17 +41,17 @@ def test_every_rpc_of_every_node_is_fuzzed():
     assert offered == fuzzed
 
 
-def _write_and_forget(store, _):
-    store.save_bank("NEW", "")
+async def _write_and_forget(store, _):
+    await store.save_bank("NEW", "")
     return []
 
 
 @pytest.mark.parametrize(
     ("rpc", "owner", "function", "bug", "finding"),
     [
-        ("PaymentService/GetPayment", GatewayStore, "decisions_of", _write_and_forget, "rows changed"),
+        ("PaymentService/GetPayment", SqliteGatewayStore, "decisions_of", _write_and_forget, "rows changed"),
         ("PaymentService/GetPayment", payment_service, "_is_visible", lambda *_: True, "another user's payment"),
-        ("PaymentService/Pay", BankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
+        ("PaymentService/Pay", SqliteBankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
         ("BankService/Transact", bank_engine, "validate_prepares", lambda *_: None, "OverflowError"),
     ],
 )
