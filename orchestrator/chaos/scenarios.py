@@ -5,8 +5,8 @@ failpoint is armed. The second drives the process to the failpoint; any of its r
 process crashes meanwhile. The third does what an operator would do afterwards.
 """
 
+import asyncio
 import fcntl
-import sqlite3
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -19,7 +19,11 @@ from interbank import Outbox, OutboxItem, PaymentRequest, new_payment_id
 from interbank.outbox_sender import lock_path
 from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, payment_pb2_grpc, registry_pb2, registry_pb2_grpc
+from nodes.core.hash_chain import ChainPage
+from nodes.core.ledger import Hold, Ledger
 from nodes.core.validation import parse_payment_id
+from nodes.storage import database_at
+from nodes.storage.interface import Database
 from orchestrator.chaos.failpoints import SHELL, Scenario
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import CURRENCY, new_request
@@ -122,15 +126,22 @@ def _pause_another_bank(context: ScenarioContext) -> None:
     context.cluster.control("resume", other)
 
 
+async def _place_hold(database: Database, bank: str, hold: Hold) -> None:
+    store = await database.open_bank(bank)
+    try:
+        ledger = Ledger(await store.load_accounts([hold.debit_account, hold.credit_account]))
+        ledger.place_hold(hold, ledger.accounts[hold.debit_account], ledger.accounts[hold.credit_account])
+        await store.commit(ledger.take_changes(), ChainPage())
+    finally:
+        await store.close()
+
+
 def _resolve_future_hold(context: ScenarioContext) -> Steps:
     """Give a bank a hold from a future epoch, as if the gateway's database were an old copy, and abort it."""
     cluster, payment_id = context.cluster, new_payment_id()
     cluster.run("down")
-    with closing(sqlite3.connect(cluster.folder.database(context.bank))) as database, database:
-        hold = parse_payment_id(payment_id), PAYERS[0], _FUTURE_EPOCH, PAYERS[0], PAYERS[1], 1, CURRENCY, 0
-        database.execute("INSERT INTO hold VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", hold)
-        database.execute("UPDATE account SET held = held + 1 WHERE name = ?", (PAYERS[0],))
-        database.execute("UPDATE account SET incoming = incoming + 1 WHERE name = ?", (PAYERS[1],))
+    hold = Hold(parse_payment_id(payment_id), PAYERS[0], _FUTURE_EPOCH, PAYERS[0], PAYERS[1], 1, CURRENCY, 0)
+    asyncio.run(_place_hold(database_at(cluster.folder.database(context.bank)), context.bank, hold))
     cluster.run("up", check=False)  # its exit code reports the in-doubt payment
     resolve = "indoubt", "resolve", context.bank, payment_id, "--abort", "--reason", context.memo, "--by", "matrix"
     yield

@@ -1,33 +1,54 @@
 """The nodes' databases in tests: in-memory stores, query plans, and tampering that the triggers forbid."""
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Coroutine
+from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import apsw
-from nodes.storage.sqlite.chain_table import ChainTable
+from msgspec import json
+from msgspec.structs import astuple
 
-from nodes.storage.sqlite import bank, gateway
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.core.hash_chain import EntryContent, HashChain, extend_chain, genesis_head
+from nodes.core.ledger import Hold, Ledger
+from nodes.core.records import GATEWAY
+from nodes.storage.sqlite import migrate, tables
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from nodes.storage.sqlite.holds import read_holds
+
+Result = TypeVar("Result")
 
 
-def make_gateway_store() -> GatewayStore:
+def run_inline(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Return the result of a coroutine that never suspends, like those of SQLite, with or without a loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise AssertionError("the coroutine suspended")
+
+
+def make_gateway_store() -> SqliteGatewayStore:
     """Return the store of a gateway that has never served."""
-    return GatewayStore(_connect(gateway.SCHEMA))
-
-
-def make_bank_store(**accounts: int) -> BankStore:
-    """Return the store of a bank where these accounts have been opened."""
-    store = BankStore(_connect(bank.SCHEMA))
-    store.open_accounts(accounts, "INR", now_us=0)
-    return store
-
-
-def _connect(schema: str) -> apsw.Connection:
     connection = apsw.Connection(":memory:")
-    connection.execute(schema)
-    return connection
+    migrate(connection, "gateway")
+    return SqliteGatewayStore(connection)
+
+
+def make_bank_store(**accounts: int) -> SqliteBankStore:
+    """Return the store of a bank where these accounts have been opened."""
+    connection = apsw.Connection(":memory:")
+    migrate(connection, "bank")
+    store, ledger = SqliteBankStore(connection), Ledger()
+    for user, opening_minor in accounts.items():
+        ledger.open_account(user, "INR", opening_minor, now_us=0)
+    changes, chain = ledger.take_changes(), HashChain(run_inline(store.chain_head()))
+    if changes.entries:
+        chain.append(changes.entries, now_us=0)
+    run_inline(store.commit(changes, chain.take_changes()))
+    return store
 
 
 _NO_TABLES = "CONSTANT ROW", "CONSTANT ROWS", "VALUES CLAUSE"
@@ -56,13 +77,28 @@ def _scans(connection: apsw.Connection, statement: str, bindings: Any) -> bool:
     return sorts or (walks and not statement.endswith("LIMIT 1"))
 
 
+_HOLD_COLUMNS = "payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us"
+
+
 def alter(path: Path, *statements: str) -> None:
-    """Execute statements on a file that no process has open."""
-    connection = apsw.Connection(str(path))
-    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
-    for statement in statements:
-        connection.execute(statement)
-    connection.close()
+    """Execute statements on a file that no process has open.
+
+    In a ledger they may use a table ``hold``, which has a ``number`` and a column for each required field of a
+    hold. The ledger itself stores holds in batches.
+    """
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+        uses_holds = any(re.search(r"\b(INTO|FROM|UPDATE) hold\b", statement) for statement in statements)
+        if uses_holds:
+            connection.execute(f"CREATE TEMP TABLE hold (number INTEGER PRIMARY KEY, {_HOLD_COLUMNS})")
+            rows = [astuple(hold)[:8] for hold in read_holds(connection)[0]]
+            connection.executemany("INSERT INTO hold VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+        for statement in statements:
+            connection.execute(statement)
+        if uses_holds:
+            holds = [Hold(*row) for row in connection.execute(f"SELECT {_HOLD_COLUMNS} FROM hold")]
+            connection.execute("DELETE FROM hold_batch")
+            connection.execute("INSERT INTO hold_batch (holds) VALUES (?)", (json.encode(holds).decode(),))
 
 
 def flip_bit(path: Path, index: str, key: bytes) -> None:
@@ -90,21 +126,17 @@ def _page_extent(path: Path, name: str) -> tuple[int, int]:
     return (page - 1) * size, page * size
 
 
-def rehash_chain(path, node):
+def rehash_chain(path: Path, node: str) -> None:
     """Recompute every chain entry, as an attacker would, so that the database looks intact."""
-    table, columns = ("decision", "*") if node == "gateway" else ("journal", "*")
-    connection = apsw.Connection(str(path))
-    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
-    if node != "gateway":
-        columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(journal)").fetchall()[1:])
-    entries = connection.execute("SELECT number, last_sequence FROM chain_entry ORDER BY number").fetchall()
-    checkpoints = connection.execute("SELECT * FROM peer_checkpoint ORDER BY entry, node").fetchall()
-    connection.execute("DELETE FROM chain_entry; DELETE FROM peer_checkpoint")
-    chain = ChainTable(connection, node, table=table, columns=columns)
-    for at_us, (number, last_sequence) in enumerate(entries):
-        for name, entry, peer_number, hash_ in checkpoints:
-            if entry == number:
-                chain.add_checkpoint(name, chain.head._replace(number=peer_number, hash=hash_))
-        records = connection.execute(chain._select_records, (chain.head.last_sequence, last_sequence)).fetchall()
-        chain.append(records, at_us * 10_000_000)
-    connection.close()
+    table: Any = tables.DECISION if node == GATEWAY else tables.JOURNAL
+    with closing(apsw.Connection(str(path))) as connection, connection:
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+        entries = tables.CHAIN_ENTRY.select(connection, "ORDER BY number")
+        connection.execute("DELETE FROM chain_entry")
+        head = genesis_head(node)
+        for entry in entries:
+            bounds = head.last_sequence, entry.last_sequence
+            records = table.select(connection, "WHERE sequence > ? AND sequence <= ? ORDER BY sequence", *bounds)
+            rows = tables.PEER_CHECKPOINT.select(connection, "WHERE entry = ? ORDER BY node", entry.number)
+            head = extend_chain(head, EntryContent(records, [row.checkpoint for row in rows]))
+            tables.CHAIN_ENTRY.insert(connection, [head])

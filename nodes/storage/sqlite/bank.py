@@ -4,8 +4,7 @@ The schema enforces the main rules a second time: it rejects an overdrawn custom
 journal, whatever the calling code does.
 """
 
-from collections.abc import Collection, Iterator, Sequence
-from itertools import count
+from collections.abc import Collection
 from operator import attrgetter
 from pathlib import Path
 from typing import Self
@@ -18,14 +17,14 @@ from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_account
 from nodes.core.models import PaymentKey, TransactionKey
 from nodes.storage.interface import BankStore, DatabaseError
 from nodes.storage.sqlite.database import closing_if_unusable, open_database, require_untampered
+from nodes.storage.sqlite.holds import HoldTable, read_holds
 from nodes.storage.sqlite.integrity import quick_check
 from nodes.storage.sqlite.store import SqliteStore
-from nodes.storage.sqlite.tables import ACCOUNT, HOLD, JOURNAL, HoldRow
+from nodes.storage.sqlite.tables import ACCOUNT, JOURNAL
 from nodes.storage.verify import check_chain
 
 _NAME = attrgetter("name")
 _PAYMENT_ID = attrgetter("payment_id")
-_KEY = attrgetter("payment_id", "payer")
 
 _FULL_CHECK_ROWS_MAX = 500_000
 """Startup compares the whole journal with the accounts up to this many rows in both, in at most half a second."""
@@ -43,11 +42,7 @@ SELECT {side}, sum(amount_minor >> 32), sum(amount_minor & 0xffffffff)
 FROM journal WHERE outcome = 2 GROUP BY {side}
 """
 """It sums the two halves separately: an account's turnover can exceed 64 bits, and SQLite rejects such a sum."""
-_HAS_HOLDS = "(held OR incoming OR name IN (SELECT debit_account FROM hold UNION SELECT credit_account FROM hold))"
-_TOTALS_WITHOUT_HOLDS = f"""
-SELECT currency, sum(posted >> 32), sum(posted & 0xffffffff)
-FROM account WHERE NOT {_HAS_HOLDS} GROUP BY currency
-"""  # noqa: S608
+_TOTALS = "SELECT currency, sum(posted >> 32), sum(posted & 0xffffffff) FROM account GROUP BY currency"
 
 
 class SqliteBankStore(SqliteStore, BankStore):
@@ -56,8 +51,7 @@ class SqliteBankStore(SqliteStore, BankStore):
     def __init__(self, connection: apsw.Connection, path: Path | None = None) -> None:
         super().__init__(connection, connection.execute("SELECT name FROM bank LIMIT 1").get or "", path)
         self._newest_id: bytes = self._execute("SELECT max(payment_id) FROM journal").get or b""
-        self._hold_numbers = {row.hold.key: row.number for row in HOLD.select(connection, "")}
-        self._last_hold_number = max(self._hold_numbers.values(), default=0)
+        self._holds = HoldTable(connection)
 
     @classmethod
     async def open(cls, path: Path, bank: str) -> Self:
@@ -81,18 +75,31 @@ class SqliteBankStore(SqliteStore, BankStore):
         ledger it also compares the whole journal with the accounts.
         """
         last_sequence: int = self._execute("SELECT coalesce(max(sequence), 0) FROM journal").get
-        errors = await check_chain(self, self.read_entries, last_sequence)
-        holds = await self.holds()
+        holds, errors = read_holds(self._connection)
+        errors += await check_chain(self, self.read_entries, last_sequence)
         if last_sequence + self._execute("SELECT count(*) FROM account").get <= _FULL_CHECK_ROWS_MAX:
             errors += check_accounts(ACCOUNT.select(self._connection, ""), holds, self._journal_balances())
         else:
-            omitted = {
-                currency: (high << 32) + low for currency, high, low in self._execute(_TOTALS_WITHOUT_HOLDS)
-            }
-            errors += check_accounts(ACCOUNT.select(self._connection, f"WHERE {_HAS_HOLDS}"), holds, None, omitted)
-        if ended := self._execute("SELECT count(*) FROM hold JOIN journal USING (payment_id, payer, epoch)").get:
-            errors.append(f"{ended} transactions have both a hold and a journal entry")
+            errors += await self._check_accounts_with_holds(holds)
+        entries = JOURNAL.select_in(self._connection, "payment_id", list({hold.payment_id for hold in holds}))
+        if ended := {hold.transaction for hold in holds} & {entry.transaction for entry in entries}:
+            errors.append(f"{len(ended)} transactions have both a hold and a journal entry")
+        if repeated := len(holds) - len({hold.key for hold in holds}):
+            errors.append(f"{repeated} holds are of a payment that has another")
         return errors
+
+    async def _check_accounts_with_holds(self, holds: list[Hold]) -> list[str]:
+        """Compare the accounts that have holds with those, and check that all accounts sum to zero."""
+        named = await self.load_accounts(
+            [name for hold in holds for name in (hold.debit_account, hold.credit_account)]
+        )
+        accounts = {
+            each.name: each for each in (*named, *ACCOUNT.select(self._connection, "WHERE held OR incoming"))
+        }
+        others = {currency: (high << 32) + low for currency, high, low in self._execute(_TOTALS)}
+        for account in accounts.values():
+            others[account.currency] -= account.posted
+        return list(check_accounts(sorted(accounts.values(), key=_NAME), holds, None, others))
 
     def _journal_balances(self) -> dict[str, int]:
         """Return the balance of each account according to the journal."""
@@ -109,9 +116,9 @@ class SqliteBankStore(SqliteStore, BankStore):
         self._execute("BEGIN IMMEDIATE")
         self._add_to_chain(chain)
         if changes.released:
-            self._remove_holds(changes.released)
+            self._holds.remove(changes.released)
         if changes.holds:
-            self._add_holds(changes.holds)
+            self._holds.add(changes.holds)
         if changes.entries:
             JOURNAL.insert(self._connection, changes.entries)
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, changes.entries))
@@ -123,20 +130,6 @@ class SqliteBankStore(SqliteStore, BankStore):
             failpoint("bank.entry.before-commit")
         self._execute("COMMIT")
         failpoint("bank.batch.after-commit")
-
-    def _add_holds(self, holds: Collection[Hold]) -> None:
-        first = self._last_hold_number + 1
-        numbers = dict(zip(map(_KEY, holds), count(first)))
-        if len(numbers) < len(holds) or not self._hold_numbers.keys().isdisjoint(numbers):
-            raise apsw.ConstraintError("a payment can have only one hold")
-        HOLD.insert(self._connection, list(map(HoldRow, count(first), holds)))
-        self._hold_numbers |= numbers
-        self._last_hold_number += len(holds)
-
-    def _remove_holds(self, keys: Collection[PaymentKey]) -> None:
-        known = self._hold_numbers
-        numbers = sorted([number for key in keys if (number := known.pop(key, None)) is not None])
-        self._connection.executemany("DELETE FROM hold WHERE number BETWEEN ? AND ?", _consecutive_runs(numbers))
 
     # -- reads ------------------------------------------------------------------
 
@@ -152,7 +145,7 @@ class SqliteBankStore(SqliteStore, BankStore):
         return {entry.key: entry for entry in sorted(found, key=attrgetter("epoch")) if entry.key in wanted}
 
     async def holds(self) -> list[Hold]:
-        return [row.hold for row in HOLD.select(self._connection, "ORDER BY at_us, number")]
+        return sorted(read_holds(self._connection)[0], key=attrgetter("at_us"))
 
     async def own_accounts(self) -> list[Account]:
         return ACCOUNT.select(self._connection, "WHERE name > '@' AND name < 'A'")
@@ -184,12 +177,3 @@ class SqliteBankStore(SqliteStore, BankStore):
 def has_payments(connection: apsw.Connection) -> bool:
     """Return whether a ledger has a committed payment, beyond its opening balances."""
     return bool(connection.execute("SELECT 1 FROM journal WHERE payment_id > x'' AND outcome = 2 LIMIT 1").get)
-
-
-def _consecutive_runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield (first, last) for each run of consecutive values in the sorted ``numbers``."""
-    first = 0
-    for end, number in enumerate(numbers, 1):
-        if end == len(numbers) or numbers[end] != number + 1:
-            yield numbers[first], number
-            first = end

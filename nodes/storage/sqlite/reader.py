@@ -19,6 +19,7 @@ from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
 from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import tables
 from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
+from nodes.storage.sqlite.holds import read_holds
 from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity
 from nodes.storage.sqlite.schema import Schema, check_schema, migrate, pending_migrations
 from nodes.storage.sqlite.tables import Stored, Table
@@ -80,15 +81,17 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
 def bank_records(connection: apsw.Connection, path: Path, bank: str) -> BankRecords:
     """Return the records of the ledger of ``bank``, after checking the whole file."""
     owners = connection.execute("SELECT name FROM bank WHERE name <> ?", (bank,)).fetchall()
+    holds, hold_errors = read_holds(connection)
     return BankRecords(
         name=bank,
         accounts=tables.ACCOUNT.select(connection, ""),
-        holds=[row.hold for row in tables.HOLD.select(connection, "ORDER BY number")],
+        holds=holds,
         entries=lambda: _pages(connection, path, tables.JOURNAL, "sequence"),
         chain=_chain(connection, path),
         file_errors=[
             *check_integrity(connection),
             *check_schema(connection, "bank"),
+            *hold_errors,
             *(f"it belongs to {owner!s}" for (owner,) in owners),
         ],
     )

@@ -16,11 +16,11 @@ from typing import Any, Generic, TypeVar, get_args
 
 import apsw
 from msgspec import Struct
-from msgspec.structs import fields
+from msgspec.structs import astuple, fields
 
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Account, Entry, Hold
+from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, PaymentKey
 from nodes.core.records import PasswordOverride, Recovery
 from nodes.storage.interface import Session
@@ -45,7 +45,10 @@ class Table(Generic[Stored]):
         """For each column that holds a whole field, the path to that field, such as ``payment.payer``."""
         self._keys: dict[tuple[str, str], Callable[[Stored], PaymentKey | None]] = {}
         self._read = self._map_record(record, "")
-        self._get_row = attrgetter(*self._attributes.values())
+        paths = tuple(self._attributes.values())
+        self._get_row: Callable[[Stored], Row] = (
+            astuple if paths == record.__struct_fields__ else attrgetter(*paths)
+        )
         self._row_columns = ", ".join(self._attributes)
         self._columns = [*self._attributes, *chain.from_iterable(self._keys)]
         self._select = f"SELECT {', '.join(self._columns)} FROM {name}"  # noqa: S608 - the names are constants
@@ -57,7 +60,8 @@ class Table(Generic[Stored]):
             if any(map(get_key, records)):  # Few batches have one, and NULL is the default.
                 columns = ", ".join((columns, *key_columns))
                 rows = [row + (get_key(record) or _NO_KEY) for row, record in zip(rows, records, strict=True)]
-        insert_rows(connection, f"INSERT INTO {self._name} ({columns})", rows, on_conflict)
+        # With ROLLBACK, SQLite need not keep a copy of each page in order to undo this statement alone.
+        insert_rows(connection, f"INSERT OR ROLLBACK INTO {self._name} ({columns})", rows, on_conflict)
 
     def select(self, connection: apsw.Connection, clauses: str, *bindings: Any) -> list[Stored]:
         """Return the records that ``clauses``, such as ``WHERE ... ORDER BY ...``, select."""
@@ -151,13 +155,6 @@ class OverrideRow(Struct):
     override: PasswordOverride
 
 
-class HoldRow(Struct, gc=False):
-    """A hold, and its place in the order in which the holds were placed."""
-
-    number: int
-    hold: Hold
-
-
 CHAIN_ENTRY = Table("chain_entry", ChainHead)
 PEER_CHECKPOINT = Table("peer_checkpoint", CheckpointRow)
 
@@ -169,5 +166,4 @@ SESSION = Table("session", Session)
 PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
 
 ACCOUNT = Table("account", Account)
-HOLD = Table("hold", HoldRow)
 JOURNAL = Table("journal", Entry)

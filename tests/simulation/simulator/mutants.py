@@ -30,6 +30,7 @@ from nodes.storage.sqlite import history_index, tables
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.history_index import HistoryIndex
+from nodes.storage.sqlite.holds import HoldTable
 from nodes.storage.sqlite.store import SqliteStore
 
 
@@ -307,16 +308,16 @@ MUTANTS = [
     Mutant(16, "loads the oldest entry", SqliteBankStore, "load_entries", 'attrgetter("epoch")', 'attrgetter("epoch"), reverse=True'),
     Mutant(0, "leaves released holds on disk", SqliteBankStore, "commit", "if changes.released:", "if False:"),
     Mutant(61, "commits entries and accounts separately", SqliteBankStore, "commit", "    if changes.accounts:", "    self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')\n    if changes.accounts:"),
-    Mutant(270, "commits a released and a new hold separately", SqliteBankStore, "commit", "    if changes.holds:\n        self._add", "    self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')\n    if changes.holds:\n        self._add"),
+    Mutant(270, "commits a released and a new hold separately", SqliteBankStore, "commit", "    if changes.holds:\n        self._holds", "    self._execute('COMMIT'); self._execute('BEGIN IMMEDIATE')\n    if changes.holds:\n        self._holds"),
     Mutant(50, "tracks the newest journal id of the last batch only", SqliteBankStore, "commit", "max(self._newest_id, *", "max(b'', *"),
-    Mutant(27, "forgets its holds at startup", SqliteBankStore, "holds", "ORDER BY at_us, number", "WHERE false"),
-    Mutant(373, "loads its holds newest first", SqliteBankStore, "holds", "ORDER BY at_us, number", "ORDER BY number DESC"),
+    Mutant(27, "forgets its holds at startup", SqliteBankStore, "holds", "[0]", "[1]"),
+    Mutant(373, "loads its holds newest first", SqliteBankStore, "holds", 'attrgetter("at_us")', 'attrgetter("at_us"), reverse=True'),
     Mutant(0, "adds a balance to itself", SqliteBankStore, "commit", "_UPDATE_SUMS", "_UPDATE_SUMS.replace('= excluded.posted', '= posted + excluded.posted')"),
-    Mutant(401, "numbers holds by their count at startup", SqliteBankStore, "__init__", "max(self._hold_numbers.values(), default=0)", "len(self._hold_numbers)"),
+    Mutant(401, "cannot release a hold from before a restart", HoldTable, "__init__", "for key in holds}", "for key in ()}"),
     Mutant(53, "treats the newest committed id as the newest", SqliteBankStore, "__init__", "max(payment_id) FROM journal", "max(payment_id) FROM journal WHERE outcome = 2"),
-    Mutant(39, "numbers new holds by their count", SqliteBankStore, "_add_holds", "self._last_hold_number += len(holds)", "self._last_hold_number = len(self._hold_numbers)"),
-    Mutant(5, "keeps the number of a released hold", SqliteBankStore, "_remove_holds", "known.pop(key, None)", "known.get(key)"),
-    Mutant(121, "fails to start with a long journal", SqliteBankStore, "check_tampering", "holds, None, omitted", "holds, {}, omitted"),
+    Mutant(39, "releases a batch of holds with its first", HoldTable, "remove", "if left := list(self._rows[number].values()):", "if left := []:"),
+    Mutant(5, "keeps the number of a released hold", HoldTable, "remove", "_row_of.pop(key, None)", "_row_of.get(key)"),
+    Mutant(121, "fails to start with a long journal", SqliteBankStore, "_check_accounts_with_holds", "holds, None, others", "holds, {}, others"),
     Mutant(128, "reports its oldest posting as the newest", SqliteBankStore, "newest_posted", "_NEWEST_POSTED", '_NEWEST_POSTED.replace("DESC", "ASC")'),
     Mutant(13, "does not delete the last hold of a range", bank_store, "_consecutive_runs", "yield numbers[first], number", "yield numbers[first], max(numbers[first], number - 1)"),
     Mutant(993, "deletes a hold between two released ones", bank_store, "_consecutive_runs", "numbers[end] != number + 1", "numbers[end] > number + 2"),

@@ -4,6 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from msgspec import json
+
 from interbank.outbox import OutboxState
 from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.core.ledger import Account, Entry, Hold
@@ -22,7 +24,6 @@ def require(holds: object, claim: str, evidence: object) -> None:
         raise Violation(f"{claim}: {evidence}")
 
 
-_HOLD = "payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us"
 _ENTRY = (
     "payment_id, payer, epoch, sequence, outcome, reason, at_us, debit_account, credit_account, amount_minor,"
     " currency, held_at_us"
@@ -31,6 +32,7 @@ _DECISION = (
     "sequence, epoch, outcome, reason, created_at_us, decided_at_us, payer_voted_at_us, payee_voted_at_us,"
     " payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo"
 )
+_decode_holds = json.Decoder(list[Hold]).decode
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
 _REASONS = {reason.value: reason for reason in Reason}
 
@@ -75,7 +77,7 @@ def read_journal(disk: Disk, after: int = 0) -> list[Entry]:
 
 def read_holds(disk: Disk) -> list[Hold]:
     """Return a bank's holds."""
-    return [Hold(*row) for row in disk.rows(f"SELECT {_HOLD} FROM hold")]
+    return [hold for (text,) in disk.rows("SELECT holds FROM hold_batch") for hold in _decode_holds(text)]
 
 
 def read_accounts(disk: Disk) -> dict[str, Account]:

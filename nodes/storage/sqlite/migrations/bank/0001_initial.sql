@@ -13,20 +13,10 @@ CREATE TABLE account (
     CHECK (posted >= held OR name GLOB '@*')
 ) STRICT, WITHOUT ROWID;
 
--- The money reserved for in-doubt transactions. Holds placed together have consecutive numbers.
-CREATE TABLE hold (
+-- The money reserved for in-doubt transactions, as JSON arrays of holds that were placed together.
+CREATE TABLE hold_batch (
     number INTEGER PRIMARY KEY,
-    payment_id BLOB NOT NULL CHECK (length(payment_id) = 16),
-    payer TEXT NOT NULL,
-    epoch INTEGER NOT NULL,
-    debit_account TEXT NOT NULL,
-    credit_account TEXT NOT NULL,
-    amount_minor INTEGER NOT NULL CHECK (amount_minor > 0),
-    currency TEXT NOT NULL,
-    at_us INTEGER NOT NULL,
-    kind INTEGER NOT NULL DEFAULT 1,
-    reference_id BLOB,
-    reference_payer TEXT
+    holds TEXT NOT NULL
 ) STRICT;
 
 -- The outcome of each transaction, in order, and the source of all balances. Outcome 2 is committed, and 3 is
