@@ -4,23 +4,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from uuid import UUID
 
-import apsw
 import pytest
 
-from nodes.bank.provisioning import OpeningAccounts
-from nodes.core.coordinator import Coordinator
-from nodes.core.ledger import Ledger
+from nodes.bank.batch import load_state
 from nodes.core.models import Decision, Outcome, PaymentKey, Reason
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
-from nodes.gateway.batch import Connected
-from nodes.recovery.bank import LostBank, recover_bank
-from nodes.recovery.gateway import recover_gateway
+from nodes.gateway.batch import Connected, begin_epoch
 from nodes.recovery.rules import RecoveryError
-from nodes.storage.sqlite import bank as bank_store
-from nodes.storage.sqlite import gateway as gateway_store
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
@@ -28,7 +21,8 @@ from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import posted_transactions, read_journal
 from tests.simulation.simulator.schedule import Profile, SafetyPhase
 from tests.simulation.simulator.world import OPENING_MINOR, World
-from tests.support.in_process_cluster import InProcessCluster
+from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.recovery import rebuild_bank, rebuild_gateway
 
 _SCHEDULES = 40
 _LONG_PROFILE = Profile(steps=200, nodes=1, shells=0.5, users=3)
@@ -45,29 +39,19 @@ def _run_and_crash(seed: int, folder: Path) -> tuple[Observer, dict[str, bytes]]
     SafetyPhase(world, _LONG_PROFILE).run()
     for node in NODES:
         world.kill(node)
-        _write(folder / f"{node}.db", world.disks[node].connection.serialize("main"))
+        (folder / f"{node}.db").write_bytes(world.disks[node].connection.serialize("main"))
     world.end()
     return world.observer, world.copies
 
 
-def _write(path: Path, image: bytes) -> None:
-    path.write_bytes(image)
-    connection = apsw.Connection(str(path))
-    store = gateway_store if path.stem == GATEWAY else bank_store
-    connection.pragma("user_version", store.SCHEMA_VERSION)
-    connection.close()
-
-
 def _recover(node: str, folder: Path) -> bool:
     """Recover. Return False if no node can detect the loss, since checkpoints are stored every five seconds."""
-    files = {name: folder / f"{name}.db" for name in BANKS}
-    action = "eve", "disk lost"
+    files = {name: folder / f"{name}.db" for name in NODES}
     try:
         if node == GATEWAY:
-            recover_gateway(folder / "gateway.db", files, *action)
+            rebuild_gateway(files)
         else:
-            accounts = OpeningAccounts("INR", dict.fromkeys(USERS, OPENING_MINOR))
-            recover_bank(LostBank(node, files.pop(node), accounts), folder / "gateway.db", files, *action)
+            rebuild_bank(files, node, dict.fromkeys(USERS, OPENING_MINOR))
     except RecoveryError as error:
         if "there is nothing to recover" in str(error):
             return False
@@ -77,10 +61,10 @@ def _recover(node: str, folder: Path) -> bool:
 
 def _settle(cluster: InProcessCluster, decided: Mapping[PaymentKey, Decision]) -> None:
     """Have the banks inquire about their holds, and an operator who knows the truth resolve the rest."""
-    for bank, participant in cluster.participants.items():
-        effects = cluster.process_batch([Connected(bank, participant.in_doubt())])
+    for bank, state in cluster.banks.items():
+        effects = cluster.process_batch([Connected(bank, state.participant.in_doubt())])
         cluster.send(bank, [], effects.decision_messages[bank])
-    for payment_id, payer in sorted({transaction[:2] for transaction in cluster.coordinator.unresolved}):
+    for payment_id, payer in sorted({transaction.key for transaction in cluster.gateway.coordinator.unresolved}):
         decision = decided.get((payment_id, payer))
         is_committed = decision is not None and decision.is_committed
         assert not cluster.resolve(UUID(bytes=payment_id), payer=payer, commit=is_committed)
@@ -107,13 +91,13 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
         database = folder / f"{node}.db"
         database.unlink()
         if comes_back == "an old copy":
-            _write(database, copies[node])
+            database.write_bytes(copies[node])
         if not _recover(node, folder):
             continue
         recovered += 1
         cluster = InProcessCluster(folder)
         _settle(cluster, observer.decided)
-        held = [hold for participant in cluster.participants.values() for hold in participant.in_doubt()]
+        held = [hold for state in cluster.banks.values() for hold in state.participant.in_doubt()]
         cluster.stop()
         assert (seed, held) == (seed, [])
         assert (seed, cluster.audit(tuple(_receipts(observer))).findings) == (seed, [])
@@ -123,21 +107,27 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
 def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted(tmp_path):
     """The bank that still holds such a payment need not know that the gateway's file is old."""
     spared = 0
-    for seed in range(60, 60 + _SCHEDULES):
+    # Few schedules leave such a payment, so continue until some have.
+    for seed in range(10 * _SCHEDULES):
+        if seed >= _SCHEDULES and spared > 3:
+            break
         _, copies = _run_and_crash(seed, tmp_path)
-        gateway = GatewayStore(Disk(copies[GATEWAY]).connection)
+        gateway = complete(begin_epoch(SqliteGatewayStore(Disk(copies[GATEWAY]).connection), timeout_ms=1))
         disks = {name: Disk((tmp_path / f"{name}.db").read_bytes()) for name in BANKS}
-        divergence, held = DivergenceCheck(gateway), {}
+        divergence, held = DivergenceCheck(), {}
         for name, disk in disks.items():
-            store, asked = BankStore(disk.connection), divergence.challenge(name)
-            ledger = Ledger(store.load_account, store.holds())
-            divergence.check(name, asked, compare(store, ledger, asked).write())
-            held[name] = {hold[:3] for hold in ledger.holds.values()}
-        coordinator = Coordinator(epoch=gateway.begin_epoch(), last_sequence=gateway.last_sequence(), timeout_ms=1)
-        coordinator.may_lack_records = divergence.may_lack_records(BANKS)
+            bank = complete(load_state(name, SqliteBankStore(disk.connection)))
+            asked = complete(divergence.challenge(gateway, name))
+            complete(divergence.check(gateway, name, asked, complete(compare(bank, asked))))
+            held[name] = set(bank.participant.in_doubt())
+        gateway.coordinator.may_lack_records = divergence.may_lack_records(BANKS)
         posted = {key for disk in disks.values() for key in posted_transactions(read_journal(disk))}
-        for name, keys in held.items():
-            answers = coordinator.answer_inquiry(name, keys, gateway.load_decisions(key[:2] for key in keys))
-            assert (seed, [each for each in answers if not each.commit and each[:3] in posted]) == (seed, [])
-            spared += len((keys & posted).difference(each[:3] for each in answers))
+        for name, transactions in held.items():
+            recorded = complete(gateway.store.load_decisions([each.key for each in transactions]))
+            answers = gateway.coordinator.answer_inquiry(name, transactions, recorded)
+            assert (seed, [each for each in answers if not each.commit and each.transaction in posted]) == (
+                seed,
+                [],
+            )
+            spared += len((transactions & posted).difference(each.transaction for each in answers))
     assert spared > 3
