@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from tests.support.in_process_cluster import complete
 
 
 @contextmanager
-def open_store(path: Path) -> Iterator:
+def open_store(path: Path) -> Iterator[Any]:
     """Yield the store of the node that a file belongs to."""
     database = database_at(path)
     store = complete(database.open_gateway() if path.stem == "gateway" else database.open_bank(path.stem))

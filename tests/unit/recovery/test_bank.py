@@ -18,7 +18,7 @@ from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.interface import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
-from tests.support.databases import alter, rehash_chain
+from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import commit_resolution, open_store, rebuild_bank, rebuild_gateway
 
@@ -507,6 +507,18 @@ def test_tampering_in_an_old_copy_is_not_taken_over(cluster, statements, message
     alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0, 0)", *statements, fold)
     rehash_chain(path, "HDFC")
     assert_refused(cluster, message)
+
+
+@pytest.mark.parametrize(
+    ("node", "index"), [("gateway", "decision_by_payment"), ("HDFC", "journal_by_transaction")]
+)
+def test_damage_that_only_a_check_of_the_whole_file_finds_is_refused(cluster, monkeypatch, node, index):
+    """A node checks only the newest records of a large file when it opens it."""
+    for limit in ("_FULL_CHECK_PAGES_MAX", "_SAMPLED_RECORDS"):
+        monkeypatch.setattr(f"nodes.storage.sqlite.integrity.{limit}", 0)
+    put_back_old_copy(cluster)
+    flip_bit(cluster.paths[node], index, b"alice")
+    assert_refused(cluster, "is damaged")
 
 
 def test_accounts_that_a_copy_has_opened_since_must_be_in_the_accounts_file(cluster):

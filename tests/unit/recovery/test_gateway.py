@@ -411,6 +411,7 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
         ),
         ("HDFC", "UPDATE journal SET reason = 7", "ledgers are damaged: chain: HDFC"),
         ("gateway", "UPDATE decision SET amount_minor = 5", "was changed by something other than its node"),
+        ("gateway", "UPDATE counters SET committed = 0, declined = 1", "the gateway's database is damaged"),
     ],
 )
 def test_a_recovery_that_is_impossible_or_needless_changes_nothing(cluster, node, statement, message):

@@ -13,6 +13,7 @@ from nodes.recovery.rules import RecoveryError, rebuild_decisions, replay
 ID = bytes(15) + b"a"
 KEY = ID, "alice"
 PAYMENT = Payment(ID, "alice", "SBI", "bob", "HDFC", 5, "INR", LOST_MEMO)
+CARRIED = {"kind": 2, "reference": (bytes(16), "bob")}
 SIDES = {"SBI": ("alice", "@HDFC/INR"), "HDFC": ("@SBI/INR", "bob")}
 
 
@@ -286,3 +287,20 @@ def test_insufficient_funds_on_replay_point_to_the_opening_balances():
         RecoveryError, match=r"declines it now \(insufficient funds\): its accounts must start with"
     ):
         ReplayedBank(balance_minor=99).replay(decided(COMMITTED))
+
+
+@pytest.mark.parametrize("payers_record", [posted("SBI"), HELD], ids=["committed", "declined"])
+def test_the_kind_and_the_reference_are_rebuilt_from_the_ledgers(payers_record):
+    record = replace(payers_record, **CARRIED)
+    if isinstance(record, Hold):
+        [decision] = rebuild(sbi_holds=[record]).decisions
+    else:
+        [decision] = rebuild([record], hdfc_holds=[replace(HELD_TOO, **CARRIED)]).decisions
+    assert decision.payment == replace(decision.payment, **CARRIED)
+
+
+def test_the_kind_and_the_reference_are_replayed_into_the_journal():
+    bank = ReplayedBank()
+    replay(bank.participant, replace(decided(COMMITTED), payment=replace(RENT, **CARRIED)), None)
+    [entry] = bank.ledger.take_changes().entries
+    assert entry == replace(entry, **CARRIED)
