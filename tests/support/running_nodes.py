@@ -88,7 +88,7 @@ class RunningNodes:
         """Start one node's process without waiting."""
         program = "nodes.gateway" if name == "gateway" else "nodes.bank"
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}"}
-        command = [sys.executable, "-m", program, *self._options(name), *extra_options]
+        command = [sys.executable, "-m", program, *self.options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
             process = subprocess.Popen(command, env=environment, stderr=stderr)
         self.processes[name] = process
@@ -100,7 +100,8 @@ class RunningNodes:
         path.write_text(json.dumps({bank: self.addresses.get(bank, "localhost:1") for bank in banks}))
         return f"--banks={path}"
 
-    def _options(self, name: str) -> list[str]:
+    def options(self, name: str) -> list[str]:
+        """Return a node's command line."""
         leaf = self.leafs[name]
         options = {
             "listen": self.addresses[name],

@@ -111,9 +111,12 @@ class Mutator:
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
         if _is_map(field):
             key, value = field.message_type.fields
-            getattr(message, field.name).update(
-                {self._value(key): self._value(value) for _ in range(self._count())}
-            )
+            into = getattr(message, field.name)
+            for _ in range(self._count()):
+                if value.message_type is None:
+                    into[self._value(key)] = self._value(value)
+                else:
+                    self.fill(into[self._value(key)], depth + 1)
         elif field.message_type is not None:
             if depth > 3:
                 return

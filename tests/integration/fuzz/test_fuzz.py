@@ -4,6 +4,7 @@ import random
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.bank import engine as bank_engine
 from nodes.gateway.api import payments as payment_service
@@ -41,6 +42,10 @@ def test_every_rpc_of_every_node_is_fuzzed():
     assert offered == fuzzed
 
 
+def _keep_holds(store, changes, chain, commit=SqliteBankStore.commit):
+    return commit(store, replace(changes, released=()), chain)
+
+
 async def _write_and_forget(store, _):
     await store.save_bank("NEW", "")
     return []
@@ -51,7 +56,7 @@ async def _write_and_forget(store, _):
     [
         ("PaymentService/GetPayment", SqliteGatewayStore, "decisions_of", _write_and_forget, "rows changed"),
         ("PaymentService/GetPayment", payment_service, "_is_visible", lambda *_: True, "another user's payment"),
-        ("PaymentService/Pay", SqliteBankStore, "_remove_holds", lambda *_: None, "journal and holds give"),
+        ("PaymentService/Pay", SqliteBankStore, "commit", _keep_holds, "journal and holds give"),
         ("BankService/Transact", bank_engine, "validate_prepares", lambda *_: None, "OverflowError"),
     ],
 )
