@@ -7,6 +7,7 @@ process crashes meanwhile. The third does what an operator would do afterwards.
 
 import asyncio
 import fcntl
+import sqlite3
 import subprocess
 import time
 from collections.abc import Callable, Iterator

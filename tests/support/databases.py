@@ -15,6 +15,7 @@ from nodes.core.ledger import Hold, Ledger
 from nodes.core.records import GATEWAY
 from nodes.storage.sqlite import migrate, tables
 from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.database import open_database
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.holds import read_holds
 
@@ -49,6 +50,13 @@ def make_bank_store(**accounts: int) -> SqliteBankStore:
         chain.append(changes.entries, now_us=0)
     run_inline(store.commit(changes, chain.take_changes()))
     return store
+
+
+def open_with_items(path: Path) -> apsw.Connection:
+    """Open a file as a node does, and give it a table ``item`` of numbers to write to."""
+    connection = open_database(path, "bank")
+    connection.execute("CREATE TABLE IF NOT EXISTS item (number INTEGER) STRICT")
+    return connection
 
 
 _NO_TABLES = "CONSTANT ROW", "CONSTANT ROWS", "VALUES CLAUSE"

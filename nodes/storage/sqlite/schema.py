@@ -25,8 +25,14 @@ def migrate(connection: apsw.Connection, schema: Schema) -> bool:
     pending = pending_migrations(connection, schema)
     if pending:
         with connection:
-            for migration in pending:
-                connection.execute(migration).fetchall()
+            for number, migration in enumerate(pending, connection.pragma("user_version") + 1):
+                try:
+                    connection.execute(migration).fetchall()
+                except (apsw.SQLError, apsw.ConstraintError) as error:
+                    raise DatabaseError(
+                        f"migration {number} of {connection.filename} failed, and the file was left unchanged:"
+                        f" {error}; if the file is damaged, restore the newest intact copy"
+                    ) from error
             connection.pragma("application_id", _APPLICATION_IDS[schema])
             connection.pragma("user_version", len(_migrations(schema)))
     return bool(pending)
@@ -40,12 +46,12 @@ def pending_migrations(connection: apsw.Connection, schema: Schema) -> tuple[str
 def check_version(connection: apsw.Connection, path: Path, schema: Schema | None) -> None:
     """Raise `DatabaseError` unless the database has ``schema`` or can be migrated to it. None means either."""
     application_id, version = connection.pragma("application_id"), connection.pragma("user_version")
-    if application_id == version == 0:
+    if version == 0:
         return  # A crash before the first commit leaves this.
     found = next((name for name, number in _APPLICATION_IDS.items() if number == application_id), None)
     if application_id == 0:
         writer = f"an older version of this program (schema version {version}, which cannot be migrated)"
-    elif found is None or schema not in (None, found) or version < 1:
+    elif found is None or schema not in (None, found) or version < 0:
         raise DatabaseError(f"{path} is not the database of a {schema or 'node'}: use the right --database")
     elif version > (expected := len(_migrations(found))):
         writer = f"a newer version of this program (schema version {version}, expected {expected})"

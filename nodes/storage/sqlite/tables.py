@@ -60,8 +60,8 @@ class Table(Generic[Stored]):
             if any(map(get_key, records)):  # Few batches have one, and NULL is the default.
                 columns = ", ".join((columns, *key_columns))
                 rows = [row + (get_key(record) or _NO_KEY) for row, record in zip(rows, records, strict=True)]
-        # With ROLLBACK, SQLite need not keep a copy of each page in order to undo this statement alone.
-        insert_rows(connection, f"INSERT OR ROLLBACK INTO {self._name} ({columns})", rows, on_conflict)
+        # An error fails the whole transaction, so SQLite need not copy pages in order to undo this statement.
+        insert_rows(connection, f"INSERT OR FAIL INTO {self._name} ({columns})", rows, on_conflict)
 
     def select(self, connection: apsw.Connection, clauses: str, *bindings: Any) -> list[Stored]:
         """Return the records that ``clauses``, such as ``WHERE ... ORDER BY ...``, select."""

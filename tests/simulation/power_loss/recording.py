@@ -10,8 +10,8 @@ from unittest.mock import patch
 import apsw
 
 from interbank import OutboxError
+from nodes.storage.interface import DatabaseError
 from nodes.storage.sqlite import database
-from nodes.storage.sqlite.database import DatabaseError
 from tests.simulation.power_loss.filesystem import FileSystem, Operation
 from tests.simulation.power_loss.subjects import Subject
 

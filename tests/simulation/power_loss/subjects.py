@@ -7,18 +7,18 @@ from random import Random
 from typing import Any, Protocol
 
 import apsw
-from nodes.storage.sqlite.sessions import PasswordOverride, Session
 
 from interbank.models import PaymentRequest
 from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Coordinator
-from nodes.core.ledger import Ledger
+from nodes.core.coordinator import Request
 from nodes.core.models import DecisionMessage, Payment, Prepare, Reason, Vote, VoteKind
-from nodes.core.participant import Participant
+from nodes.core.records import PasswordOverride
 from nodes.gateway import batch as gateway_batch
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage.interface import Session, SessionChanges
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from tests.support.databases import run_inline
 
 USERS = ("alice", "bob", "carol")
 
@@ -51,7 +51,11 @@ class Subject(Protocol):
 class _Stored:
     """Common to subjects that keep one connection."""
 
+    _store: SqliteBankStore | SqliteGatewayStore
     connection: apsw.Connection
+
+    def check_ledger(self) -> list[str]:
+        return run_inline(self._store.check_tampering())
 
     def rows(self) -> list[Any]:
         return read_tables(self.connection)
@@ -70,75 +74,73 @@ class BankSubject(_Stored):
     """A bank, with several prepares and decisions in each batch."""
 
     def __init__(self, path: Path) -> None:
-        self._store = BankStore.open(path, "HDFC")
+        self._store = run_inline(SqliteBankStore.open(path, "HDFC"))
         self.connection = self._store._connection
 
     def begin(self) -> None:
         """Open accounts, and load the holds in doubt."""
-        self._store.open_accounts(dict.fromkeys(USERS, 100_000), "INR", now_us=1)
-        self._participant = Participant("HDFC", Ledger(self._store.load_account, self._store.holds()))
+        self._state = run_inline(bank_batch.load_state("HDFC", self._store))
+        run_inline(bank_batch.open_accounts(self._state, dict.fromkeys(USERS, 100_000), "INR", now_us=1))
 
     def step(self, random: Random) -> None:
         """Process a batch of prepares and decisions."""
-        existing = self._participant.in_doubt()
+        existing = self._state.participant.in_doubt()
         decided = random.sample(existing, min(len(existing), random.randrange(4)))
-        decisions = [DecisionMessage(*transaction, commit=random.random() < 0.7) for transaction in decided]
+        decisions = [DecisionMessage(*each.key, each.epoch, commit=random.random() < 0.7) for each in decided]
         if random.random() < 0.2:
             decisions.append(DecisionMessage(random.randbytes(16), "bob", 1, commit=False))
         prepares = [_draw_prepare(random) for _ in range(random.randrange(4))]
         event = bank_batch.Received(prepares, [True] * len(prepares), decisions, "stream")
-        bank_batch.process_batch(self._participant, self._store, [event], random.randrange(10**15))
-
-    def check_ledger(self) -> list[str]:
-        return [*self._store.check_ledger(), *self._store.chain.check_entries(whole=True)]
+        run_inline(bank_batch.process_batch(self._state, [event], random.randrange(10**15), lambda _: None))
 
 
 class GatewaySubject(_Stored):
     """The gateway: payments start, get votes and time out; banks register; sessions start and end."""
 
     def __init__(self, path: Path) -> None:
-        self._store = GatewayStore.open(path)
+        self._store = run_inline(SqliteGatewayStore.open(path))
         self.connection = self._store._connection
         self._now_ms = 0
 
     def begin(self) -> None:
         """Begin an epoch."""
-        self._rules = Coordinator(
-            epoch=self._store.begin_epoch(), last_sequence=self._store.last_sequence(), timeout_ms=50
-        )
+        self._state = run_inline(gateway_batch.begin_epoch(self._store, timeout_ms=50))
+        self._rules = self._state.coordinator
         self._rules.connected.update(HDFC=True, ICICI=True)
 
     def step(self, random: Random) -> None:
         """Process a batch of requests and votes, or store a bank or a session."""
         if random.random() < 0.1:
-            self._store.save_bank(random.choice(("HDFC", "ICICI")), f"localhost:{random.randrange(9999)}")
-            return
-        if random.random() < 0.1:
-            existing = [session.token_id for session in self._store.sessions.load_sessions()]
-            session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            self._store.sessions.commit(
-                ended=existing[:3], created=[session], overrides={"alice": PasswordOverride(session.token_id, "")}
+            run_inline(
+                self._store.save_bank(random.choice(("HDFC", "ICICI")), f"localhost:{random.randrange(9999)}")
             )
             return
+        if random.random() < 0.1:
+            existing = [session.token_id for session in run_inline(self._store.sessions())]
+            session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
+            overrides = {"alice": PasswordOverride(session.token_id, "")}
+            run_inline(self._store.commit_sessions(SessionChanges(existing[:3], [session], overrides)))
+            return
         events: list[gateway_batch.Event] = [
-            gateway_batch.Voted(bank, [self._draw_vote(random, pending.payment)], [])
+            gateway_batch.Voted(bank, [self._draw_vote(random, pending.payment)], [], self._now_ms)
             for pending in list(self._rules.in_flight.values())
             for bank in pending.payment.banks
             if random.random() < 0.7
         ]
-        events += [gateway_batch.Begin(_draw_payment(random), None) for _ in range(random.randrange(4))]
+        events.append(
+            gateway_batch.Begin(
+                [Request(_draw_payment(random), lambda _: None) for _ in range(random.randrange(4))]
+            )
+        )
         self._now_ms += 20
         now = gateway_batch.Now(self._now_ms, random.randrange(10**15))
-        gateway_batch.process_batch(self._rules, self._store, events, now)
+        run_inline(gateway_batch.process_batch(self._state, events, now, lambda _: None))
 
     def _draw_vote(self, random: Random, payment: Payment) -> Vote:
         kind, reason = VoteKind.YES, Reason.NONE
         if random.random() < 0.2:
             kind, reason = VoteKind.NO, Reason.INSUFFICIENT_FUNDS
         return Vote(payment.payment_id, payment.payer, self._rules.epoch, kind, reason)
-
-    def check_ledger(self) -> list[str]:
-        return self._store.chain.check_entries(whole=True)
 
 
 class _TunedOutbox(Outbox):
@@ -204,7 +206,9 @@ class OutboxSubject:
 def _draw_prepare(random: Random) -> Prepare:
     payer, payee = random.choice(USERS), random.choice(USERS)
     banks = ("HDFC", "ICICI") if random.random() < 0.5 else ("ICICI", "HDFC")
-    return Prepare(random.randbytes(16), payer, 1, banks[0], payee, banks[1], random.randrange(1, 5000), "INR")
+    return Prepare(
+        Payment(random.randbytes(16), payer, banks[0], payee, banks[1], random.randrange(1, 5000), "INR", ""), 1
+    )
 
 
 def _draw_payment(random: Random) -> Payment:

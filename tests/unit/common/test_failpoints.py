@@ -127,6 +127,7 @@ def test_the_firing_time_is_known_until_the_next_trigger_is_armed(path):
     [("full", apsw.FullError), ("io-error", apsw.IOError), ("commit-then-error", apsw.IOError)],
 )
 def test_a_failpoint_can_raise_disk_errors(path, action, error):
+    enable_failpoints(path, full=apsw.FullError, io_error=apsw.IOError)
     arm_failpoint(path, replace(TRIGGER, action=action))
     with pytest.raises(error, match=r"at a\.point"):
         failpoint("a.point")
@@ -146,7 +147,8 @@ from nodes.common.failpoints import Trigger, arm_failpoint
 from nodes.storage.sqlite.database import open_database
 trigger, database, point = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3]
 enable_storage_failpoints(trigger)
-connection = open_database(database, "CREATE TABLE kept (number INTEGER) STRICT", 1)
+connection = open_database(database, "bank")
+connection.execute("CREATE TABLE kept (number INTEGER) STRICT")
 connection.execute("INSERT INTO kept VALUES (1)")
 arm_failpoint(trigger, Trigger("1", point, "kill", 1, 2**40))
 if "commit" in point:

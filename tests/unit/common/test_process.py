@@ -108,7 +108,7 @@ def test_a_signal_stops_a_node_with_exit_code_0(number):
 
 
 DYING = """
-import apsw, asyncio
+import apsw, asyncio, nodes.storage
 from nodes.common.process import run_node, run_or_die
 async def engine():
     raise {error}

@@ -1,4 +1,4 @@
-"""Opening a database, durable commits, bulk statements, paused checkpoints, and clear errors."""
+"""Opening a database, durable commits, checkpoints, and clear errors."""
 
 import errno
 import os
@@ -10,34 +10,12 @@ import apsw
 import pytest
 
 from nodes.common.process import is_disk_failure
+from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import database
-from nodes.storage.sqlite.database import (
-    DatabaseError,
-    DatabaseInUse,
-    copy_database,
-    insert_rows,
-    open_database,
-    pause_checkpoints,
-    resume_checkpoints,
-    select_in,
-)
-from nodes.storage.sqlite.store import Store
+from nodes.storage.sqlite.database import copy_database
+from nodes.storage.sqlite.store import SqliteStore
+from tests.support.databases import open_with_items
 from tests.support.processes import DROP_CAPABILITIES
-
-SCHEMA = "CREATE TABLE item (number INTEGER) STRICT"
-
-
-@pytest.fixture
-def paused(tmp_path):
-    """Pause checkpoints after one row, then write another. Yield the path, the connection and its bytes."""
-    path = tmp_path / "x.db"
-    connection = open_database(path, SCHEMA, 1)
-    connection.execute("INSERT INTO item VALUES (1)")
-    pause_checkpoints(connection)
-    at_pause = path.read_bytes()
-    connection.execute("INSERT INTO item VALUES (2)")
-    yield path, connection, at_pause
-    connection.close()
 
 
 class SyncCounter(apsw.VFS):
@@ -71,10 +49,10 @@ def syncs():
 
 def test_a_database_and_its_wal_are_private_to_their_owner_even_if_they_were_not_before(tmp_path):
     path = tmp_path / "x.db"
-    open_database(path, SCHEMA, 1).close()
+    open_with_items(path).close()
     assert path.stat().st_mode & 0o777 == 0o600
     path.chmod(0o644)
-    connection = open_database(path, SCHEMA, 1)
+    connection = open_with_items(path)
     connection.execute("INSERT INTO item VALUES (1)")
     modes = {file.name: file.stat().st_mode & 0o777 for file in tmp_path.iterdir()}
     connection.close()
@@ -83,20 +61,20 @@ def test_a_database_and_its_wal_are_private_to_their_owner_even_if_they_were_not
 
 def test_a_clean_shutdown_saves_the_commits_of_a_removed_wal(tmp_path):
     path = tmp_path / "x.db"
-    connection = open_database(path, SCHEMA, 1)
+    connection = open_with_items(path)
     connection.execute("INSERT INTO item VALUES (1)")
     (tmp_path / "x.db-wal").unlink()
     connection.execute("INSERT INTO item VALUES (2)")
     connection.close()
-    connection = open_database(path, SCHEMA, 1)
+    connection = open_with_items(path)
     assert connection.execute("SELECT * FROM item").fetchall() == [(1,), (2,)]
     connection.close()
 
 
 def test_each_counted_commit_is_one_fsync_of_the_wal(tmp_path, syncs):
-    connection = open_database(tmp_path / "item.db", SCHEMA, 1)
+    connection = open_with_items(tmp_path / "item.db")
     connection.execute("INSERT INTO item VALUES (0)")  # starts the WAL, which takes one more fsync
-    store, before = Store(connection, None), syncs.wal_syncs
+    store, before = SqliteStore(connection, "HDFC", None), syncs.wal_syncs
     for number in range(20):
         with connection:
             connection.execute("INSERT INTO item VALUES (?)", (number,))
@@ -106,91 +84,44 @@ def test_each_counted_commit_is_one_fsync_of_the_wal(tmp_path, syncs):
     connection.close()
 
 
-@pytest.mark.parametrize("count", [0, 1, 7, 8, 9, 64, 75, 512, 1100])
-def test_each_key_is_looked_up_once_however_many_there_are(count):
-    connection = apsw.Connection(":memory:")
-    connection.execute("CREATE TABLE item (name BLOB PRIMARY KEY) STRICT")
-    keys = [number.to_bytes(16, "big") for number in range(count)]
-    insert_rows(connection, "INSERT INTO item", [(key,) for key in [*keys, b"another"]])
-    found = select_in(connection, "SELECT name FROM item WHERE name IN", keys)
-    assert sorted(found) == [(key,) for key in keys]
-
-
-@pytest.mark.parametrize("count", [0, 1, 3, 4, 15, 16, 17, 100])
-def test_each_row_is_inserted_once_and_in_order_however_many_there_are(count):
-    connection = apsw.Connection(":memory:")
-    connection.execute("CREATE TABLE item (number INTEGER PRIMARY KEY, name TEXT, half REAL) STRICT")
-    rows = [(None, f"name {number}", number / 2) for number in range(count)]
-    insert_rows(connection, "INSERT INTO item", rows)
-    assert connection.execute("SELECT name, half FROM item ORDER BY number").fetchall() == [
-        row[1:] for row in rows
-    ]
-
-
-def test_a_copy_on_a_full_disk_is_reported_with_its_name(paused, tmp_path, monkeypatch):
+def test_a_copy_on_a_full_disk_is_reported_with_its_name(tmp_path, monkeypatch):
     """SQLite's own message for it is "not an error"."""
 
     class Full(apsw.Connection):
         def backup(self, *_):
             raise apsw.FullError("not an error")
 
-    _, connection, _ = paused
+    connection = open_with_items(tmp_path / "x.db")
     monkeypatch.setattr(apsw, "Connection", Full)
     with pytest.raises(OSError, match=r"No space left on device.*copy\.db"):
         copy_database(connection, tmp_path / "copy.db")
+    connection.close()
 
 
 def test_a_row_that_may_not_be_deleted_may_not_be_replaced(tmp_path):
-    keep = (
-        "CREATE TABLE item (number INTEGER PRIMARY KEY, what TEXT) STRICT;"
-        "CREATE TRIGGER stays BEFORE DELETE ON item BEGIN SELECT RAISE(ABORT, 'append only'); END;"
-    )
-    connection = open_database(tmp_path / "x.db", keep, 1)
-    connection.execute("INSERT INTO item VALUES (1, 'true')")
-    with pytest.raises(apsw.ConstraintError, match="append only"):
-        connection.execute("INSERT OR REPLACE INTO item VALUES (1, 'false')")
-    assert connection.execute("SELECT what FROM item").get == "true"
-
-
-def test_the_file_does_not_change_while_checkpoints_are_paused(paused, tmp_path, monkeypatch):
-    monkeypatch.setattr(database, "_CHECKPOINT_PAGES", 1)
-    path, connection, at_pause = paused
-    assert path.read_bytes() == at_pause
-    (tmp_path / "copy.db").write_bytes(at_pause)
-    copy = open_database(tmp_path / "copy.db", SCHEMA, 1)
-    assert copy.execute("SELECT number FROM item").fetchall() == [(1,)]
-    copy.close()
-    resume_checkpoints(connection)
-    connection.execute("INSERT INTO item VALUES (3)")
-    assert path.read_bytes() != at_pause
-
-
-def test_paused_checkpoints_resume_by_themselves_once_the_wal_is_long(paused, monkeypatch):
-    path, connection, at_pause = paused
-    monkeypatch.setattr(database, "_PAUSED_WAL_PAGES_MAX", 2)
-    monkeypatch.setattr(database, "_CHECKPOINT_PAGES", 1)
-    connection.execute("INSERT INTO item VALUES (3)")
-    assert path.read_bytes() == at_pause
-    connection.execute("INSERT INTO item VALUES (4)")
-    assert path.read_bytes() != at_pause
+    connection = open_with_items(tmp_path / "x.db")
+    connection.execute("INSERT INTO chain_entry VALUES (1, 1, zeroblob(32), 1)")
+    with pytest.raises(apsw.ConstraintError, match="written once"):
+        connection.execute("INSERT OR REPLACE INTO chain_entry VALUES (1, 2, zeroblob(32), 1)")
+    assert connection.execute("SELECT last_sequence FROM chain_entry").get == 1
 
 
 def test_a_failed_open_releases_its_lock_even_while_the_error_is_referenced(tmp_path):
-    open_database(tmp_path / "x.db", SCHEMA, 1).close()
+    open_with_items(tmp_path / "x.db").close()
     other = apsw.Connection(str(tmp_path / "x.db"))
     other.execute("SELECT * FROM item").fetchall()
     with pytest.raises(DatabaseInUse) as raised:
-        open_database(tmp_path / "x.db", SCHEMA, 1)
+        open_with_items(tmp_path / "x.db")
     other.close()
-    open_database(tmp_path / "x.db", SCHEMA, 1).close()
+    open_with_items(tmp_path / "x.db").close()
     assert raised.value.__traceback__ is not None
 
 
 def test_a_file_that_belongs_to_another_user_is_reported_as_such(tmp_path):
-    open_database(tmp_path / "x.db", SCHEMA, 1).close()
+    open_with_items(tmp_path / "x.db").close()
     (tmp_path / "x.db").chmod(0)
     code = "import sys, pathlib; from nodes.storage.sqlite.database import open_database as open_it; "
-    code += "open_it(pathlib.Path(sys.argv[1]), '', 1)"
+    code += "open_it(pathlib.Path(sys.argv[1]), 'bank')"
     command = [*DROP_CAPABILITIES, sys.executable, "-c", code, str(tmp_path / "x.db")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert f"user {os.geteuid()} may not read and write it: chown or chmod it" in done.stderr
@@ -204,7 +135,7 @@ def test_a_full_disk_is_not_reported_as_a_lack_of_permission(tmp_path, monkeypat
 
     monkeypatch.setattr(database.os, "open", refuse)
     with pytest.raises(DatabaseError, match="No space left on device") as raised:
-        open_database(tmp_path / "x.db", SCHEMA, 1)
+        open_with_items(tmp_path / "x.db")
     assert is_disk_failure(raised.value)
 
 
@@ -213,12 +144,12 @@ def test_threads_that_create_a_file_at_once_do_not_unlock_it_for_other_processes
 
     def be_late(*options):
         monkeypatch.undo()
-        first.append(open_database(path, SCHEMA, 1))
+        first.append(open_with_items(path))
         return create(*options)
 
     monkeypatch.setattr(database.os, "open", be_late)
     with pytest.raises(DatabaseInUse):
-        open_database(path, SCHEMA, 1)
+        open_with_items(path)
     code = "import sys, apsw; apsw.Connection(sys.argv[1]).execute('SELECT * FROM item')"
     command = [sys.executable, "-c", code, str(path)]
     assert "BusyError" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
@@ -252,7 +183,7 @@ def test_a_failed_checkpoint_fails_the_commit_and_the_next_open(tmp_path, monkey
     """Otherwise the WAL would grow unnoticed until the disk is full."""
     monkeypatch.setattr(database, "_CHECKPOINT_PAGES", 3)
     disk, path = FailingFile(), tmp_path / "x.db"
-    connection = open_database(path, SCHEMA, 1)
+    connection = open_with_items(path)
     connection.execute("INSERT INTO item VALUES (1)")
     disk.fails = True
     insert = "INSERT INTO item VALUES (2)"
@@ -261,10 +192,10 @@ def test_a_failed_checkpoint_fails_the_commit_and_the_next_open(tmp_path, monkey
     with suppress(apsw.IOError):
         connection.close()
     with pytest.raises(DatabaseError, match="disk I/O error") as raised:
-        open_database(path, SCHEMA, 1)
+        open_with_items(path)
     assert is_disk_failure(raised.value)
     disk.fails = False
-    connection = open_database(path, SCHEMA, 1)
+    connection = open_with_items(path)
     assert connection.execute("SELECT count(*) FROM item").get >= 1
     connection.close()
     disk.unregister()

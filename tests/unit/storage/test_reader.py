@@ -4,7 +4,8 @@ import shutil
 
 import pytest
 
-from nodes.storage.sqlite.database import DatabaseError, SchemaVersionError
+from nodes.storage import database_at
+from nodes.storage.interface import DatabaseError, SchemaVersionError
 from tests.support.databases import alter, overwrite_page
 from tests.support.in_process_cluster import InProcessCluster
 
@@ -13,7 +14,7 @@ from tests.support.in_process_cluster import InProcessCluster
 def cluster(tmp_path):
     cluster = InProcessCluster(tmp_path)
     yield cluster
-    cluster.stop()
+    cluster.stop(flush_checkpoints=False)
 
 
 def contents(folder):
@@ -36,7 +37,7 @@ def test_an_audit_leaves_all_files_unchanged(cluster, tmp_path, tmp_path_factory
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 def test_an_older_database_is_refused_and_left_unchanged(cluster, tmp_path, node):
     cluster.stop()
-    alter(cluster.paths[node], "PRAGMA user_version = 1")
+    alter(cluster.paths[node], "PRAGMA application_id = 0")
     before = contents(tmp_path)
     with pytest.raises(SchemaVersionError, match=rf"{node}\.db was written by an older version"):
         cluster.audit()
@@ -79,7 +80,7 @@ def test_a_database_with_a_corrupt_page_is_named(cluster, node, table):
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
-@pytest.mark.parametrize("statement", ["DROP TABLE chain_entry", "ALTER TABLE {} ADD COLUMN planted TEXT"])
+@pytest.mark.parametrize("statement", ["DROP TABLE chain_entry", "ALTER TABLE {} DROP COLUMN reason"])
 def test_a_database_with_altered_tables_is_named(cluster, node, statement):
     cluster.pay()
     cluster.pay(missed_by="HDFC")
@@ -87,6 +88,13 @@ def test_a_database_with_altered_tables_is_named(cluster, node, statement):
     alter(cluster.paths[node], statement.format("decision" if node == "gateway" else "journal"))
     with pytest.raises(DatabaseError, match=rf"{node}\.db cannot be read as a node's database"):
         cluster.audit()
+
+
+def test_a_column_that_no_migration_added_is_reported(cluster):
+    cluster.stop()
+    alter(cluster.paths["HDFC"], "ALTER TABLE journal ADD COLUMN planted TEXT")
+    with database_at(cluster.paths["HDFC"]).read_bank("HDFC") as records:
+        assert records.file_errors == ["journal in its schema was not created by this program"]
 
 
 def test_a_view_in_place_of_a_table_is_not_read(cluster):

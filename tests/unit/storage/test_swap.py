@@ -6,10 +6,9 @@ from contextlib import closing
 import pytest
 
 from nodes.common.file_watch import FileWatch
-from nodes.storage.sqlite.database import copy_database, open_database
+from nodes.storage.sqlite.database import copy_database
 from nodes.storage.sqlite.swap import DatabaseReplaced, guard_database, staging_path, swap_in
-
-SCHEMA = "CREATE TABLE item (number INTEGER) STRICT"
+from tests.support.databases import open_with_items
 
 
 @pytest.fixture
@@ -19,7 +18,7 @@ def database(tmp_path):
 
 @pytest.fixture
 def watch(database):
-    with closing(open_database(database, SCHEMA, 1)) as connection:
+    with closing(open_with_items(database)) as connection:
         watch = FileWatch(lambda _: None)
         guard_database(watch, database, lambda path: copy_database(connection, path))
         connection.execute("INSERT INTO item VALUES (7)")
@@ -28,7 +27,7 @@ def watch(database):
 
 
 def read(database):
-    with closing(open_database(database, SCHEMA, 1)) as connection:
+    with closing(open_with_items(database)) as connection:
         return connection.execute("SELECT number FROM item").fetchall()
 
 
@@ -51,7 +50,7 @@ def test_a_database_is_written_back_when_only_its_wal_was_removed(database, watc
 
 
 def test_another_file_that_was_put_in_its_place_is_kept_beside_it(database, watch):
-    open_database(database.with_name("old.db"), SCHEMA, 1).close()
+    open_with_items(database.with_name("old.db")).close()
     database.with_name("old.db").replace(database)
     with pytest.raises(DatabaseReplaced, match=r"the file found in its place is now .*HDFC\.db\.before-recovery-"):
         watch.poll()
@@ -61,7 +60,7 @@ def test_another_file_that_was_put_in_its_place_is_kept_beside_it(database, watc
 
 
 def test_the_wal_of_a_file_that_was_put_in_its_place_is_kept_too(database, watch):
-    open_database(database.with_name("old.db"), SCHEMA, 1).close()
+    open_with_items(database.with_name("old.db")).close()
     database.with_name("old.db").replace(database)
     database.with_name("old.db-wal").write_text("what it had not written yet")
     database.with_name("old.db-wal").replace(f"{database}-wal")
@@ -99,13 +98,13 @@ def test_a_failure_to_write_back_is_reported_and_the_attempt_repeated(database, 
 
 def test_the_wal_of_a_lost_database_is_not_applied_to_its_replacement(tmp_path):
     database, wal = tmp_path / "node.db", tmp_path / "node.db-wal"
-    with closing(open_database(database, SCHEMA, 1)) as lost:
+    with closing(open_with_items(database)) as lost:
         lost.execute("INSERT INTO item VALUES (1)")
         left_by_a_crash = wal.read_bytes()
     database.unlink()
     wal.write_bytes(left_by_a_crash)
     with staging_path(database) as staging:
-        with closing(open_database(staging, SCHEMA, 1)) as replacement:
+        with closing(open_with_items(staging)) as replacement:
             replacement.execute("INSERT INTO item VALUES (2)")
         assert swap_in(staging, database) is None
     assert read(database) == [(2,)]

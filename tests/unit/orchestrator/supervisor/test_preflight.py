@@ -7,6 +7,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import nodes_with_lost_database, require_databases, restrict_access
 from orchestrator.supervisor.up import prepare
+from tests.support.databases import run_inline
 from tests.support.in_process_cluster import InProcessCluster
 
 
@@ -23,7 +24,7 @@ def paid(folder):
     folder.state.mkdir()
     cluster = InProcessCluster(folder.state)
     for name in cluster.banks:
-        cluster.gateway.save_bank(name, "localhost:1")
+        run_inline(cluster.gateway.store.save_bank(name, "localhost:1"))
     cluster.pay(payer_bank="ICICI", payee_bank="HDFC")
     cluster.stop()
     return folder

@@ -1,0 +1,562 @@
+"""The contract that every store must pass. It uses only `nodes.storage.interface`.
+
+To test another kind of store, add it to `KINDS`.
+"""
+
+from contextlib import AsyncExitStack
+
+import pytest
+from msgspec.structs import fields, replace
+
+from nodes.common.file_watch import FileWatch
+from nodes.core.hash_chain import (
+    ChainHead,
+    ChainPage,
+    EntryContent,
+    HashChain,
+    PeerCheckpoint,
+    extend_chain,
+    genesis_head,
+)
+from nodes.core.heuristic import Resolution
+from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, LedgerChanges
+from nodes.core.models import Contradiction, Decision, Outcome, TransactionKey
+from nodes.core.records import GATEWAY, PasswordOverride, Recovery
+from nodes.storage import database_at
+from nodes.storage.copy import copy_bank, copy_gateway
+from nodes.storage.interface import Counters, DatabaseError, DatabaseInUse, GatewayChanges, Session, SessionChanges
+from tests.support.stored_records import (
+    DECLINED,
+    HOLD,
+    ID,
+    PAID,
+    RESOLVED,
+    commit_gateway,
+    commit_ledger,
+    decision,
+    filled,
+    open_accounts,
+)
+
+KINDS = {"sqlite": lambda folder, name: database_at(folder / f"{name}.db")}
+"""For each kind, a function that returns a new `Database`."""
+
+END = 2**63 - 1
+PEER = ChainHead(4, 40, b"a" * 32)
+CONTRADICTION = Contradiction(b"x" * 16, "alice", 9, "HDFC holds it", "epoch 1")
+RESERVED = [Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR", 0, 0, 400)]
+"""The accounts with `HOLD`."""
+POSTED = [Account("alice", "INR", 600), Account("@ICICI/INR", "INR", 400)]
+"""The accounts after `PAID`."""
+
+
+class Node:
+    """A database and its open store."""
+
+    def __init__(self, database, name):
+        self.database, self.name, self.store = database, name, None
+
+    async def restart(self):
+        await self.stop()
+        self.store = await (
+            self.database.open_gateway() if self.name == GATEWAY else self.database.open_bank(self.name)
+        )
+        return self.store
+
+    async def stop(self):
+        if self.store is not None:
+            await self.store.close()
+        self.store = None
+
+
+@pytest.fixture(params=KINDS)
+def new_database(request, tmp_path):
+    return lambda name: KINDS[request.param](tmp_path, name)
+
+
+@pytest.fixture
+async def start(new_database):
+    async def start(name, database=None):
+        node = Node(database or new_database(name), name)
+        stack.push_async_callback(node.stop)
+        await node.restart()
+        return node
+
+    async with AsyncExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+async def gateway(start):
+    node = await start(GATEWAY)
+    await node.store.begin_epoch()
+    return node
+
+
+@pytest.fixture
+async def bank(start):
+    node = await start("HDFC")
+    await open_accounts(node.store, alice=1000, bob=0)
+    return node
+
+
+def flat(pages):
+    return [record for page in pages() for record in page]
+
+
+def hash_of(*records):
+    return extend_chain(PEER, EntryContent(records)).hash
+
+
+# -- every field is stored ------------------------------------------------------
+
+
+def test_a_filled_record_has_no_default_left():
+    """Otherwise the next tests could not tell a stored field from a dropped one. An enum may have no other."""
+    decided = filled(Decision)
+    for record in (decided, decided.payment, filled(Entry), filled(Hold)):
+        left = [field.type for field in fields(record) if getattr(record, field.name) == field.default]
+        assert [kind for kind in left if len(getattr(kind, "__members__", ())) != 1] == []
+
+
+async def test_every_field_of_a_decision_and_its_payment_is_read_back(gateway):
+    full = filled(Decision, sequence=1, epoch=1)
+    unknown_kind = replace(full, sequence=3, payment=replace(full.payment, payer="carol", kind=77))
+    written = [full, decision(2), unknown_kind]
+    await commit_gateway(gateway.store, written)
+    store = await gateway.restart()
+    found = await store.read_decisions(0, END)
+    assert repr(found) == repr(written)
+    assert hash_of(*found) == hash_of(*written)
+    assert await store.load_decisions([full.payment.key]) == {full.payment.key: full}
+    assert await store.history(full.payment.payer, END, 5) == [full]
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert repr(flat(records.decisions)) == repr(written)
+
+
+async def test_every_field_of_an_entry_is_read_back(bank):
+    written = await commit_ledger(bank.store, entries=[filled(Entry), DECLINED, filled(Entry, epoch=1, kind=77)])
+    store = await bank.restart()
+    found = await store.read_entries(1, END)
+    assert repr(found) == repr(written)
+    assert hash_of(*found) == hash_of(*written)
+    assert await store.load_entries([written[0].key]) == {written[0].key: written[0]}
+    await bank.stop()
+    with bank.database.read_bank("HDFC") as records:
+        assert repr(flat(records.entries)[1:]) == repr(written)
+
+
+async def test_every_field_of_a_hold_is_read_back(bank):
+    hold = filled(Hold, debit_account="alice", credit_account="@ICICI/INR", amount_minor=400)
+    await commit_ledger(bank.store, holds=[hold], accounts=RESERVED)
+    assert repr(await (await bank.restart()).holds()) == repr([hold])
+    await bank.stop()
+    with bank.database.read_bank("HDFC") as records:
+        assert repr(records.holds) == repr([hold])
+
+
+# -- the hash chain -------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", [GATEWAY, "HDFC"])
+async def test_a_new_store_has_the_empty_chain_of_its_node(start, name):
+    store = (await start(name)).store
+    assert await store.chain_head() == await store.chain_entry(0) == genesis_head(name)
+    assert await store.chain_entry(1) is None
+    assert await store.newest_checkpoint("ICICI") is None
+
+
+@pytest.mark.parametrize("name", [GATEWAY, "HDFC"])
+async def test_a_chain_and_its_checkpoints_survive_a_restart(start, name):
+    node = await start(name)
+    chain = HashChain(await node.store.chain_head())
+    for number in (4, 5, 6):
+        chain.add_checkpoint("SBI", replace(PEER, number=number))
+        chain.add_checkpoint("AXIS", PEER)
+        chain.flush_checkpoints()
+    page = chain.take_changes()
+    await node.store.commit(*([GatewayChanges(chain=page)] if name == GATEWAY else [LedgerChanges(), page]))
+    store = await node.restart()
+    assert await store.chain_head() == chain.head
+    assert await store.chain_entry(2) == page.entries[1]
+    assert await store.read_chain(0, END) == page
+    assert await store.read_chain(1, 2) == ChainPage(page.entries[1:2], page.checkpoints[2:4])
+    assert await store.newest_checkpoint("SBI") == PeerCheckpoint("SBI", 6, PEER.hash)
+
+
+async def test_a_batch_is_one_commit_and_a_read_is_none(gateway, bank):
+    before = gateway.store.commits, bank.store.commits
+    await commit_gateway(gateway.store, [decision(1)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])
+    await commit_ledger(bank.store, accounts=RESERVED, holds=[HOLD], entries=[DECLINED])
+    assert await gateway.store.read_decisions(0, END)
+    assert await bank.store.holds()
+    assert (gateway.store.commits, bank.store.commits) == (before[0] + 1, before[1] + 1)
+
+
+async def test_a_guarded_store_that_discards_its_cache_keeps_serving(gateway):
+    watch = FileWatch(lambda _: None)
+    gateway.store.guard(watch)
+    await commit_gateway(gateway.store, [decision(1)])
+    gateway.store.discard_cache()
+    watch.poll()
+    assert not watch.errors
+    assert await gateway.store.read_decisions(0, END) == [decision(1)]
+
+
+# -- the gateway ----------------------------------------------------------------
+
+
+async def test_the_epoch_only_grows(gateway):
+    assert await (await gateway.restart()).begin_epoch() == 2
+    assert await gateway.store.begin_epoch(at_least=9) == 9
+    assert await (await gateway.restart()).begin_epoch(at_least=3) == 10
+
+
+async def test_decisions_are_counted_and_read_by_sequence_after_a_restart(gateway):
+    decisions = [decision(1), decision(2, Outcome.DECLINED), decision(3)]
+    await commit_gateway(gateway.store, decisions[:2])
+    await commit_gateway(gateway.store, decisions[2:])
+    store = await gateway.restart()
+    assert await store.counters() == Counters(committed=2, declined=1)
+    assert await store.read_decisions(0, END) == decisions
+    assert await store.read_decisions(1, 2) == decisions[1:2]
+    assert await store.read_decisions(3, END) == []
+
+
+@pytest.mark.parametrize(
+    "refused",
+    [
+        decision(3, Outcome.DECLINED, payment_id=bytes([1]) * 16),
+        decision(1, payment_id=ID),
+        decision(3, Outcome.PENDING),
+        decision(3, amount_minor=0),
+        decision(3, payment_id=b"short"),
+    ],
+    ids=["same payment", "same sequence", "pending", "commits nothing", "short id"],
+)
+async def test_an_impossible_decision_fails_its_whole_batch(gateway, refused):
+    await commit_gateway(gateway.store, [decision(1)])
+    head = await gateway.store.chain_head()
+    with pytest.raises(Exception, match=r"(?i)constraint"):
+        await commit_gateway(
+            gateway.store, [decision(2), refused], contradictions=[CONTRADICTION], resolutions=[RESOLVED]
+        )
+    store = await gateway.restart()
+    assert await store.read_decisions(0, END) == await store.history("alice", END, 5) == [decision(1)]
+    assert (await store.chain_head(), await store.counters()) == (head, Counters(1, 0))
+    assert await store.resolutions() == await store.contradictions() == []
+
+
+async def test_two_users_may_use_the_same_payment_id(gateway):
+    mine, theirs = decision(1, payment_id=ID), decision(2, payer="carol", payment_id=ID)
+    await commit_gateway(gateway.store, [mine, theirs])
+    assert await gateway.store.load_decisions([(ID, "carol"), (ID, "dave")]) == {(ID, "carol"): theirs}
+    assert set(await gateway.store.decisions_of(ID)) == {mine, theirs}
+
+
+@pytest.mark.parametrize("count", [1, 3, 4, 17, 75, 1100])
+async def test_any_number_of_decisions_is_found_whatever_the_order_of_their_ids(gateway, count):
+    written = [replace(decision(1, payment_id=(9999 - n).to_bytes(16)), sequence=n + 1) for n in range(count)]
+    await commit_gateway(gateway.store, written)
+    expected = {each.payment.key: each for each in written}
+    keys = [*expected, (bytes(16), "alice"), (b"\xff" * 16, "alice"), *expected]
+    assert await gateway.store.load_decisions(keys) == expected
+    assert await (await gateway.restart()).load_decisions(keys) == expected
+
+
+async def test_a_history_has_a_users_own_payments_and_the_incoming_ones_that_committed(gateway):
+    written = [decision(1), decision(2, Outcome.DECLINED), decision(3, payee="alice"), decision(4, payer="carol")]
+    await commit_gateway(gateway.store, written)
+
+    async def history(user, before=END, limit=9):
+        return [each.sequence for each in await gateway.store.history(user, before, limit)]
+
+    for _ in range(2):
+        assert (await history("alice"), await history("bob"), await history("dave")) == ([3, 2, 1], [4, 1], [])
+        assert (await history("alice", before=3), await history("alice", limit=2)) == ([2, 1], [3, 2])
+        await gateway.restart()
+
+
+async def test_the_newest_committed_transaction_of_a_bank_is_found(gateway):
+    written = [decision(1), decision(2, payee_bank="SBI"), decision(3, Outcome.DECLINED, payee_bank="AXIS")]
+    await commit_gateway(gateway.store, written)
+    found = [await gateway.store.newest_committed(bank) for bank in ("ICICI", "HDFC", "AXIS")]
+    assert found == [*(TransactionKey(*each.payment.key, 1) for each in written[:2]), None]
+
+
+async def test_a_contradiction_is_kept_once_whatever_else_was_on_record(gateway):
+    other = replace(CONTRADICTION, received="AXIS holds it")
+    await commit_gateway(gateway.store, contradictions=[CONTRADICTION])
+    await commit_gateway(gateway.store, contradictions=[replace(CONTRADICTION, recorded="epoch 2"), other, other])
+    assert await (await gateway.restart()).contradictions() == [CONTRADICTION, other]
+
+
+async def test_a_transaction_is_resolved_only_once(gateway):
+    later = filled(Resolution, commit=False)
+    await commit_gateway(gateway.store, resolutions=[RESOLVED, later])
+    with pytest.raises(Exception, match=r"(?i)constraint"):
+        await commit_gateway(gateway.store, resolutions=[replace(RESOLVED, commit=False)])
+    found = await (await gateway.restart()).resolutions()
+    assert repr(found) == repr([replace(RESOLVED, entry=1), replace(later, entry=2)])
+
+
+async def recover(store, entry):
+    chain = HashChain(await store.chain_head())
+    recovery = Recovery(entry, chain.head.number, "eve", "disk lost", 5, "[]")
+    chain.skip_to(entry)
+    chain.append([], 5, [recovery.action])
+    await store.commit(GatewayChanges(recoveries=[recovery], chain=chain.take_changes()))
+    return recovery
+
+
+@pytest.mark.parametrize("entry", [2, 7, 10**9])
+async def test_a_chain_continues_after_a_recovery_that_skips_numbers(gateway, entry):
+    await commit_gateway(gateway.store, [decision(1)])
+    recovery = await recover(gateway.store, entry)
+    await commit_gateway(gateway.store, [decision(2)])
+    store = await gateway.restart()
+    assert await store.recoveries() == [recovery]
+    assert [each.number for each in (await store.read_chain(0, END)).entries] == [1, entry, entry + 1]
+
+
+async def test_the_last_address_of_a_bank_is_remembered(gateway):
+    for name, address in (("SBI", "a:1"), ("HDFC", "a:2"), ("SBI", "a:3")):
+        await gateway.store.save_bank(name, address)
+    assert list((await (await gateway.restart()).banks()).items()) == [("HDFC", "a:2"), ("SBI", "a:3")]
+
+
+async def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(gateway):
+    for bank in ("HDFC", "ICICI", "SBI", "AXIS"):
+        await gateway.store.save_bank(bank, "localhost:1")
+    await commit_gateway(gateway.store, [decision(1), decision(2, Outcome.DECLINED, payee_bank="SBI")])
+    await gateway.stop()
+    assert gateway.database.unknown_banks_with_payments(["HDFC"]) == ["ICICI"]
+    assert await (await gateway.restart()).forget_banks(["AXIS"]) == ["SBI"]
+    assert list(await (await gateway.restart()).banks()) == ["AXIS", "HDFC", "ICICI"]
+
+
+async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):
+    a, b, c = (
+        Session(id_, "alice", "d", "client/shell", "t", at, 9.5)
+        for id_, at in zip("abc", (3.5, 2, 1), strict=True)
+    )
+    old, new = PasswordOverride("old", "file"), PasswordOverride("new", "file")
+    await gateway.store.commit_sessions(SessionChanges(created=[a, b], overrides={"alice": old, "bob": old}))
+    await gateway.store.commit_sessions(SessionChanges(["b", "unknown"], [c], {"alice": new, "bob": None}))
+    with pytest.raises(Exception, match=r"(?i)constraint"):
+        await gateway.store.commit_sessions(SessionChanges(ended=["c"], created=[a]))
+    store = await gateway.restart()
+    assert (await store.sessions(), await store.password_overrides()) == ([c, a], {"alice": new})
+
+
+# -- a bank ---------------------------------------------------------------------
+
+
+async def test_accounts_are_found_by_name_by_kind_and_in_pages(bank):
+    await open_accounts(bank.store, **{"Zed": 1, "0x": 2, "a_b": 3, "a-c": 4})
+    await commit_ledger(bank.store, accounts=POSTED, entries=[PAID])
+    store = await bank.restart()
+    assert await store.load_accounts(["alice", "nobody", "alice"]) == POSTED[:1]
+    assert {each.name: each.posted for each in await store.own_accounts()} == {
+        "@ICICI/INR": 400,
+        "@paid-in/INR": -1010,
+    }
+    assert await store.count_customers() == 6
+    names = ["0x", "@ICICI/INR", "@paid-in/INR", "Zed", "a-c", "a_b", "alice", "bob"]
+    assert [each.name for each in await store.read_accounts("", 99)] == names
+    assert [each.name for each in await store.read_accounts("Zed", 2)] == ["a-c", "a_b"]
+
+
+async def test_changing_an_account_object_does_not_change_the_store(bank):
+    written = Account("alice", "INR", 7)
+    await commit_ledger(bank.store, accounts=[written])
+    written.posted = (await bank.store.load_accounts(["alice"]))[0].posted = 0
+    assert await bank.store.load_accounts(["alice"]) == [Account("alice", "INR", 7)]
+
+
+async def test_the_banks_own_accounts_span_all_of_64_bits(bank):
+    extremes = [Account("@AXIS/INR", "INR", -BALANCE_MAX), Account("@SBI/INR", "INR", BALANCE_MAX)]
+    await commit_ledger(bank.store, accounts=extremes)
+    assert [await bank.store.load_accounts([each.name]) for each in extremes] == [[each] for each in extremes]
+
+
+async def test_the_turnover_of_an_account_may_exceed_what_it_can_hold(bank):
+    there = replace(PAID, credit_account="bob", amount_minor=2**62)
+    back = replace(there, debit_account="bob", credit_account="alice")
+    written = await commit_ledger(bank.store, entries=[replace((there, back)[n % 2], epoch=n) for n in range(6)])
+    assert await (await bank.restart()).read_entries(1, END) == written
+
+
+async def test_the_entry_of_the_newest_epoch_counts(bank):
+    entries = [replace(PAID, epoch=5), replace(DECLINED, payer="bob"), DECLINED]
+    newest, bobs, older = await commit_ledger(bank.store, accounts=POSTED, entries=entries)
+    for _ in range(2):
+        keys = [(ID, "alice"), (ID, "carol"), (b"\xff" * 16, "alice")]
+        assert await bank.store.load_entries(keys) == {(ID, "alice"): newest}
+        assert await bank.store.entries_of(ID) == [older, newest, bobs]
+        assert await bank.store.read_entries(2, 3) == [bobs]
+        await bank.restart()
+
+
+async def test_opening_balances_are_read_by_user_and_are_not_payments(bank):
+    dave, carol = await open_accounts(bank.store, dave=5, carol=7)
+    await commit_ledger(bank.store, entries=[DECLINED])
+    assert await bank.store.read_openings("alice", 9) == [carol, dave]
+    assert [(each.payment_id, each.payer) for each in await bank.store.read_openings("", 2)] == [
+        (b"", "alice"),
+        (b"", "carol"),
+    ]
+    assert await bank.store.newest_posted() is None
+    await bank.stop()
+    assert not bank.database.has_payments()
+    await commit_ledger(await bank.restart(), accounts=POSTED, entries=[PAID, replace(DECLINED, payer="bob")])
+    assert await bank.store.newest_posted() == PAID.transaction
+    await bank.stop()
+    assert bank.database.has_payments()
+
+
+HOLDS = [replace(HOLD, payment_id=n.to_bytes(16), at_us=n, amount_minor=1) for n in range(400)]
+
+
+@pytest.mark.parametrize("gone", [range(400), range(3, 170), range(0, 400, 2), [399, 0, 200, 201, 5]])
+async def test_only_the_released_holds_are_removed(bank, gone):
+    await commit_ledger(bank.store, holds=HOLDS[:250])
+    await commit_ledger(bank.store, holds=HOLDS[250:])
+    left = [hold for number, hold in enumerate(HOLDS) if number not in gone]
+    accounts = [Account("alice", "INR", 1000, len(left)), Account("@ICICI/INR", "INR", 0, 0, len(left))]
+    await commit_ledger(bank.store, released=[HOLDS[number].key for number in gone], accounts=accounts)
+    assert await (await bank.restart()).holds() == left
+    await commit_ledger(bank.store, holds=[HOLD], released=[hold.key for hold in left], accounts=RESERVED)
+    assert await (await bank.restart()).holds() == [HOLD]
+
+
+async def test_a_hold_is_replaced_by_one_of_a_later_epoch_in_one_batch(bank):
+    await commit_ledger(bank.store, holds=[HOLD], accounts=RESERVED)
+    await commit_ledger(bank.store, holds=[replace(HOLD, epoch=4)], released=[HOLD.key])
+    assert await (await bank.restart()).holds() == [replace(HOLD, epoch=4)]
+
+
+REFUSED = {
+    "an overdraft": {"accounts": [Account("bob", "INR", -1)]},
+    "more held than posted": {"accounts": [Account("alice", "INR", 1000, 1001)]},
+    "less than nothing held": {"accounts": [Account("alice", "INR", 1000, -1)]},
+    "a second hold": {"holds": [replace(HOLD, epoch=4)]},
+    "two holds at once": {"holds": [HOLDS[1], HOLDS[1]]},
+    "a hold of nothing": {"holds": [replace(HOLDS[1], amount_minor=0)]},
+    "a hold without an id": {"holds": [replace(HOLD, payment_id=b"")]},
+    "a second entry": {"entries": [replace(PAID, epoch=DECLINED.epoch)]},
+    "an entry that commits nothing": {"entries": [replace(PAID, amount_minor=0)]},
+    "a payment without an id": {"entries": [replace(PAID, payment_id=b"")]},
+}
+
+
+@pytest.mark.parametrize("refused", REFUSED.values(), ids=REFUSED)
+async def test_an_impossible_change_to_a_ledger_fails_its_whole_batch(bank, refused):
+    async def contents(store):
+        return (
+            await store.read_accounts("", 99),
+            await store.holds(),
+            await store.read_entries(0, END),
+            await store.chain_head(),
+        )
+
+    await commit_ledger(bank.store, accounts=RESERVED, holds=[HOLD], entries=[DECLINED])
+    before = await contents(bank.store)
+    valid = {
+        "accounts": [Account("carol", "INR")],
+        "holds": HOLDS[:1],
+        "entries": [replace(DECLINED, payer="bob")],
+    }
+    with pytest.raises(Exception, match=r"(?i)constraint|a hold|one hold"):
+        await commit_ledger(bank.store, **{name: valid[name] + refused.get(name, []) for name in valid})
+    assert await contents(await bank.restart()) == before
+
+
+# -- the database ---------------------------------------------------------------
+
+
+async def test_a_database_exists_once_it_was_opened_and_reading_does_not_create_it(new_database, start):
+    database = new_database("HDFC")
+    with pytest.raises(DatabaseError, match="HDFC"), database.read_bank("HDFC"):
+        pass
+    assert not database.exists()
+    await (await start("HDFC", database)).stop()
+    assert database.exists()
+    assert "HDFC" in str(database)
+    database.check_schema()
+
+
+async def test_a_database_has_only_one_writer(gateway):
+    with pytest.raises(DatabaseInUse):
+        await gateway.database.open_gateway()
+    assert await (await gateway.restart()).begin_epoch() == 2
+
+
+async def test_the_database_of_another_node_is_not_opened(gateway, bank):
+    await gateway.stop()
+    await bank.stop()
+    with pytest.raises(DatabaseError, match="is the ledger of HDFC, not of ICICI"):
+        await bank.database.open_bank("ICICI")
+    with pytest.raises(DatabaseError, match="is not the database of a gateway"):
+        await bank.database.open_gateway()
+    with pytest.raises(DatabaseError, match="is not the database of a bank"):
+        await gateway.database.open_bank("HDFC")
+    with bank.database.read_bank("ICICI") as records:
+        assert records.file_errors == ["it belongs to HDFC"]
+
+
+async def test_a_staged_database_replaces_the_contents_only_when_asked_to(gateway, start):
+    await gateway.stop()
+    for replaces, epoch in ((False, 2), (True, 8)):
+        with gateway.database.staging() as staged:
+            assert not staged.exists()
+            node = await start(GATEWAY, staged)
+            await node.store.begin_epoch(at_least=7)
+            await node.stop()
+            if replaces:
+                assert gateway.database.replace_with(staged)
+        assert not staged.exists()
+        assert await (await gateway.restart()).begin_epoch() == epoch
+        await gateway.stop()
+
+
+def chain_of(records):
+    return list(records.chain.entries()), list(records.chain.checkpoints()), records.chain.actions
+
+
+async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, new_database, start):
+    store, override = gateway.store, PasswordOverride("new", "old")
+    await commit_gateway(store, [filled(Decision, sequence=1, epoch=1)], checkpoints={"HDFC": PEER})
+    recovery = await recover(store, 7)
+    await commit_gateway(store, [decision(2)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])
+    await store.commit_sessions(SessionChanges(overrides={"alice": override}))
+    await gateway.stop()
+    copy = await start(GATEWAY, new_database("copy"))
+    with gateway.database.read_gateway() as original:
+        await copy_gateway(original, copy.store)
+        await copy.stop()
+        with copy.database.read_gateway() as copied:
+            assert (flat(copied.decisions), chain_of(copied)) == (flat(original.decisions), chain_of(original))
+            assert (copied.epoch, copied.contradictions, copied.recoveries) == (1, [CONTRADICTION], [recovery])
+            assert (copied.resolutions, copied.password_overrides) == (
+                [replace(RESOLVED, entry=8)],
+                {"alice": override},
+            )
+            assert not copied.file_errors
+    assert await (await copy.restart()).history("bob", END, 5) == [decision(2)]
+    assert await copy.store.counters() == Counters(1, 1)
+
+
+async def test_a_copy_of_a_ledger_has_the_same_records_and_serves(bank, new_database, start):
+    await commit_ledger(bank.store, accounts=RESERVED, holds=[HOLD], entries=[filled(Entry), DECLINED])
+    await bank.stop()
+    copy = await start("HDFC", new_database("copy"))
+    with bank.database.read_bank("HDFC") as original:
+        await copy_bank(original, copy.store)
+        await copy.stop()
+        with copy.database.read_bank("HDFC") as copied:
+            assert (flat(copied.entries), chain_of(copied)) == (flat(original.entries), chain_of(original))
+            assert (copied.accounts, copied.holds) == (original.accounts, [HOLD])
+            assert not copied.file_errors
+    assert await (await copy.restart()).load_accounts(["alice"]) == RESERVED[:1]
