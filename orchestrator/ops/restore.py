@@ -13,12 +13,10 @@ import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any, NamedTuple
-
-import apsw
 
 from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
@@ -166,9 +164,7 @@ def _merge_outbox(staged: Path, current: Path) -> None:
     except OutboxError:
         return
     staged.unlink(missing_ok=True)
-    Outbox(current).copy_to(staged)
-    with closing(apsw.Connection(str(staged))) as connection, connection:
-        connection.executemany("DELETE FROM item WHERE user = ? AND payment_id = ?", ended_now - ended_before)
+    Outbox(current).copy_to(staged, without=ended_now - ended_before)
 
 
 def _final_keys(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:

@@ -14,7 +14,7 @@ Processes can share an outbox: each operation opens the file with an exclusive l
 import errno
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import astuple, dataclass, fields, replace
 from enum import IntEnum
@@ -240,17 +240,20 @@ class Outbox:
         """Return whether an item would have expired had it not been sent."""
         return item.state is OutboxState.UNKNOWN and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
-    def copy_to(self, path: Path) -> None:
-        """Copy the outbox to ``path``, which must not exist. Raises OSError if that disk is full."""
+    def copy_to(self, path: Path, *, without: Iterable[tuple[str, str]] = ()) -> None:
+        """Copy the outbox to ``path``, which must not exist. Raises OSError if that disk is full.
+
+        ``without`` lists the items to leave out, as (user, payment id).
+        """
         with self._open() as connection:
             _select_items(connection, "", ())  # reports corruption now, and not when the copy is needed
             path.touch(mode=0o600, exist_ok=False)
             try:
-                with (
-                    closing(apsw.Connection(str(path))) as copy,
-                    copy.backup("main", connection, "main") as backup,
-                ):
-                    backup.step()
+                with closing(apsw.Connection(str(path))) as copy:
+                    with copy.backup("main", connection, "main") as backup:
+                        backup.step()
+                    with copy:
+                        copy.executemany("DELETE FROM item WHERE user = ? AND payment_id = ?", without)
             except apsw.FullError as error:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
 
