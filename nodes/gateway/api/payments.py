@@ -6,8 +6,9 @@ only their own accounts, and other users' payments look as if they did not exist
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
+from typing import Any
 from weakref import WeakValueDictionary
 
 from interbank.names import fold_bank, fold_user, is_user_name
@@ -423,16 +424,19 @@ def _stopping_error() -> RpcError:
 
 def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:
     response = pb.PayManyResponse()
-    # Built in place: a separate message would get its own arena and then be copied.
-    add: Callable[..., object] = response.results.add
+    add = response.results.add
     for payment_id, answer in results:
+        # Built in place, field by field: keyword arguments take twice as long, and a separate message is copied.
+        result: Any = add()
+        result.payment_id = payment_id
         if isinstance(answer, Decided):
-            decision = answer.decision
-            add(payment_id=payment_id, outcome=decision.outcome, reason=decision.reason, replayed=answer.replayed)
-        elif isinstance(answer, pb.PayError):
-            add(payment_id=payment_id, error=answer)
+            result.outcome = answer.decision.outcome
+            if answer.decision.reason or answer.replayed:
+                result.reason, result.replayed = answer.decision.reason, answer.replayed
         else:
-            add(payment_id=payment_id, error=error_to_proto(_rejection_error(answer)))
+            result.error.CopyFrom(
+                answer if isinstance(answer, pb.PayError) else error_to_proto(_rejection_error(answer))
+            )
     return response
 
 

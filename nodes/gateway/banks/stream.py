@@ -290,11 +290,13 @@ def coalesce(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
 def _pack(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
     prepares = [prepare for batch in batches for prepare in batch.prepares]
     decisions = [decision for batch in batches for decision in batch.decisions]
-    return [
-        pb.TransactRequest(
-            epoch=prepares[0].epoch if prepares else 0,
-            prepares=prepares_to_proto(prepares[start : start + _MESSAGE_ITEMS_MAX]),
-            decisions=decisions_to_proto(decisions[start : start + _MESSAGE_ITEMS_MAX]),
-        )
-        for start in range(0, max(len(prepares), len(decisions)), _MESSAGE_ITEMS_MAX)
-    ]
+    requests = []
+    for start in range(0, max(len(prepares), len(decisions)), _MESSAGE_ITEMS_MAX):
+        request = pb.TransactRequest(epoch=prepares[0].epoch if prepares else 0)
+        # Copying takes half as long as passing a message to the constructor.
+        if part := prepares[start : start + _MESSAGE_ITEMS_MAX]:
+            request.prepares.CopyFrom(prepares_to_proto(part))
+        if decided := decisions[start : start + _MESSAGE_ITEMS_MAX]:
+            request.decisions.CopyFrom(decisions_to_proto(decided))
+        requests.append(request)
+    return requests

@@ -254,6 +254,17 @@ async def test_an_invalid_payment_on_a_stream_fails_alone(streams, call):
     streams.audit.deny_payment.assert_called_once()
 
 
+@pytest.mark.parametrize(("reason", "replayed"), [(Reason.INSUFFICIENT_FUNDS, False), (Reason.NONE, True)])
+async def test_a_result_has_the_reason_and_says_whether_it_was_replayed(streams, call, reason, replayed):
+    call.send(request())
+    await run_ready_tasks()
+    [started] = streams.in_flight
+    decision = Decision(1, 1, started.payment, Outcome.DECLINED if reason else Outcome.COMMITTED, reason, 1, 2)
+    started.reply([(started, Decided(decision, replayed))])
+    [result] = (await call.finish()).values()
+    assert (result.outcome, result.reason, result.replayed) == (decision.outcome, reason, replayed)
+
+
 async def test_a_payment_beyond_capacity_gets_a_retry_delay(streams, call):
     call.send(request())
     await run_ready_tasks()
