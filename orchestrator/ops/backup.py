@@ -16,7 +16,7 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.common.platform import fsync, fsync_directory
 from nodes.core.records import BankRecords, GatewayRecords
-from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage import database_at
 from nodes.storage.copy import copy_bank, copy_gateway
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -108,13 +108,14 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
 
 
 def _copy_records(gateway: GatewayRecords, banks: Sequence[BankRecords], staging: ClusterFolder) -> None:
+    nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
     # The copy would not show the damage of a file, but may lack records because of it.
-    if any(records.file_errors for records in (gateway, *banks)):
+    if any(records.file_errors for records in nodes.values()):
         require_clean(audit(gateway, banks), _INCONSISTENT)
-    for node, records in ((GATEWAY, gateway), *((bank.name, bank) for bank in banks)):
+    for node, records in nodes.items():
         try:
             asyncio.run(_write_database(records, staging.database(node)))
-        except (*STORE_FAILURES, OverflowError, ValueError) as error:
+        except Exception as error:
             # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
             require_clean(audit(gateway, banks), _INCONSISTENT)
             message = f"no backup was made, because the records of {node} cannot be written: {error}"

@@ -5,13 +5,20 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
+NEW_PASSWORD = "changed before the backup"
+
 
 def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(cluster, tmp_path):
+    with connect(load_config(cluster.folder / "cluster.yaml")) as client:
+        client.login("dave", "dave123")
+        client.change_password("dave123", NEW_PASSWORD)
     with Customers(cluster.folder) as customers:
         saved = json.loads(cluster.run("backup", "-o", "json").stdout)
         customers.pay_more(20)
@@ -26,6 +33,7 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         assert f"{saved['decisions']:,} payments, money OK 38,000.00 INR" in output
         assert "repeat each `cluster certs revoke`" in output
         restored.run("up")
+        restored.run("shell", "-u", "dave", "-e", "balance", password=NEW_PASSWORD)
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")
         report = json.loads(restored.run("audit", "-o", "json").stdout)
         assert (report["findings"], report["decisions"]) == ([], saved["decisions"] + 1)

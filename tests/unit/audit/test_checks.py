@@ -1,17 +1,24 @@
 """The audit detects every tampering with the databases of a stopped cluster, and names the payment."""
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.core.hash_chain import ChainHead
+from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.heuristic import Resolution, heuristic_decision
 from nodes.core.ledger import Hold
 from nodes.core.models import Outcome
 from nodes.core.records import RECORDS_PAGE, ClientReceipt
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.storage import database_at
+from nodes.storage.interface import GatewayChanges
 from tests.support.databases import alter, flip_bit, rehash_chain
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 
 PAID_IN = OPENING_MINOR * 2 * len(BANKS)
+TRANSFER = "debit_account, credit_account, amount_minor, currency, at_us"
+INTO_JOURNAL = f"INSERT INTO journal (sequence, payment_id, payer, epoch, outcome, reason, {TRANSFER})"
+INTO_HOLD = f"INSERT INTO hold (number, payment_id, payer, epoch, {TRANSFER})"
+PAYMENT = "epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo"
+INTO_DECISION = f"INSERT INTO decision (sequence, {PAYMENT}, outcome, reason, created_at_us, decided_at_us)"
 
 
 @pytest.fixture
@@ -77,22 +84,26 @@ TAMPERINGS = [
     ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
     ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹9.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
     ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as $1.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
+    ("kind altered", "HDFC", "UPDATE journal SET kind = 9 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob (kind 9); the decision was ₹1.00"),
+    ("reference added", "HDFC", "UPDATE journal SET reference_id = zeroblob(16), reference_payer = 'eve' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob with a reference to 00000000-0000-0000-0000-000000000000 of eve;"),
+    ("unknown reason", "gateway", "UPDATE decision SET reason = 99", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
+    ("entry inserted before the first", "SBI", f"{INTO_JOURNAL} VALUES (0, zeroblob(16), 'eve', 1, 3, 0, '', '', 0, '', 7)", "chain: SBI: records 1 to 2: 3 found, 2 expected"),
     ("payee altered", "HDFC", "UPDATE journal SET credit_account = 'alice' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to alice"),
     ("outcome altered", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
     ("epoch altered", "HDFC", "UPDATE journal SET epoch = 2 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted here for epoch 2; the gateway's decision is: committed in epoch 1"),
-    ("posted twice", "HDFC", "INSERT INTO journal SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
-    ("posted twice, the same", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
-    ("posted and aborted", "HDFC", "DROP INDEX journal_by_transaction; INSERT INTO journal SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
-    ("entry inserted", "SBI", "INSERT INTO journal VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: posted here, but the gateway has no decision on it"),
-    ("opening inserted", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
-    ("opening for another", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
-    ("opened once more", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
-    ("unchained entry", "SBI", "INSERT INTO journal VALUES (9, NULL, 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
+    ("posted twice", "HDFC", f"{INTO_JOURNAL} SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
+    ("posted twice, the same", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
+    ("posted and aborted", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
+    ("entry inserted", "SBI", f"{INTO_JOURNAL} VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: posted here, but the gateway has no decision on it"),
+    ("opening inserted", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
+    ("opening for another", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
+    ("opened once more", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
+    ("unchained entry", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
     ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
-    ("hold inserted", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 10.00 / 0.00 / 0.00; journal and holds give 10.00 / 0.05 / 0.00"),
-    ("hold of a future epoch", "SBI", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
-    ("hold of a posted payment", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
-    ("hold of another attempt in place of an entry", "HDFC", "INSERT INTO hold SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
+    ("hold inserted", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 10.00 / 0.00 / 0.00; journal and holds give 10.00 / 0.05 / 0.00"),
+    ("hold of a future epoch", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
+    ("hold of a posted payment", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
+    ("hold of another attempt in place of an entry", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
     ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -₹0.05"),
     ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -₹0.01"),
     ("chain entry deleted", "HDFC", "DELETE FROM chain_entry WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
@@ -101,19 +112,19 @@ TAMPERINGS = [
     ("decision altered", "gateway", "UPDATE decision SET amount_minor = 5", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
     ("decision reversed", "gateway", "UPDATE decision SET outcome = 3", f"atomicity: ICICI: payment {ID} of alice: posted here for epoch 1; the gateway's decision is: declined in epoch 1"),
     ("decision deleted", "gateway", "DELETE FROM decision", f"atomicity: HDFC: payment {ID} of alice: posted here, but the gateway has no decision on it"),
-    ("decided twice", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
-    ("decided twice, the same", "gateway", "DROP INDEX decision_by_payment; INSERT INTO decision SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
+    ("decided twice", "gateway", f"DROP INDEX decision_by_payment; {INTO_DECISION} SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
+    ("decided twice, the same", "gateway", f"DROP INDEX decision_by_payment; {INTO_DECISION} SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
     ("counters swapped", "gateway", "UPDATE counters SET committed = 0, declined = 1", "file: gateway: its table counters has (0, 1), but the decisions are (1, 0)"),
     ("epoch lowered", "gateway", "UPDATE epoch SET number = 0", "file: gateway: a decision is of epoch 1, but only 0 have started"),
-    ("history index incomplete", "gateway", "UPDATE user_payment_progress SET sequence = 1", "file: gateway: the payment history index lacks 2 rows and has 0 wrong ones"),
-    ("history of another user", "gateway", "INSERT INTO user_payment VALUES ('eve', 1)", "file: gateway: the payment history index lacks 0 rows and has 1 wrong ones"),
+    ("history index incomplete", "gateway", "UPDATE history_progress SET sequence = 1", "file: gateway: the payment history index lacks 2 rows and has 0 wrong ones"),
+    ("history of another user", "gateway", "INSERT INTO history VALUES ('eve', 1, '[1]')", "file: gateway: the payment history index lacks 0 rows and has 1 wrong ones"),
     ("epoch deleted", "gateway", "DELETE FROM epoch", "file: gateway: its table epoch has 0 rows, not one"),
     ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, not one"),
     ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema lacks decision_by_payment"),
     ("trigger deleted", "SBI", "DROP TRIGGER journal_is_append_only_1", "file: SBI: its schema lacks journal_is_append_only_1"),
     ("trigger with a reserved name", "SBI", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "file: SBI: sqlite_t in its schema was not created by this program"),
     ("another bank's name", "SBI", "UPDATE bank SET name = 'HDFC'", "file: SBI: it belongs to HDFC"),
-    ("hold of an aborted payment", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3; INSERT INTO hold SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it was aborted"),
+    ("hold of an aborted payment", "HDFC", f"UPDATE journal SET outcome = 3 WHERE sequence = 3; {INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it was aborted"),
 ]  # fmt: skip
 """(name, node, SQL, the start of a finding). Alice has paid once, from ICICI to HDFC."""
 
@@ -169,19 +180,25 @@ def in_doubt(paid_once, tmp_path):
     cluster = paid_once[0].copy(tmp_path)
     alter(
         cluster.paths["SBI"],
-        "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
+        f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
         "UPDATE account SET held = 5 WHERE name = 'bob'",
         "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0, 5)",
     )
-    warning = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1', 7)"
+    warning = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1')"
     alter(cluster.paths["gateway"], warning)
     return cluster
 
 
-def resolve(cluster):
-    store = GatewayStore.open(cluster.paths["gateway"])
-    store.commit([], [], 0, [Resolution(bytes(16), "bob", 9, False, "eve", "restored", 7)])
-    store.close()
+RESOLUTION = Resolution(bytes(16), "bob", 9, False, "eve", "restored", 7)
+
+
+def resolve(cluster, *decisions):
+    store = complete(database_at(cluster.paths["gateway"]).open_gateway())
+    chain = HashChain(complete(store.chain_head()))
+    chain.append(decisions, 7, [RESOLUTION.action])
+    resolutions = [replace(RESOLUTION, entry=chain.head.number)]
+    complete(store.commit(GatewayChanges(decisions, resolutions=resolutions, chain=chain.take_changes())))
+    complete(store.close())
 
 
 def test_a_hold_of_a_future_epoch_is_reported_until_it_is_resolved(in_doubt):
@@ -197,7 +214,7 @@ def test_a_hold_of_a_future_epoch_is_reported_until_it_is_resolved(in_doubt):
 
 def test_a_contradiction_that_a_bank_reports_is_only_a_warning(in_doubt):
     resolve(in_doubt)
-    other_attempt = "INSERT INTO contradiction VALUES (2, zeroblob(16), 'bob', 8, 'SBI holds it', 'epoch 1', 7)"
+    other_attempt = "INSERT INTO contradiction VALUES (2, zeroblob(16), 'bob', 8, 'SBI holds it', 'epoch 1')"
     alter(in_doubt.paths["gateway"], other_attempt)
     assert findings(in_doubt) == []
     assert len(in_doubt.audit().warnings) == 1
@@ -209,7 +226,7 @@ def test_a_contradiction_that_a_bank_reports_is_only_a_warning(in_doubt):
         ("SBI", "UPDATE hold SET epoch = 10", "held here for epoch 10, which has not started"),
         (
             "SBI",
-            "INSERT INTO journal VALUES (9, zeroblob(16), 'bob', 9, 2, 0, 'bob', '@HDFC/INR', 5, 'INR', 7)",
+            f"{INTO_JOURNAL} VALUES (9, zeroblob(16), 'bob', 9, 2, 0, 'bob', '@HDFC/INR', 5, 'INR', 7)",
             "posted here, but the gateway has no decision on it",
         ),
         (
@@ -228,13 +245,10 @@ def test_a_heuristic_decision_excuses_no_other_discrepancy(in_doubt, node, state
 
 def test_a_heuristic_decision_in_a_future_epoch_is_no_finding(paid_once, tmp_path):
     cluster = paid_once[0].copy(tmp_path)
-    resolution = Resolution(bytes(16), "bob", 9, False, "eve", "restored", 7)
-    hold = Hold(*resolution.transaction, "bob", "@HDFC/INR", 5, "INR", 7)
-    store = GatewayStore.open(cluster.paths["gateway"])
-    store.commit([heuristic_decision(resolution, {"SBI": hold})._replace(sequence=2)], [], 7, [resolution])
-    store.close()
+    hold = Hold(bytes(16), "bob", 9, "bob", "@HDFC/INR", 5, "INR", 7)
+    resolve(cluster, replace(heuristic_decision(RESOLUTION, {"SBI": hold}), sequence=2))
     assert findings(cluster) == []
-    GatewayStore.open(cluster.paths["gateway"]).close()
+    complete(complete(database_at(cluster.paths["gateway"]).open_gateway()).close())
 
 
 def test_a_consistently_truncated_journal_is_detected_through_the_decisions(cluster):
@@ -319,7 +333,7 @@ def test_every_client_receipt_must_match_the_decision(cluster):
         receipt(declined, Outcome.COMMITTED, 99_999),
         receipt(unknown, Outcome.COMMITTED),
         receipt(other_amount, Outcome.COMMITTED, 5),
-        receipt(other_currency, Outcome.COMMITTED)._replace(currency="USD"),
+        replace(receipt(other_currency, Outcome.COMMITTED), currency="USD"),
     ]
     assert findings(cluster, *false_receipts) == [
         f"receipt: client: payment {paid} of alice: the client received declined; on record: committed",
@@ -339,8 +353,7 @@ def test_every_client_receipt_must_match_the_decision(cluster):
 # -- large clusters ---------------------------------------------------------------
 
 
-def test_discrepancies_are_found_across_partitions(cluster, monkeypatch):
-    monkeypatch.setattr("nodes.audit.checks._KEYS_PER_PARTITION", 2)
+def test_each_of_many_discrepancies_is_found(cluster):
     paid = [cluster.pay(5) for _ in range(8)]
     cluster.stop()
     assert findings(cluster) == []
@@ -348,7 +361,7 @@ def test_discrepancies_are_found_across_partitions(cluster, monkeypatch):
     lost = [line for line in findings(cluster) if line.endswith("neither posted nor held here")]
     assert sorted(str(payment_id) in "".join(lost) for payment_id in paid) == [False] + 7 * [True]
     assert len(lost) == 7
-    again = "INSERT INTO decision SELECT sequence + 8, epoch, payment_id, payer, payer_bank, payee, payee_bank,"
+    again = f"{INTO_DECISION} SELECT sequence + 8, epoch, payment_id, payer, payer_bank, payee, payee_bank,"
     alter(
         cluster.paths["gateway"],
         "DROP INDEX decision_by_payment",

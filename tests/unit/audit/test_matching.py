@@ -25,6 +25,7 @@ def entry(payment_id, debit, credit, amount_minor=5, outcome=2, currency="INR"):
 
 IN_DOLLARS = entry(A, "@SBI/INR", "bob", currency="USD")
 PAID, RECEIVED = entry(A, "alice", "@HDFC/INR"), entry(A, "@SBI/INR", "bob")
+REFERRING = replace(RECEIVED, reference=(B, "bob"))
 ABORTED = entry(A, "", "", 0, outcome=3)
 INSIDE = entry(B, "alice", "bob")
 OPENING = entry(b"", "@paid-in/INR", "alice")
@@ -71,7 +72,7 @@ MISMATCHES = [
     ("another amount", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", entry(A, "@SBI/INR", "bob", 6))]),
     ("another currency", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", IN_DOLLARS)]),
     ("another kind", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", replace(RECEIVED, kind=9))]),
-    ("another reference", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", replace(RECEIVED, reference=(B, "bob")))]),
+    ("another reference", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", REFERRING)]),
     ("another account", [("gateway", decision(A)), ("SBI", PAID), ("HDFC", entry(A, "@SBI/INR", "eve"))]),
     ("another epoch was posted", [("gateway", decision(A, epoch=2)), ("SBI", PAID), ("HDFC", RECEIVED)]),
     ("it was posted twice", [("gateway", decision(A)), ("SBI", PAID, PAID), ("HDFC", RECEIVED)]),

@@ -3,34 +3,35 @@
 import os
 import shutil
 import signal
-from contextlib import closing, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
-from typing import ClassVar
 
-import apsw
 import psutil
 import pytest
 from click.testing import CliRunner
-from nodes.storage.sqlite.sessions import PasswordOverride, Session, SessionStore
+from msgspec.structs import replace
 
-from interbank import Outbox, OutboxState, PaymentRequest, Unavailable, new_payment_id
+from interbank import Outbox, OutboxState, PaymentRequest, new_payment_id
 from nodes.common.errors import ConfigError
-from nodes.storage.sqlite.database import SchemaVersionError
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.core.models import Contradiction
+from nodes.core.records import PasswordOverride
+from nodes.storage import database_at
+from nodes.storage.interface import GatewayChanges, SchemaVersionError, Session, SessionChanges
 from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import backup as backup_module
 from orchestrator.ops import restore as restore_module
+from orchestrator.ops.audit import read_stopped
 from orchestrator.ops.backup import relative_users_path, take_backup
 from orchestrator.ops.restore import recover_node, restore_backup
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.lock import file_lock
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.databases import alter
-from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
@@ -56,6 +57,15 @@ def pay(folder):
     cluster.stop()
 
 
+def at_gateway(folder, call):
+    """Return the result of a call on the gateway's store."""
+    store = complete(database_at(folder.database("gateway")).open_gateway())
+    try:
+        return complete(call(store))
+    finally:
+        complete(store.close())
+
+
 def save(folder):
     into = folder.root / "saved"
     return into, take_backup(load_config(folder.config), into)
@@ -78,30 +88,33 @@ def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
 
 def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
     """The record is permanent. If it blocked backups, one false report by a stolen bank key would end them."""
-    with closing(apsw.Connection(str(folder.database("gateway")))) as gateway:
-        texts = "HDFC holds a transaction of epoch 9", "epoch 1"
-        gateway.execute("INSERT INTO contradiction VALUES (NULL, randomblob(16), 'alice', 9, ?, ?, 7)", texts)
+    texts = "HDFC holds a transaction of epoch 9", "epoch 1"
+    found = Contradiction(bytes(16), "alice", 9, *texts)
+    at_gateway(folder, lambda store: store.commit(GatewayChanges(contradictions=[found])))
     backup, report = save(folder)
     assert [found.message for found in report.warnings] == ["; on record: ".join(texts)]
     assert restore_backup(folder, backup).report == report
 
 
+@pytest.mark.parametrize("is_backup", [True, False], ids=["backup", "copied folder"])
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_restore_revives_no_session_and_no_replaced_password(folder, is_here):
+def test_a_restore_revives_no_session_and_no_replaced_password(folder, is_here, is_backup):
     """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
     session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
     then, now = PasswordOverride("of then", "first"), PasswordOverride("of now", "first")
-    with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        SessionStore(file).commit(created=[session], overrides={"alice": then, "bob": then})
-    backup, _ = save(folder)
-    with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        SessionStore(file).commit(ended=["stolen"], overrides={"alice": now, "bob": None})
+    at_gateway(
+        folder, lambda store: store.commit_sessions(SessionChanges([], [session], {"alice": then, "bob": then}))
+    )
+    backup = save(folder)[0] if is_backup else Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
+    at_gateway(
+        folder, lambda store: store.commit_sessions(SessionChanges(["stolen"], [], {"alice": now, "bob": None}))
+    )
     if not is_here:
         folder.database("gateway").unlink()
     restore_backup(folder, backup)
-    with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        assert SessionStore(file).load_sessions() == []
-        assert SessionStore(file).load_overrides() == ({"alice": now} if is_here else {"alice": then, "bob": then})
+    assert at_gateway(folder, lambda store: store.sessions()) == []
+    overrides = at_gateway(folder, lambda store: store.password_overrides())
+    assert overrides == ({"alice": now} if is_here else {"alice": then, "bob": then})
 
 
 @pytest.mark.parametrize("is_in_backup", [True, False])
@@ -302,57 +315,68 @@ def test_a_running_cluster_is_not_restored(folder):
 
 def test_a_backup_has_no_bank_addresses(folder):
     """A copy that is tried elsewhere must not call the original banks."""
-    with closing(GatewayStore.open(folder.database("gateway"))) as gateway:
-        gateway.save_bank("HDFC", "localhost:7000")
+    at_gateway(folder, lambda store: store.save_bank("HDFC", "localhost:7000"))
     backup, _ = save(folder)
-    with closing(GatewayStore.open(backup / "state" / "gateway.db")) as copied:
-        assert copied.banks() == {}
+    assert at_gateway(ClusterFolder(backup), lambda store: store.banks()) == {}
 
 
-class FakeClient:
-    """A client of a running node. ``paused`` names the nodes whose checkpoints are paused."""
-
-    paused: ClassVar[set[str]] = set()
-
-    def __init__(self, name, banks):
-        self.name = name
-        self.banks = banks
-
-    def take_snapshot(self, *, pause_checkpoints):
-        assert pause_checkpoints
-        self.paused.clear()
-        self.paused.update(("gateway", *self.banks))
-        return SimpleNamespace(banks=[SimpleNamespace(bank=bank) for bank in self.banks])
-
-    def resume_checkpoints(self):
-        self.paused.discard(self.name)
-
-
-@pytest.mark.parametrize("banks", [BANKS[:2], (*BANKS, "AXIS"), BANKS])
-def test_a_backup_of_a_running_cluster_has_every_bank_or_fails_and_resumes_checkpoints(folder, monkeypatch, banks):
-    monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
-    monkeypatch.setattr(backup_module, "connect_gateway", lambda *_: nullcontext(FakeClient("gateway", banks)))
-    monkeypatch.setattr(backup_module, "connect_bank", lambda *given: nullcontext(FakeClient(given[-1], ())))
-    if banks == BANKS:
-        assert save(folder)[1].decisions == 1
-    else:
-        with pytest.raises(CommandError, match=f"the running ones are {', '.join(sorted(banks))}:"):
-            save(folder)
-    assert FakeClient.paused <= {"AXIS"}
-
-
-def test_a_failed_snapshot_resumes_checkpoints(folder, monkeypatch):
-    class Failing(FakeClient):
-        def take_snapshot(self, *, pause_checkpoints):
-            super().take_snapshot(pause_checkpoints=pause_checkpoints)
-            raise Unavailable("SBI is unavailable")
-
-    monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
-    monkeypatch.setattr(backup_module, "connect_gateway", lambda *_: nullcontext(Failing("gateway", BANKS)))
-    monkeypatch.setattr(backup_module, "connect_bank", lambda *given: nullcontext(FakeClient(given[-1], ())))
-    with pytest.raises(Unavailable):
+@pytest.mark.parametrize(
+    ("node", "statement", "finding"),
+    [
+        ("gateway", "UPDATE counters SET committed = 7", "file: gateway: its table counters"),
+        ("HDFC", "DROP INDEX journal_by_transaction", "file: HDFC: its schema lacks"),
+        ("HDFC", "UPDATE journal SET kind = 9", "chain: HDFC: records 1 to 2 were altered"),
+    ],
+)
+def test_damage_stops_a_backup_even_if_the_copy_would_not_show_it(folder, node, statement, finding):
+    alter(folder.database(node), statement)
+    with pytest.raises(CommandError, match=f"no backup was made.*{finding}"):
         save(folder)
-    assert FakeClient.paused == set()
+    assert not list(folder.root.glob("*saved*"))
+
+
+@pytest.fixture
+def run_banks(folder, monkeypatch):
+    """Return a function that makes the cluster seem to run, with the banks' records passed through ``change``."""
+
+    def run(change):
+        @contextmanager
+        def read_running(_, *, include_passwords):
+            assert include_passwords
+            with read_stopped(folder.database("gateway"), {bank: folder.database(bank) for bank in BANKS}) as read:
+                yield read[0], change(read[1])
+
+        monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
+        monkeypatch.setattr(backup_module, "read_running", read_running)
+
+    return run
+
+
+def test_a_backup_of_a_running_cluster_has_every_bank_or_fails(folder, run_banks):
+    run_banks(lambda banks: banks[:2])
+    with pytest.raises(CommandError, match="the running ones are HDFC, ICICI:"):
+        save(folder)
+
+
+@pytest.mark.parametrize("fields", [{"sequence": 1}, {"amount_minor": 2**64 - 1}, {"payment_id": b"?"}], ids=str)
+def test_a_bank_whose_records_cannot_be_stored_is_named(folder, run_banks, fields):
+    def forge(bank):
+        return replace(
+            bank, entries=lambda: ([replace(each, **fields) for each in page] for page in bank.entries())
+        )
+
+    run_banks(lambda banks: [*banks[:2], forge(banks[2])])
+    with pytest.raises(CommandError, match=r"no backup was made.*chain: SBI: "):
+        save(folder)
+
+
+def test_a_bank_on_another_host_is_backed_up_only_while_the_cluster_runs(folder, run_banks):
+    banks = CONFIG.replace("localhost:7002", "10.0.0.2:7002")
+    folder.config.write_text(f"gateway:\n  address: 10.0.0.1:6999\n{banks}    runs: elsewhere\n")
+    with pytest.raises(CommandError, match="SBI are on another host"):
+        save(folder)
+    run_banks(list)
+    assert (save(folder)[0] / "state" / "SBI.db").exists()
 
 
 def test_a_backup_refuses_a_folder_that_is_not_empty(folder):
