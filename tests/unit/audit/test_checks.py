@@ -25,7 +25,7 @@ INTO_DECISION = f"INSERT INTO decision (sequence, {PAYMENT}, outcome, reason, cr
 def cluster(tmp_path):
     cluster = InProcessCluster(tmp_path)
     yield cluster
-    cluster.stop()
+    cluster.stop(flush_checkpoints=False)
 
 
 @pytest.fixture(scope="module")
@@ -95,10 +95,10 @@ TAMPERINGS = [
     ("posted twice, the same", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
     ("posted and aborted", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
     ("entry inserted", "SBI", f"{INTO_JOURNAL} VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: posted here, but the gateway has no decision on it"),
-    ("opening inserted", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
-    ("opening for another", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
-    ("opened once more", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
-    ("unchained entry", "SBI", f"{INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
+    ("opening inserted", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
+    ("opening for another", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
+    ("opened once more", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
+    ("unchained entry", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
     ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
     ("hold inserted", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 10.00 / 0.00 / 0.00; journal and holds give 10.00 / 0.05 / 0.00"),
     ("hold of a future epoch", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
@@ -122,7 +122,7 @@ TAMPERINGS = [
     ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, not one"),
     ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema lacks decision_by_payment"),
     ("trigger deleted", "SBI", "DROP TRIGGER journal_is_append_only_1", "file: SBI: its schema lacks journal_is_append_only_1"),
-    ("trigger with a reserved name", "SBI", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'hold', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON hold BEGIN DELETE FROM peer_checkpoint; END')", "file: SBI: sqlite_t in its schema was not created by this program"),
+    ("trigger with a reserved name", "SBI", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'account', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON account BEGIN DELETE FROM peer_checkpoint; END')", "file: SBI: sqlite_t in its schema was not created by this program"),
     ("another bank's name", "SBI", "UPDATE bank SET name = 'HDFC'", "file: SBI: it belongs to HDFC"),
     ("hold of an aborted payment", "HDFC", f"UPDATE journal SET outcome = 3 WHERE sequence = 3; {INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it was aborted"),
 ]  # fmt: skip

@@ -430,7 +430,7 @@ def test_an_older_database_is_neither_backed_up_nor_restored_nor_replaced(folder
 
     backup, _ = save(folder)
     for older in (folder, ClusterFolder(backup)):
-        alter(older.database(node), "PRAGMA user_version = 1")
+        alter(older.database(node), "PRAGMA application_id = 0")
         before = databases(older)
         with pytest.raises(SchemaVersionError, match=f"{older.database(node)} was written by an older version"):
             restore_backup(folder, backup)

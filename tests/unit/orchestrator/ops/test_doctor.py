@@ -76,6 +76,7 @@ def test_every_configuration_error_is_found(folder):
 
 def write_newer_database(folder):
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
+        file.pragma("application_id", int.from_bytes(b"IBgw"))
         file.pragma("user_version", 99)
 
 
