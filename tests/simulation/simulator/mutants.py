@@ -24,7 +24,6 @@ from nodes.core.participant import Participant
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway.banks import handshake
 from nodes.gateway.barrier import SnapshotBarrier
-from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index, tables
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -319,9 +318,7 @@ MUTANTS = [
     Mutant(5, "keeps the number of a released hold", HoldTable, "remove", "_row_of.pop(key, None)", "_row_of.get(key)"),
     Mutant(121, "fails to start with a long journal", SqliteBankStore, "_check_accounts_with_holds", "holds, None, others", "holds, {}, others"),
     Mutant(128, "reports its oldest posting as the newest", SqliteBankStore, "newest_posted", "_NEWEST_POSTED", '_NEWEST_POSTED.replace("DESC", "ASC")'),
-    Mutant(13, "does not delete the last hold of a range", bank_store, "_consecutive_runs", "yield numbers[first], number", "yield numbers[first], max(numbers[first], number - 1)"),
-    Mutant(993, "deletes a hold between two released ones", bank_store, "_consecutive_runs", "numbers[end] != number + 1", "numbers[end] > number + 2"),
-    Mutant(1201, "starts the next range of holds too early", bank_store, "_consecutive_runs", "first = end", "first += 1"),
+    Mutant(0, "doubles the holds left in a batch", HoldTable, "remove", "_encode(left)", "_encode([*left, *left])"),
     # -- the hash chain
     Mutant(0, "omits the previous hash from a chain entry", hash_chain, "extend_chain", "head.hash, ", ""),
     Mutant(8, "omits checkpoints from a chain entry", hash_chain, "extend_chain", "content.checkpoints, ", ""),

@@ -213,7 +213,7 @@ def test_a_damaged_outbox_is_reported_by_its_own_name_also_when_it_is_copied(out
 def inject(tmp_path):
     """Make the outbox's disk fail once, at a failpoint."""
     path = tmp_path / "shell.order"
-    enable_failpoints(path)
+    enable_failpoints(path, full=apsw.FullError, io_error=apsw.IOError)
     set_failpoint_hook(failpoint)
 
     def inject(point, action):
