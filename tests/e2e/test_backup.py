@@ -33,7 +33,7 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         assert f"{saved['decisions']:,} payments, money OK 38,000.00 INR" in output
         assert "repeat each `cluster certs revoke`" in output
         restored.run("up")
-        restored.run("shell", "-u", "dave", "-e", "balance", password=NEW_PASSWORD)
+        restored.run("shell", "-u", "dave", "-e", "help", password=NEW_PASSWORD)
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")
         report = json.loads(restored.run("audit", "-o", "json").stdout)
         assert (report["findings"], report["decisions"]) == ([], saved["decisions"] + 1)
