@@ -67,7 +67,7 @@ def test_a_bug_is_found_with_the_shortest_trace():
         "commits on the first yes",
         "counts a no as a yes",
         "commits at the deadline",
-        "sends before it commits",
+        "commits only batches of several decisions",
         "ignores stored decisions",
         "aborts a payment in flight on inquiry",
         "omits recorded decisions from its answers",

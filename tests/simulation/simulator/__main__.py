@@ -1,6 +1,5 @@
 """Run simulated schedules: ``--schedules 10000``; replay one: ``--seed 37 --log``."""
 
-import gc
 import multiprocessing
 import signal
 import sys
@@ -12,10 +11,7 @@ from functools import partial
 import click
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import Result, run_schedule
-
-# Run the garbage collector seldom, as nodes do. Here, so that it also applies to the processes of `--jobs`.
-gc.set_threshold(100_000, 20, 50)
+from tests.simulation.simulator.schedule import Result, prepare_worker, run_schedule, tune_garbage_collector
 
 _PROGRESS_EVERY = 10_000
 
@@ -76,12 +72,11 @@ class _Interrupt:
 def _run_all(seeds: range, jobs: int, *, is_observed: bool) -> Iterator[Result]:
     run = partial(run_schedule, is_observed=is_observed)
     if jobs == 1:
+        tune_garbage_collector()
         yield from map(run, seeds)
         return
-    # A terminal sends Ctrl-C to all processes; this one ends the others.
-    ignore = signal.signal, (signal.SIGINT, signal.SIG_IGN)
-    with multiprocessing.get_context("spawn").Pool(jobs, *ignore) as pool:
-        yield from pool.imap(run, seeds, chunksize=10)
+    with multiprocessing.get_context("spawn").Pool(jobs, prepare_worker) as pool:
+        yield from pool.imap(run, seeds, chunksize=25)
 
 
 if __name__ == "__main__":

@@ -190,11 +190,6 @@ class GatewayBatchChecks(NamedTuple):
         require(decision.payment in observer.requested, "I7 only requested payments are decided", decision)
         is_dated = decision.decided_at_us == self.before.now_ms * 1000
         require(is_dated, "I9 each decision records its time", decision)
-        payment, times = decision.payment, (decision.payer_voted_at_us, decision.payee_voted_at_us)
-        arrived = tuple(
-            observer.voted_at_us.get((bank, transaction), 0) for bank in (payment.payer_bank, payment.payee_bank)
-        )
-        require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
         if decision.is_committed:
             have_agreed = all((bank, transaction) in observer.yes for bank in banks)
             require(have_agreed, "I2 a commit has a yes vote from every bank", decision)
@@ -206,6 +201,11 @@ class GatewayBatchChecks(NamedTuple):
         else:
             is_rejected = decision.reason in [observer.no.get((bank, transaction)) for bank in banks]
             require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
+        payment, times = decision.payment, (decision.payer_voted_at_us, decision.payee_voted_at_us)
+        arrived = tuple(
+            observer.voted_at_us.get((bank, transaction), 0) for bank in (payment.payer_bank, payment.payee_bank)
+        )
+        require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
 
     def _check_decision_messages(self, bank: str, decisions: list[DecisionMessage]) -> None:
         for message in decisions:

@@ -5,16 +5,20 @@ that happens while the step waits for its store.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Generator
-from inspect import iscoroutine
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from functools import partial
+from inspect import getmembers, iscoroutinefunction
 from types import coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
+
+from nodes.storage.interface import BankStore, GatewayStore
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 Result = TypeVar("Result")
 
+_ASYNC = {name for store in (GatewayStore, BankStore) for name, _ in getmembers(store, iscoroutinefunction)}
 _READ_FACTOR = 0.25
 """How often other calls suspend, relative to commits."""
 
@@ -36,26 +40,18 @@ class SuspendingStore:
         self._world = world
 
     def __getattr__(self, name: str) -> Any:
-        method, world = getattr(self._store, name), self._world
-        factor = 1 if name == "commit" else _READ_FACTOR
+        method = getattr(self._store, name)
+        return partial(self._call, name, method) if self._world.suspension_rate and name in _ASYNC else method
 
-        async def suspending(call: Coroutine[Any, Any, Any]) -> Any:
-            try:
-                if world.happens(world.suspension_rate * factor):
-                    await _suspend(f"before {name}")
-                result = await call
-                if world.happens(world.suspension_rate * factor):
-                    await _suspend(f"after {name}")
-                return result
-            finally:
-                call.close()  # After a crash it may never have started.
-
-        def wrapper(*arguments: Any) -> Any:
-            call = method(*arguments)
-            return suspending(call) if world.suspension_rate and iscoroutine(call) else call
-
-        setattr(self, name, wrapper)
-        return wrapper
+    async def _call(self, name: str, method: Callable[..., Awaitable[Result]], *arguments: object) -> Result:
+        world = self._world
+        chance = world.suspension_rate * (1 if name == "commit" else _READ_FACTOR)
+        if world.happens(chance):
+            await _suspend(f"before {name}")
+        result = await method(*arguments)
+        if world.happens(chance):
+            await _suspend(f"after {name}")
+        return result
 
 
 @coroutine

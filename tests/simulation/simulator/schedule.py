@@ -9,6 +9,8 @@ schedules. Each of its steps can fail like any other event, and it checks nothin
 Source: Groce et al., Swarm Testing (ISSTA 2012).
 """
 
+import gc
+import signal
 import time
 from collections import Counter
 from typing import NamedTuple
@@ -70,6 +72,18 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         world.observer.snapshots.taken,
         time.process_time() - started_s,
     )
+
+
+def tune_garbage_collector() -> None:
+    """Collect seldom, as nodes do, and never visit the imported modules."""
+    gc.freeze()
+    gc.set_threshold(20_000, 10, 10)
+
+
+def prepare_worker() -> None:
+    """Set up a process of ``--jobs``. A terminal sends Ctrl-C to all processes, and the parent ends the others."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    tune_garbage_collector()
 
 
 class Profile(NamedTuple):

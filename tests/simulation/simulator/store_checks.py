@@ -12,14 +12,16 @@ from nodes.bank import batch as bank_batch
 from nodes.bank.batch import BankState
 from nodes.core.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision
+from nodes.core.models import Decision, Outcome, Reason
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
 from nodes.gateway.batch import GatewayState
 from nodes.storage.interface import Counters, GatewayChanges, GatewayStore
+from nodes.storage.sqlite import history_index
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.bank import compare
+from tests.simulation.simulator.callers import draw_payment
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.oracle import (
@@ -54,7 +56,10 @@ def check_stores(world: World) -> int:
             _check_aborted(world, node)
             breaks = finish(process.store.check_tampering())
             require(not breaks, f"I9 the hash chain of {node} is intact", breaks)
-    return sum(_check_stale_copy(world, node, image) for node, image in world.copies.items())
+    noticed = sum(_check_stale_copy(world, node, image) for node, image in world.copies.items())
+    if world.copies and world.rng.random() < 0.25:
+        _check_merges(world)
+    return noticed
 
 
 def _check_history(store: GatewayStore, decisions: list[Decision], user: str) -> None:
@@ -69,6 +74,23 @@ def _check_history(store: GatewayStore, decisions: list[Decision], user: str) ->
     found = _read_history(store, user, len(decisions))
     expected = [decision.sequence for decision in reversed(decisions) if _concerns(decision, user)]
     require(found == expected, f"I8 the history of {user} is complete and in order", (found, expected))
+
+
+def _check_merges(world: World) -> None:
+    """Check histories after merges that take several batches, with restarts. A schedule has too few decisions."""
+    world.set_constant(history_index, "_MERGE_THRESHOLD", 6)
+    world.set_constant(history_index, "_SLICE_MIN", 1)
+    copy, rng = SPARE_DISKS[GATEWAY], world.rng
+    copy.restore(world.copies[GATEWAY])
+    store, decisions = SqliteGatewayStore(copy.connection), read_decisions(copy)
+    for _ in range(16):
+        payment = draw_payment(world, rng.randbytes(16), len(USERS))
+        decisions.append(Decision(len(decisions) + 1, 1, payment, Outcome.COMMITTED, Reason.NONE, 0, 0))
+        finish(store.commit(GatewayChanges(decisions[-1:])))
+        if rng.random() < 0.2:
+            store = SqliteGatewayStore(copy.connection)
+    for user in USERS:
+        _check_history(store, decisions, user)
 
 
 def _check_banks(store: GatewayStore, decisions: list[Decision]) -> None:

@@ -94,8 +94,8 @@ class World:
         self._vary(history_index, "_SLICE_MIN", 1)
         self._vary(history_index, "_SEQUENCES_PER_ROW", 1)
         # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
-        self._replace(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
-        self._replace(accounts_snapshot, "_LINGER_S", inf)
+        self.set_constant(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
+        self.set_constant(accounts_snapshot, "_LINGER_S", inf)
 
         self.crash_rate = 0.0
         """The probability that a process crashes, in each batch, while it waits, and before each send."""
@@ -128,7 +128,7 @@ class World:
 
     def end(self) -> None:
         """Release the disks. Nothing in this world may be used afterwards."""
-        for module, name, value in self._constants:
+        for module, name, value in reversed(self._constants):
             setattr(module, name, value)
         for name, image in _IMAGES.items():
             self.disks[name].restore(image)
@@ -138,10 +138,11 @@ class World:
         """Set a constant of the real code to ``other`` in one world out of three; return its value in this one."""
         usual = getattr(module, name)
         chosen = self.rng.choice([usual, usual, other])
-        self._replace(module, name, chosen)
+        self.set_constant(module, name, chosen)
         return chosen
 
-    def _replace(self, module: ModuleType, name: str, value: float) -> None:
+    def set_constant(self, module: ModuleType, name: str, value: float) -> None:
+        """Change a constant of the real code until this world ends."""
         self._constants.append((module, name, getattr(module, name)))
         setattr(module, name, value)
 
