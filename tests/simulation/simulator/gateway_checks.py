@@ -181,11 +181,8 @@ class GatewayBatchChecks(NamedTuple):
     # -- what may be decided and sent -------------------------------------------
 
     def _check_decision(self, key: PaymentKey, decision: Decision) -> None:
-        observer, banks, transaction = (
-            self.world.observer,
-            decision.payment.banks,
-            TransactionKey(*key, decision.epoch),
-        )
+        observer, banks = self.world.observer, decision.payment.banks
+        transaction = TransactionKey(*key, decision.epoch)
         require(key not in observer.decided, "I3 a payment is decided once", (observer.decided.get(key), decision))
         require(decision.payment in observer.requested, "I7 only requested payments are decided", decision)
         is_dated = decision.decided_at_us == self.before.now_ms * 1000
