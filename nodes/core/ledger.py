@@ -15,11 +15,14 @@ spend it until the decision. Placing a hold checks two limits, so posting it can
     posted - held       at least zero for a customer, and at least -`BALANCE_MAX` otherwise
     posted + incoming   at most `BALANCE_MAX`
 
-Holds are sums, not locks: any number of transactions can hold money of one account at the same time.
+Holds are sums, not locks: any number of transactions can hold money of one account at the same time. *held* is
+stored with the account, so that the database can reject an overdraft too. *incoming* is derived from the holds,
+so that a payment writes the payee's account only once.
 
 Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
@@ -40,7 +43,6 @@ class Account(Struct, gc=False):
     currency: str
     posted: int = 0
     held: int = 0
-    incoming: int = 0
 
     @property
     def is_customer(self) -> bool:
@@ -117,6 +119,10 @@ class Ledger:
         self.own_accounts = {name: each for name, each in self.accounts.items() if not each.is_customer}
         """The clearing and paid-in accounts, as of the last `take_changes`."""
         self.holds: dict[PaymentKey, Hold] = {hold.key: hold for hold in holds}
+        self.incoming: dict[str, int] = {}
+        """The sum of the holds that credit an account, for each account that has any."""
+        for hold in self.holds.values():
+            self.incoming[hold.credit_account] = self.incoming.get(hold.credit_account, 0) + hold.amount_minor
         self.last_sequence = last_sequence
         self._changed: dict[str, Account] = {}
         self._placed: dict[PaymentKey, Hold] = {}
@@ -141,9 +147,10 @@ class Ledger:
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
         """Reserve the amount. The caller has checked the limits of both accounts."""
         debit.held += hold.amount_minor
-        credit.incoming += hold.amount_minor
+        self.incoming[credit.name] = self.incoming.get(credit.name, 0) + hold.amount_minor
         self.accounts[debit.name] = self._changed[debit.name] = debit
-        self.accounts[credit.name] = self._changed[credit.name] = credit
+        if credit.name not in self.accounts:
+            self.accounts[credit.name] = self._changed[credit.name] = credit
         key = hold.payment_id, hold.payer
         self.holds[key] = self._placed[key] = hold
 
@@ -167,7 +174,7 @@ class Ledger:
         self._changed, self._placed, self._released, self._entries = {}, {}, [], []
         self.own_accounts |= {account.name: account for account in accounts if not account.is_customer}
         if len(self.accounts) > self._CACHED_ACCOUNTS_MAX + 2 * len(self.holds):
-            held = {name: each for name, each in self.accounts.items() if each.held or each.incoming}
+            held = {name: each for name, each in self.accounts.items() if each.held or name in self.incoming}
             self.accounts = held | self.own_accounts
         return changes
 
@@ -175,8 +182,9 @@ class Ledger:
         debit, credit = self.accounts[hold.debit_account], self.accounts[hold.credit_account]
         debit.held -= hold.amount_minor
         debit.posted -= posted_minor
-        credit.incoming -= hold.amount_minor
         credit.posted += posted_minor
+        if still_incoming := self.incoming.pop(credit.name) - hold.amount_minor:
+            self.incoming[credit.name] = still_incoming
         self._changed[debit.name] = debit
         self._changed[credit.name] = credit
         key = hold.payment_id, hold.payer
@@ -213,8 +221,10 @@ def check_accounts(
     ``journal_balances`` holds each account's balance according to the journal, or is None to skip that
     comparison. Accounts without holds may be omitted if ``omitted_totals`` holds their sum, by currency.
     """
-    reserved = _sum_holds(holds)
-    missing = {*reserved, *(journal_balances or ())}
+    held, missing = Counter[str](), set(journal_balances or ())
+    for hold in holds:
+        held[hold.debit_account] += hold.amount_minor
+        missing |= {hold.debit_account, hold.credit_account}
     totals = dict(omitted_totals)
     for account in accounts:
         name = account.name
@@ -222,27 +232,16 @@ def check_accounts(
         totals[account.currency] = totals.get(account.currency, 0) + account.posted
         if not account.is_customer and not name.endswith(f"/{account.currency}"):
             yield f"account {name} is in {account.currency}"
-        actual = account.posted, account.held, account.incoming
+        actual = account.posted, account.held
         balance = account.posted if journal_balances is None else journal_balances.get(name, 0)
-        expected = balance, *reserved.get(name, (0, 0))
+        expected = balance, held[name]
         if actual != expected:
             found, due = (
                 " / ".join(format_amount(n, account.currency) for n in each) for each in (actual, expected)
             )
-            yield f"account {name} has posted, held, incoming {found}; journal and holds give {due}"
+            yield f"account {name} has posted / held {found}; journal and holds give {due}"
     for name in sorted(missing):
         yield f"account {name} is missing, but the journal or a hold names it"
     for currency, posted in totals.items():
         if posted:
             yield f"the accounts in {currency} sum to {format_amount(posted, currency)}, not to 0"
-
-
-def _sum_holds(holds: Iterable[Hold]) -> dict[str, tuple[int, int]]:
-    """Return (held, incoming) for each account."""
-    reserved: dict[str, tuple[int, int]] = {}
-    for hold in holds:
-        held, incoming = reserved.get(hold.debit_account, (0, 0))
-        reserved[hold.debit_account] = held + hold.amount_minor, incoming
-        held, incoming = reserved.get(hold.credit_account, (0, 0))
-        reserved[hold.credit_account] = held, incoming + hold.amount_minor
-    return reserved

@@ -133,7 +133,7 @@ class Participant:
             debit = Account(hold.debit_account, hold.currency)
         if credit is None and payment.payee_bank != self.bank:
             credit = Account(hold.credit_account, hold.currency)
-        reason = _decline_reason(debit, credit, hold.amount_minor, hold.currency)
+        reason = _decline_reason(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0))
         if reason or debit is None or credit is None:
             return self._vote_no(prepare, reason)
         ledger.place_hold(hold, debit, credit)
@@ -199,7 +199,7 @@ class Participant:
         self.ledger.record(entry)
 
 
-def _decline_reason(debit: Account | None, credit: Account | None, amount_minor: int, currency: str) -> Reason:
+def _decline_reason(hold: Hold, debit: Account | None, credit: Account | None, incoming_minor: int) -> Reason:
     """Return why the hold cannot be placed, or `Reason.NONE` if it can.
 
     A payment that once committed must pass again: `nodes.recovery` replays it to rebuild a lost ledger.
@@ -208,12 +208,12 @@ def _decline_reason(debit: Account | None, credit: Account | None, amount_minor:
         return Reason.PAYER_ACCOUNT_NOT_FOUND
     if credit is None:
         return Reason.PAYEE_ACCOUNT_NOT_FOUND
-    if debit.currency != currency or credit.currency != currency:
+    if debit.currency != hold.currency or credit.currency != hold.currency:
         return Reason.CURRENCY_MISMATCH
     floor = 0 if debit.is_customer else -BALANCE_MAX
-    if debit.available - amount_minor < floor:
+    if debit.available - hold.amount_minor < floor:
         return Reason.INSUFFICIENT_FUNDS if debit.is_customer else Reason.BALANCE_LIMIT_EXCEEDED
-    if credit.posted + credit.incoming + amount_minor > BALANCE_MAX:
+    if credit.posted + incoming_minor + hold.amount_minor > BALANCE_MAX:
         return Reason.BALANCE_LIMIT_EXCEEDED
     return _NO_REASON
 

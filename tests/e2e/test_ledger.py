@@ -103,5 +103,5 @@ def test_an_altered_file_of_a_stopped_cluster_fails_the_audit(cluster):
     assert "could not be queried: gateway" in cluster.run("payment", "explain", UNKNOWN_ID, expect=1).stderr
     alter(cluster.folder / "state" / "SBI.db", "UPDATE account SET posted = posted + 500 WHERE name = 'alice'")
     first, *_, summary = cluster.run("audit", "--files", expect=8).stdout.splitlines()
-    assert first.startswith("double entry: SBI: account alice has posted, held, incoming ")
+    assert first.startswith("double entry: SBI: account alice has posted / held ")
     assert re.fullmatch(r"money FAILED 38,000.00 INR .* FAILED, findings: 3", summary)

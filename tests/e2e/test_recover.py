@@ -24,7 +24,6 @@ def insert_holds(cluster):
             "INSERT INTO hold (payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency,"
             f" at_us) VALUES ({key}, '{debit}', '{credit}', 700, 'INR', 1700000000000000)",
             f"UPDATE account SET held = held + 700 WHERE name = '{debit}'",
-            f"UPDATE account SET incoming = incoming + 700 WHERE name = '{credit}'",
         )
 
 

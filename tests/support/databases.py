@@ -5,6 +5,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from pathlib import Path
 from typing import Any, TypeVar
+from zlib import crc32
 
 import apsw
 from msgspec import json
@@ -106,7 +107,8 @@ def alter(path: Path, *statements: str) -> None:
         if uses_holds:
             holds = [Hold(*row) for row in connection.execute(f"SELECT {_HOLD_COLUMNS} FROM hold")]
             connection.execute("DELETE FROM hold_batch")
-            connection.execute("INSERT INTO hold_batch (holds) VALUES (?)", (json.encode(holds).decode(),))
+            encoded = json.encode(holds)
+            connection.execute("INSERT INTO hold_batch VALUES (NULL, ?, ?)", (encoded.decode(), crc32(encoded)))
 
 
 def flip_bit(path: Path, index: str, key: bytes) -> None:

@@ -29,9 +29,7 @@ _PAYMENT_ID = attrgetter("payment_id")
 _FULL_CHECK_ROWS_MAX = 500_000
 """Startup compares the whole journal with the accounts up to this many rows in both, in at most half a second."""
 
-_UPDATE_SUMS = (
-    "ON CONFLICT DO UPDATE SET posted = excluded.posted, held = excluded.held, incoming = excluded.incoming"
-)
+_UPDATE_SUMS = "ON CONFLICT DO UPDATE SET posted = excluded.posted, held = excluded.held"
 _NEWEST_POSTED = """
 SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id)
@@ -93,9 +91,7 @@ class SqliteBankStore(SqliteStore, BankStore):
         named = await self.load_accounts(
             [name for hold in holds for name in (hold.debit_account, hold.credit_account)]
         )
-        accounts = {
-            each.name: each for each in (*named, *ACCOUNT.select(self._connection, "WHERE held OR incoming"))
-        }
+        accounts = {each.name: each for each in (*named, *ACCOUNT.select(self._connection, "WHERE held"))}
         others = {currency: (high << 32) + low for currency, high, low in self._execute(_TOTALS)}
         for account in accounts.values():
             others[account.currency] -= account.posted

@@ -7,6 +7,7 @@ together. A row for each would cost twice as much. If only some holds of a row e
 from collections.abc import Collection
 from itertools import islice
 from operator import attrgetter
+from zlib import crc32
 
 import apsw
 from msgspec import DecodeError, json
@@ -36,7 +37,7 @@ class HoldTable:
             raise apsw.ConstraintError("a hold needs a payment id and a positive amount")
         expected, remaining = len(self._row_of) + len(holds), iter(holds)
         while batch := list(islice(remaining, _HOLDS_PER_ROW)):
-            cursor = self._execute("INSERT INTO hold_batch (holds) VALUES (?)", (_encode(batch).decode(),))
+            cursor = self._execute("INSERT INTO hold_batch (holds, checksum) VALUES (?, ?)", _to_row(batch))
             number = cursor.connection.last_insert_rowid()
             self._rows[number] = dict(zip(map(_KEY, batch), batch, strict=True))
             self._row_of |= dict.fromkeys(self._rows[number], number)
@@ -52,7 +53,9 @@ class HoldTable:
                 changed.add(number)
         for number in changed:
             if left := list(self._rows[number].values()):
-                self._execute("UPDATE hold_batch SET holds = ? WHERE number = ?", (_encode(left).decode(), number))
+                self._execute(
+                    "UPDATE hold_batch SET holds = ?, checksum = ? WHERE number = ?", (*_to_row(left), number)
+                )
             else:
                 del self._rows[number]
                 self._execute("DELETE FROM hold_batch WHERE number = ?", (number,))
@@ -66,7 +69,9 @@ def read_holds(connection: apsw.Connection) -> tuple[list[Hold], list[str]]:
 
 def _read(connection: apsw.Connection) -> tuple[dict[int, list[Hold]], list[str]]:
     rows, errors = {}, []
-    for number, text in connection.execute("SELECT number, holds FROM hold_batch ORDER BY number"):
+    for number, text, checksum in connection.execute(
+        "SELECT number, holds, checksum FROM hold_batch ORDER BY number"
+    ):
         try:
             rows[number] = _decode(text)
         except DecodeError as error:
@@ -74,7 +79,14 @@ def _read(connection: apsw.Connection) -> tuple[dict[int, list[Hold]], list[str]
         else:
             if not _are_valid(rows[number]):
                 errors.append(f"row {number} of its holds has one without a payment id or a positive amount")
+            elif crc32(text.encode()) != checksum:
+                errors.append(f"row {number} of its holds was altered")
     return rows, errors
+
+
+def _to_row(holds: list[Hold]) -> tuple[str, int]:
+    encoded = _encode(holds)
+    return encoded.decode(), crc32(encoded)
 
 
 def _are_valid(holds: Collection[Hold]) -> bool:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
         (
             "HDFC",
             "UPDATE account SET posted = posted + 5 WHERE name = 'bob'",
-            "account bob has posted, held, incoming",
+            "account bob has posted / held",
         ),
         ("gateway", "UPDATE counters SET committed = 1", "1 decisions were counted"),
     ],

@@ -13,13 +13,13 @@ from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, PaymentKey
 from nodes.storage.interface import GatewayChanges
 
-AccountRow = tuple[str, str, int, int, int]
-"""(name, currency, posted, held, incoming). An `Account` is mutable, so it cannot be part of a state."""
+AccountRow = tuple[str, str, int, int]
+"""(name, currency, posted, held). An `Account` is mutable, so it cannot be part of a state."""
 
 
 def account_rows(accounts: Iterable[Account]) -> tuple[AccountRow, ...]:
     """Return accounts as values, ordered by name."""
-    return tuple(sorted((each.name, each.currency, each.posted, each.held, each.incoming) for each in accounts))
+    return tuple(sorted((each.name, each.currency, each.posted, each.held) for each in accounts))
 
 
 def sort_holds(holds: Iterable[Hold]) -> tuple[Hold, ...]:
@@ -112,8 +112,8 @@ class PlainBankStore:
             raise ConstraintError("a sequence is used once")
         accounts = {row[0]: row for row in self.disk.accounts}
         for account in changes.accounts:
-            row = account.name, account.currency, account.posted, account.held, account.incoming
-            if (account.is_customer and account.available < 0) or min(account.held, account.incoming) < 0:
+            row = account.name, account.currency, account.posted, account.held
+            if (account.is_customer and account.available < 0) or account.held < 0:
                 raise ConstraintError("an account's sums have limits")
             accounts[account.name] = row
         self.disk = BankDisk(tuple(sorted(accounts.values())), sort_holds(holds.values()), journal)

@@ -9,7 +9,7 @@ from nodes.core.ledger import Account, Hold, clearing_account
 from nodes.core.models import DecisionMessage, Payment, PaymentKey, Prepare, Reason, TransactionKey, Vote, VoteKind
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
 from tests.simulation.simulator.network import CURRENCIES
-from tests.simulation.simulator.oracle import read_accounts, read_head, read_holds, require
+from tests.simulation.simulator.oracle import read_accounts, read_head, read_holds, require, sum_incoming
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -79,6 +79,12 @@ class BankBatchChecks(NamedTuple):
     def _check_cache(self) -> None:
         """Check that a full cache has only the accounts that must stay: the bank's own, and those of holds."""
         accounts, holds = self.bank.ledger.accounts, self.bank.ledger.holds.values()
+        incoming = self.bank.ledger.incoming
+        require(
+            incoming == sum_incoming(holds),
+            f"I5 {self.bank.name} counts the incoming money of its holds",
+            incoming,
+        )
         if len(accounts) > self.world.cached_accounts + 2 * len(holds):
             held = {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
             idle = [name for name, account in accounts.items() if account.is_customer and name not in held]
@@ -110,7 +116,8 @@ class BankBatchChecks(NamedTuple):
         assert account is not None, "the accounts of a hold stay cached"
         balance_max = self.world.balance_max
         floor = 0 if account.is_customer else -balance_max
-        return floor <= account.posted - account.held and account.posted + account.incoming <= balance_max
+        incoming = self.bank.ledger.incoming.get(account.name, 0)
+        return floor <= account.posted - account.held and account.posted + incoming <= balance_max
 
     def _is_ordered(self, vote: Vote) -> bool:
         """Return whether the payer has ordered this transaction."""
@@ -173,7 +180,8 @@ class BankBatchChecks(NamedTuple):
             payment.payee if is_payee else clearing_account(payment.payee_bank, currency)
         )
         lowest = (debit.posted - debit.held if debit else 0) - payment.amount_minor
-        highest = (credit.posted + credit.incoming if credit else 0) + payment.amount_minor
+        incoming = sum_incoming(read_holds(self.world.disks[self.bank.name]))
+        highest = (credit.posted + incoming[credit.name] if credit else 0) + payment.amount_minor
         return highest > balance_max or (lowest < -balance_max and not is_payer)
 
     def _stored_account(self, name: str) -> Account | None:

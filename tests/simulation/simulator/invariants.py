@@ -46,6 +46,7 @@ from tests.simulation.simulator.oracle import (
     read_ledger,
     read_outbox,
     require,
+    sum_incoming,
     unbalanced_pairs,
     without_empty,
 )
@@ -150,11 +151,12 @@ def i5_balances_stay_within_their_limits(evidence: Evidence) -> None:
     The schema rejects an overdraft too, before this check could see it.
     """
     for name, ledger_rows in evidence.banks.items():
-        for account, (posted, held, incoming) in ledger_rows.accounts.items():
+        incoming = sum_incoming(ledger_rows.holds)
+        for account, (posted, held) in ledger_rows.accounts.items():
             if not account.startswith("@paid-in"):
                 floor = -evidence.balance_max if account.startswith("@") else 0
-                is_within = floor <= posted - held and posted + incoming <= evidence.balance_max
-                found = account, posted, held, incoming
+                is_within = floor <= posted - held and posted + incoming[account] <= evidence.balance_max
+                found = account, posted, held, incoming[account]
                 require(is_within, f"I5 balances at {name} stay within their limits", found)
 
 

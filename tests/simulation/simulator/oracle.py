@@ -36,8 +36,8 @@ _decode_holds = json.Decoder(list[Hold]).decode
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
 _REASONS = {reason.value: reason for reason in Reason}
 
-Sums = tuple[int, int, int]
-"""The sums of an account: (posted, held, incoming)."""
+Sums = tuple[int, int]
+"""The sums of an account: (posted, held)."""
 
 
 class LedgerRows(NamedTuple):
@@ -82,14 +82,12 @@ def read_holds(disk: Disk) -> list[Hold]:
 
 def read_accounts(disk: Disk) -> dict[str, Account]:
     """Return a bank's accounts by name."""
-    return {
-        row[0]: Account(*row) for row in disk.rows("SELECT name, currency, posted, held, incoming FROM account")
-    }
+    return {row[0]: Account(*row) for row in disk.rows("SELECT name, currency, posted, held FROM account")}
 
 
 def read_ledger(disk: Disk) -> LedgerRows:
     """Return a bank's records."""
-    accounts = disk.rows("SELECT name, posted, held, incoming FROM account")
+    accounts = disk.rows("SELECT name, posted, held FROM account")
     return LedgerRows(read_journal(disk), read_holds(disk), {account[0]: account[1:] for account in accounts})
 
 
@@ -133,19 +131,26 @@ def committed_transactions(decisions: Iterable[Decision], bank: str) -> list[Tra
 
 def fold(journal: Iterable[Entry], holds: Iterable[Hold]) -> dict[str, Sums]:
     """Return the accounts that follow from double entry, without empty ones."""
-    folded: dict[str, list[int]] = defaultdict(lambda: [0, 0, 0])
+    folded: dict[str, list[int]] = defaultdict(lambda: [0, 0])
     for entry in journal:
         if entry.outcome == Outcome.COMMITTED:
             folded[entry.debit_account][0] -= entry.amount_minor
             folded[entry.credit_account][0] += entry.amount_minor
     for hold in holds:
         folded[hold.debit_account][1] += hold.amount_minor
-        folded[hold.credit_account][2] += hold.amount_minor
-    return without_empty({name: (posted, held, incoming) for name, (posted, held, incoming) in folded.items()})
+    return without_empty({name: (posted, held) for name, (posted, held) in folded.items()})
+
+
+def sum_incoming(holds: Iterable[Hold]) -> Counter[str]:
+    """Return the sum of the holds that credit each account."""
+    incoming = Counter[str]()
+    for hold in holds:
+        incoming[hold.credit_account] += hold.amount_minor
+    return incoming
 
 
 def without_empty(accounts: Mapping[str, Sums]) -> dict[str, Sums]:
-    """Return the accounts with any balance, hold or incoming money."""
+    """Return the accounts with any balance or held money."""
     return {name: sums for name, sums in accounts.items() if any(sums)}
 
 

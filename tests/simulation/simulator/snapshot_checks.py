@@ -130,7 +130,7 @@ async def _read_accounts(name: str, kept: AccountsSnapshot, state: bank_batch.Ba
     has_more = True
     while has_more:
         page, has_more = await kept.page(len(accounts), 2)
-        accounts |= {account.name: (account.posted, account.held, account.incoming) for account in page}
+        accounts |= {account.name: (account.posted, account.held) for account in page}
     return accounts
 
 

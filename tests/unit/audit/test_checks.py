@@ -76,9 +76,9 @@ def test_a_payment_that_timed_out_at_an_unavailable_bank_is_no_finding(cluster):
 
 ID = "{}"
 TAMPERINGS = [
-    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted, held, incoming 11.05 / 0.00 / 0.00; journal and holds give 11.00 / 0.00 / 0.00"),
+    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted / held 11.05 / 0.00; journal and holds give 11.00 / 0.00"),
     ("money created", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "money: INR: customers own ₹60.05, ₹0.00 is in transit, and ₹60.00 was paid in: ₹0.05 too much"),
-    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted, held, incoming 9.95"),
+    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted / held 9.95"),
     ("account deleted", "SBI", "DELETE FROM account WHERE name = 'bob'", "double entry: SBI: account bob is missing"),
     ("entry deleted", "HDFC", "DELETE FROM journal WHERE sequence = 3", "chain: HDFC: records 3 to 3: 0 found, 1 expected (chain entry 2)"),
     ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
@@ -100,7 +100,7 @@ TAMPERINGS = [
     ("opened once more", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
     ("unchained entry", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
     ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
-    ("hold inserted", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted, held, incoming 10.00 / 0.00 / 0.00; journal and holds give 10.00 / 0.05 / 0.00"),
+    ("hold inserted", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted / held 10.00 / 0.00; journal and holds give 10.00 / 0.05"),
     ("hold of a future epoch", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
     ("hold of a posted payment", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
     ("hold of another attempt in place of an entry", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
@@ -182,7 +182,7 @@ def in_doubt(paid_once, tmp_path):
         cluster.paths["SBI"],
         f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
         "UPDATE account SET held = 5 WHERE name = 'bob'",
-        "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0, 5)",
+        "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0)",
     )
     warning = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1')"
     alter(cluster.paths["gateway"], warning)

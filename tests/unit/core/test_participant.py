@@ -47,7 +47,9 @@ class Bank:
 
     def sums(self, name: str) -> tuple[int, int, int]:
         account = self.disk.get(name)
-        return (account.posted, account.held, account.incoming) if account else (0, 0, 0)
+        return (
+            (account.posted, account.held, self.participant.ledger.incoming.get(name, 0)) if account else (0, 0, 0)
+        )
 
     def outcomes(self) -> list[tuple[int, Outcome]]:
         return [(entry.epoch, entry.outcome) for entry in self.journal]

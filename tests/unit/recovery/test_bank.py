@@ -72,7 +72,7 @@ def recover(cluster, bank="HDFC", opening=OPENING, **options):
 def read_accounts(cluster, bank="HDFC"):
     with database_at(cluster.paths[bank]).read_bank(bank) as ledger:
         accounts = ledger.accounts
-    sums = {account.name: (account.posted, account.held, account.incoming) for account in accounts}
+    sums = {account.name: (account.posted, account.held) for account in accounts}
     return {name: found for name, found in sums.items() if any(found)}
 
 
@@ -217,7 +217,7 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
     commit_payment(again, payment)
     again.stop()
     before = read_accounts(cluster)
-    assert before["alice"] == (100, 0, 0)
+    assert before["alice"] == (100, 0)
     put_back_old_copy(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
@@ -504,7 +504,7 @@ def test_tampering_in_an_old_copy_is_not_taken_over(cluster, statements, message
     path = cluster.paths["HDFC"]
     sides = "(credit_account = name) - (debit_account = name)"
     fold = f"UPDATE account SET posted = (SELECT sum(amount_minor * ({sides})) FROM journal WHERE outcome = 2)"
-    alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0, 0)", *statements, fold)
+    alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0)", *statements, fold)
     rehash_chain(path, "HDFC")
     assert_refused(cluster, message)
 

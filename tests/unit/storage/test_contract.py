@@ -44,7 +44,7 @@ KINDS = {"sqlite": lambda folder, name: database_at(folder / f"{name}.db")}
 END = 2**63 - 1
 PEER = ChainHead(4, 40, b"a" * 32)
 CONTRADICTION = Contradiction(b"x" * 16, "alice", 9, "HDFC holds it", "epoch 1")
-RESERVED = [Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR", 0, 0, 400)]
+RESERVED = [Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR", 0, 0)]
 """The accounts with `HOLD`."""
 POSTED = [Account("alice", "INR", 600), Account("@ICICI/INR", "INR", 400)]
 """The accounts after `PAID`."""
@@ -424,7 +424,7 @@ async def test_only_the_released_holds_are_removed(bank, gone):
     await commit_ledger(bank.store, holds=HOLDS[:250])
     await commit_ledger(bank.store, holds=HOLDS[250:])
     left = [hold for number, hold in enumerate(HOLDS) if number not in gone]
-    accounts = [Account("alice", "INR", 1000, len(left)), Account("@ICICI/INR", "INR", 0, 0, len(left))]
+    accounts = [Account("alice", "INR", 1000, len(left)), Account("@ICICI/INR", "INR")]
     await commit_ledger(bank.store, released=[HOLDS[number].key for number in gone], accounts=accounts)
     assert await (await bank.restart()).holds() == left
     await commit_ledger(bank.store, holds=[HOLD], released=[hold.key for hold in left], accounts=RESERVED)

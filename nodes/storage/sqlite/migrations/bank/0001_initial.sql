@@ -9,14 +9,15 @@ CREATE TABLE account (
     currency TEXT NOT NULL,
     posted INTEGER NOT NULL,
     held INTEGER NOT NULL CHECK (held >= 0),
-    incoming INTEGER NOT NULL CHECK (incoming >= 0),
     CHECK (posted >= held OR name GLOB '@*')
 ) STRICT, WITHOUT ROWID;
 
--- The money reserved for in-doubt transactions, as JSON arrays of holds that were placed together.
+-- The money reserved for in-doubt transactions, as JSON arrays of holds that were placed together. The hash
+-- chain does not cover holds, so each row has the CRC-32 of its array.
 CREATE TABLE hold_batch (
     number INTEGER PRIMARY KEY,
-    holds TEXT NOT NULL
+    holds TEXT NOT NULL,
+    checksum INTEGER NOT NULL
 ) STRICT;
 
 -- The outcome of each transaction, in order, and the source of all balances. Outcome 2 is committed, and 3 is
