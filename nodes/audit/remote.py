@@ -20,7 +20,7 @@ from nodes.audit.service import StatePage
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Recovery
+from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, Recovery
 
 Page = TypeVar("Page")
 
@@ -127,7 +127,7 @@ class _RemoteReader:
         starts = [0, *(max(each.entry - 1, 0) for each in recoveries)]
         ends = [*(min(each.follows, self._head.number) for each in recoveries), self._head.number]
         for start, until in zip(starts, ends, strict=True):
-            for after in range(start, until, RECORDS_PAGE):
+            for after in range(start, until, CHAIN_PAGE):
                 yield self._client.read_chain(after, until).page
 
     def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:

@@ -17,7 +17,7 @@ from interbank.v1 import audit_pb2_grpc
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Record
-from nodes.core.records import RECORDS_PAGE, PasswordOverride, Recovery
+from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, PasswordOverride, Recovery
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted
@@ -89,7 +89,7 @@ class _AuditService(audit_pb2_grpc.AuditServiceServicer, Generic[Store_co]):
 
     async def ReadChain(self, request: pb.ReadChainRequest, context: Context) -> pb.ReadChainResponse:
         """Return a page of chain entries, with the peer checkpoints that they cover."""
-        page = await self._query(lambda state: state.store.read_chain(*_page_range(request)))
+        page = await self._query(lambda state: state.store.read_chain(*_page_range(request, CHAIN_PAGE)))
         return pb.ReadChainResponse(page=encode(page))
 
 
@@ -153,7 +153,7 @@ class BankAuditService(_AuditService[BankStore]):
         return pb.ReadRecordsResponse(page=encode(page))
 
 
-def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest) -> tuple[int, int]:
+def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest, size: int = RECORDS_PAGE) -> tuple[int, int]:
     """Clamp a requested range (after, until] to one page, and to signed 64-bit integers."""
     after = min(request.after, EPOCH_MAX)
-    return after, min(request.until, after + RECORDS_PAGE, EPOCH_MAX)
+    return after, min(request.until, after + size, EPOCH_MAX)

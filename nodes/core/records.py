@@ -26,6 +26,9 @@ RECORDS_LOST = "nothing: the gateway's records of it were lost"
 RECORDS_PAGE = 4000
 """The number of records that an auditor requests, and a node returns, at a time."""
 
+CHAIN_PAGE = 500
+"""The same for chain entries. Each may come with a checkpoint of every bank, and a page must fit in a message."""
+
 Item = TypeVar("Item", Decision, Entry)
 
 Pages = Callable[[], Iterator[Sequence[Item]]]

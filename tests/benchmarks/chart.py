@@ -55,15 +55,15 @@ def draw_chart(rows: Sequence[Row]) -> str:
             f'<path class="grid" d="M{position(speed):.1f} {_PLOT_TOP - 4}V{bottom + 4}"/>',
             f'<text class="note" x="{position(speed):.1f}" y="{bottom + 18}" text-anchor="middle">{label}</text>',
         ]
-    for number, (row, speed) in enumerate(zip(rows, speeds, strict=True)):
-        y, end = _PLOT_TOP + number * _ROW_HEIGHT + _ROW_HEIGHT // 2, position(speed[OURS])
-        kind = "faster" if speed[OURS] >= 1 else "slower"
+    for number, (row, of_row) in enumerate(zip(rows, speeds, strict=True)):
+        y, end = _PLOT_TOP + number * _ROW_HEIGHT + _ROW_HEIGHT // 2, position(of_row[OURS])
+        kind = "faster" if of_row[OURS] >= 1 else "slower"
         parts += [
             f'<text x="24" y="{y}">{row.goal.title}</text>',
             f'<path class="{kind}" d="M{level:.1f} {y - 8}H{end:.1f}v16H{level:.1f}z"/>',
-            *(mark.format(x=position(speed[name]), y=y) for name, mark in _MARKS.items()),
+            *(mark.format(x=position(of_row[name]), y=y) for name, mark in _MARKS.items()),
             f'<text class="{kind}" x="756" y="{y}" font-weight="600" text-anchor="end">'
-            f"{speed[OURS]:.2f}&#215;</text>",
+            f"{of_row[OURS]:.2f}&#215;</text>",
             f'<text class="note" x="836" y="{y}" text-anchor="end">{row.format_figure(OURS)}</text>',
         ]
     parts.append(f'<path class="level" d="M{level:.1f} {_PLOT_TOP - 4}V{bottom + 4}"/>')

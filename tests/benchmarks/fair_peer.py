@@ -46,9 +46,9 @@ class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "wrong user or password")
         expires_at = datetime.now(UTC) + SESSION_LIFETIME
         claims = {"sub": request.user, "exp": expires_at, "cnf": _thumbprint(_certificate(context))}
-        return pb.LoginResponse(
-            token=jwt.encode(claims, self._key, "ES256"), user=request.user, expires_at=expires_at
-        )
+        response = pb.LoginResponse(token=jwt.encode(claims, self._key, "ES256"), user=request.user)
+        response.expires_at.FromDatetime(expires_at)
+        return response
 
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Make one payment."""

@@ -30,9 +30,9 @@ class EmptyServer(payment_pb2_grpc.PaymentServiceServicer):
 
     async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
         """Return a token as long as a real one."""
-        return pb.LoginResponse(
-            token="t" * 480, user=request.user, expires_at=datetime.now(UTC) + SESSION_LIFETIME
-        )
+        response = pb.LoginResponse(token="t" * 480, user=request.user)
+        response.expires_at.FromDatetime(datetime.now(UTC) + SESSION_LIFETIME)
+        return response
 
     async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
         """Answer at once."""

@@ -1,14 +1,17 @@
 """`cluster bench` with real clusters: it measures, it cleans up, and it fails when its audit does."""
 
+import asyncio
 import json
 from uuid import uuid4
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.core.ledger import Entry, LedgerChanges
-from nodes.core.models import Decision, Outcome, Payment, Reason
-from nodes.storage.sqlite.bank import BankStore
-from nodes.storage.sqlite.gateway import GatewayStore
+from nodes.bank.batch import commit, load_state
+from nodes.core.hash_chain import HashChain
+from nodes.core.models import Decision, DecisionMessage, Outcome, Payment, Prepare, Reason
+from nodes.storage import database_at
+from nodes.storage.interface import GatewayChanges
 from tests.support.processes import processes_of
 
 pytestmark = pytest.mark.cluster
@@ -48,7 +51,7 @@ def test_the_running_cluster_can_be_benchmarked(cluster):
 def test_a_ledger_that_disagrees_fails_the_bench(cluster):
     """HDFC's ledger is consistent and has the payment, but the gateway has recorded another amount."""
     cluster.run("down")
-    post_another_amount(cluster.folder / "state")
+    asyncio.run(post_another_amount(cluster.folder / "state"))
     cluster.run("up")
     failed = cluster.run("bench", "--here", "--load", "one", "--for", "100ms", password="alice123", expect=1)
     assert failed.stdout.splitlines()[1].endswith("FAILED")
@@ -56,16 +59,17 @@ def test_a_ledger_that_disagrees_fails_the_bench(cluster):
     assert "posted as ₹0.01 from alice to bob; the decision was ₹0.02 from alice to bob" in failed.stderr
 
 
-def post_another_amount(state):
+async def post_another_amount(state):
     """Have alice pay bob at HDFC, 2 by the gateway's records and 1 by the bank's."""
     payment = Payment(uuid4().bytes, "alice", "HDFC", "bob", "HDFC", 2, "INR", "")
-    committed = Outcome.COMMITTED, Reason.NONE
-    gateway = GatewayStore.open(state / "gateway.db")
-    gateway.commit([Decision(gateway.last_sequence() + 1, 1, payment, *committed, 0, 0)], [], 0)
-    gateway.close()
-    ledger = BankStore.open(state / "HDFC.db", "HDFC")
-    payer, payee = ledger.load_account("alice"), ledger.load_account("bob")
-    payer.posted, payee.posted = payer.posted - 1, payee.posted + 1
-    entry = Entry(*payment.key, 1, *committed, "alice", "bob", 1, "INR", 0)
-    ledger.commit(LedgerChanges([payer, payee], [], [], [entry]), 0)
-    ledger.close()
+    async with await database_at(state / "gateway.db").open_gateway() as gateway:
+        chain = HashChain(await gateway.chain_head())
+        decisions = [Decision(chain.head.last_sequence + 1, 1, payment, Outcome.COMMITTED, Reason.NONE, 0, 0)]
+        chain.append(decisions, 0)
+        await gateway.commit(GatewayChanges(decisions, chain=chain.take_changes()))
+    async with await database_at(state / "HDFC.db").open_bank("HDFC") as store:
+        bank = await load_state("HDFC", store)
+        bank.participant.ledger.cache(await store.load_accounts(bank.participant.missing_accounts([payment])))
+        bank.participant.prepare(Prepare(replace(payment, amount_minor=1), 1), is_authorized=True)
+        bank.participant.decide(DecisionMessage(*payment.key, 1, commit=True))
+        await commit(bank, 0)

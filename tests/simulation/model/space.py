@@ -98,7 +98,7 @@ class Space:
         """Return the initial state."""
         numbers = [self._number(start_gateway(GatewayDisk(), frozenset()))]
         for bank, user in zip(BANKS, ("alice", "bob"), strict=True):
-            accounts = ("@paid-in/INR", "INR", -_OPENING_MINOR, 0, 0), (user, "INR", _OPENING_MINOR, 0, 0)
+            accounts = ("@paid-in/INR", "INR", -_OPENING_MINOR, 0), (user, "INR", _OPENING_MINOR, 0)
             numbers.append(self._number(BankState(bank, BankDisk(accounts), None)))
         return _join(numbers, 0)
 

@@ -30,7 +30,7 @@ KEYS = [(payment_id, payer) for payment_id in IDS for payer in USERS]
 keys = st.sampled_from(KEYS)
 epochs = st.integers(1, 3)
 sums = st.integers(-3, 5)
-accounts = st.builds(Account, st.sampled_from(ACCOUNTS), st.just("INR"), sums, sums, sums)
+accounts = st.builds(Account, st.sampled_from(ACCOUNTS), st.just("INR"), sums, sums)
 holds = st.builds(
     lambda key, epoch, at_us: Hold(*key, epoch, "alice", "@ICICI/INR", 5, "INR", at_us), keys, epochs, st.just(7)
 )

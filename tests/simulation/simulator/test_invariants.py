@@ -42,7 +42,7 @@ def _ledger(*journal, holds=(), wrong=()):
     for entry in (*_OPENING, _DOLLARS, *journal):
         posted.update({entry.debit_account: -entry.amount_minor, entry.credit_account: entry.amount_minor})
     return LedgerRows(
-        [*_OPENING, _DOLLARS, *journal], list(holds), {name: (sum_, 0, 0) for name, sum_ in posted.items()}
+        [*_OPENING, _DOLLARS, *journal], list(holds), {name: (sum_, 0) for name, sum_ in posted.items()}
     )
 
 

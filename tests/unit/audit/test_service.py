@@ -17,6 +17,7 @@ from nodes.audit.service import (
     SnapshotState,
     StatePage,
 )
+from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, PasswordOverride
@@ -93,3 +94,16 @@ async def test_one_call_reads_at_most_one_page():
     service = BankAuditService(lambda function: function(SimpleNamespace(store=store)), SnapshotCache())
     await service.ReadRecords(pb.ReadRecordsRequest(after=5, until=2**64 - 1), None)
     store.read_entries.assert_awaited_once_with(5, 5 + RECORDS_PAGE)
+
+
+async def test_a_page_of_the_chain_fits_in_a_message_even_with_a_checkpoint_of_99_banks_in_each_entry():
+    async def read_chain(after, until):
+        numbers = range(after + 1, until + 1)
+        peers = [PeerCheckpoint(f"A-LONG-NAME-{bank:04}", 2**40, bytes(32)) for bank in range(99)]
+        entries = [ChainHead(number, number, bytes(32)) for number in numbers]
+        return ChainPage(entries, [(number, peer) for number in numbers for peer in peers])
+
+    state = SimpleNamespace(store=Mock(read_chain=read_chain))
+    service = GatewayAuditService(lambda function: function(state), Mock())
+    response = await service.ReadChain(pb.ReadChainRequest(after=2**40, until=2**64 - 1), None)
+    assert 0 < response.ByteSize() < 16 * 1024**2

@@ -7,7 +7,8 @@ import apsw
 import pytest
 from msgspec.structs import asdict, replace
 
-from nodes.core.models import Decision, Payment
+from nodes.core.ledger import Entry
+from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.storage import database_at
 from nodes.storage.interface import DatabaseError, SchemaVersionError
 from nodes.storage.sqlite import gateway, history_index, schema, tables
@@ -156,3 +157,26 @@ async def test_a_file_of_another_version_is_refused_and_left_untouched(
     with pytest.raises(SchemaVersionError, match=message):
         database.check_schema()
     assert contents(copy) == before
+
+
+@pytest.mark.parametrize(
+    ("name", "table", "record"),
+    [
+        ("gateway", "decision", decision(1)),
+        ("bank", "journal", Entry(b"p" * 16, "alice", 1, 1, Outcome.DECLINED, Reason.NONE, 7)),
+    ],
+)
+def test_the_column_of_a_later_field_has_the_default_of_that_field(name, table, record):
+    """Otherwise migrating would change the old records, and their node would refuse them as tampered with."""
+    codec = getattr(tables, table.upper())
+    with closing(apsw.Connection(":memory:")) as new, closing(apsw.Connection(":memory:")) as old:
+        schema.migrate(new, name)
+        codec.insert(new, [record])
+        first, *later = schema.pending_migrations(old, name)
+        old.execute(first)
+        columns = [column for (column,) in old.execute("SELECT name FROM pragma_table_info(?)", (table,))]
+        row = new.execute(f"SELECT {', '.join(columns)} FROM {table}").fetchone()
+        old.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(columns))})", row)
+        for migration in later:
+            old.execute(migration).fetchall()
+        assert codec.select(old, "") == [record]
