@@ -76,7 +76,7 @@ def _check_money(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
 
 
 def _check_sums(bank: BankState) -> str:
-    folded: dict[str, list[int]] = {row[0]: [0, 0, 0] for row in bank.disk.accounts}
+    folded: dict[str, list[int]] = {row[0]: [0, 0] for row in bank.disk.accounts}
     for row in bank.disk.accounts:
         if not row[0].startswith("@"):
             folded[row[0]][0] = 100
@@ -87,6 +87,5 @@ def _check_sums(bank: BankState) -> str:
             folded[entry.credit_account][0] += entry.amount_minor
     for hold in bank.disk.holds:
         folded[hold.debit_account][1] += hold.amount_minor
-        folded[hold.credit_account][2] += hold.amount_minor
     is_right = all(list(row[2:]) == folded[row[0]] for row in bank.disk.accounts)
     return "" if is_right else f"I9 the accounts of {bank.name} do not match its journal"
