@@ -7,16 +7,15 @@ process crashes meanwhile. The third does what an operator would do afterwards.
 
 import asyncio
 import fcntl
-import sqlite3
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 
 import grpc
 
-from interbank import Outbox, OutboxItem, PaymentRequest, new_payment_id
+from interbank import Outbox, PaymentRequest, new_payment_id
 from interbank.outbox_sender import lock_path
 from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2, payment_pb2_grpc, registry_pb2, registry_pb2_grpc
@@ -244,23 +243,22 @@ def _pay_after_session_ended(context: ScenarioContext) -> Steps:
 
 
 def _send_expired(context: ScenarioContext) -> Steps:
-    _backdate(context, context.outbox.save(SHELL_USER, context.new_request()))
+    _outbox_of_yesterday(context).save(SHELL_USER, context.new_request())
     yield
     context.shell("outbox send")
 
 
 def _send_overdue(context: ScenarioContext) -> Steps:
-    item = context.outbox.save(SHELL_USER, context.new_request())
-    context.outbox.mark_sent(item)
-    _backdate(context, item)
+    outbox = _outbox_of_yesterday(context)
+    outbox.mark_sent(outbox.save(SHELL_USER, context.new_request()))
     yield
     context.shell("outbox send")
 
 
-def _backdate(context: ScenarioContext, item: OutboxItem) -> None:
-    with closing(sqlite3.connect(context.cluster.folder.outbox)) as database, database:
-        update = "UPDATE item SET saved_at = saved_at - :age, sent_at = sent_at - :age WHERE payment_id = :id"
-        database.execute(update, {"age": _OVER_A_DAY_S, "id": item.request.payment_id})
+def _outbox_of_yesterday(context: ScenarioContext) -> Outbox:
+    return Outbox(
+        context.outbox.path, lambda: time.time() - _OVER_A_DAY_S, lambda: time.monotonic() - _OVER_A_DAY_S
+    )
 
 
 def _cancel_queued(context: ScenarioContext) -> Steps:

@@ -29,6 +29,7 @@ from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.lock import cluster_read_lock
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
+_ATTEMPTS = 3
 _CHUNK_BYTES = 1024 * 1024
 
 
@@ -47,8 +48,13 @@ def take_backup(config: ClusterConfig, target: Path) -> AuditReport:
         TemporaryDirectory(suffix=".part", prefix=f".{target.name}.", dir=target.parent) as temporary,
     ):
         staging = ClusterFolder(Path(temporary, target.name), config.folder.config_name)
-        _copy_cluster(config, staging)
-        report = audit_copy(staging, config)
+        # A bank that reconnects during the snapshot of a running cluster can cause a spurious finding.
+        for _ in range(_ATTEMPTS):
+            shutil.rmtree(staging.root, ignore_errors=True)
+            _copy_cluster(config, staging)
+            report = audit_copy(staging, config)
+            if not (report.findings and is_responding(config.folder.control_socket)):
+                break
         require_clean(report, _INCONSISTENT)
         _fsync_tree(staging.root)
         staging.root.replace(target)

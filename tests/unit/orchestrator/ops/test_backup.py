@@ -358,6 +358,13 @@ def test_a_backup_of_a_running_cluster_has_every_bank_or_fails(folder, run_banks
         save(folder)
 
 
+def test_a_backup_of_a_running_cluster_takes_another_snapshot_if_one_is_inconsistent(folder, run_banks):
+    is_damaged = [False, True]
+    run_banks(lambda banks: [*banks[:2], replace(banks[2], accounts=[])] if is_damaged.pop() else banks)
+    assert not save(folder)[1].findings
+    assert not is_damaged
+
+
 @pytest.mark.parametrize("fields", [{"sequence": 1}, {"amount_minor": 2**64 - 1}, {"payment_id": b"?"}], ids=str)
 def test_a_bank_whose_records_cannot_be_stored_is_named(folder, run_banks, fields):
     def forge(bank):
