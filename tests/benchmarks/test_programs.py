@@ -1,5 +1,6 @@
 """Each comparison runs at a small size, passes its audit, and leaves nothing behind."""
 
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.running_cluster import ROOT, environment
+from tests.support.tools import skip_for_lack_of
 
 pytestmark = pytest.mark.cluster
 
@@ -28,8 +30,11 @@ def run(python, module, options):
     return [line.split("|")[1].strip() for line in done.stdout.splitlines()[2:] if "|" in line], done.stderr
 
 
-@pytest.mark.skipif(not BENCH_PYTHON.exists(), reason="needs PostgreSQL, and the environment of make bench-peers")
 def test_the_peers_serve_plain_calls_and_batches_and_the_empty_server_also_the_library():
+    if not BENCH_PYTHON.exists() or not (
+        shutil.which("initdb") or [*Path("/usr/lib/postgresql").glob("*/bin/initdb")]
+    ):
+        skip_for_lack_of("PostgreSQL, and the environment that `make bench-peers` installs")
     titles, messages = run(BENCH_PYTHON, "peers", "--load library --load batch-64")
     assert titles == ["128 callers, client library", "batches of 64"]
     assert messages.count("money OK") == 2
