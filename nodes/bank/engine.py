@@ -22,7 +22,7 @@ from nodes.bank.batch import (
     StreamWriter,
     process_batch,
 )
-from nodes.common.batch_queue import BatchQueue, Call, Result
+from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.common.failpoints import failpoint
 from nodes.core.ledger import Hold, LedgerChanges
 from nodes.core.models import Contradiction, Record
@@ -84,7 +84,7 @@ class BankEngine:
 
     async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
         """Return the result of ``function``, which runs between two batches and may await only the store."""
-        call = Call(function, STORE_FAILURES)
+        call = PendingQuery(function, STORE_FAILURES)
         self._queue.put(Query(call.run))
         return await call.result
 

@@ -58,7 +58,7 @@ class BatchQueue(Generic[Item]):
                 await asyncio.sleep(0)
 
 
-class Call(Generic[State, Result]):
+class PendingQuery(Generic[State, Result]):
     """A function that an engine runs on its state between two batches, and the future of its result.
 
     An exception goes to the caller. One of the ``fatal`` types also ends the engine.

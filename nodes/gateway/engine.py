@@ -18,7 +18,7 @@ from functools import partial
 from typing import TypeVar
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.common.batch_queue import BatchQueue, Call
+from nodes.common.batch_queue import BatchQueue, PendingQuery
 from nodes.common.failpoints import failpoint
 from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
@@ -149,7 +149,7 @@ class PaymentEngine(BankListener):
 
         Queries run in order, and even if the future is cancelled. They must await nothing but the store.
         """
-        call = Call(function, STORE_FAILURES)
+        call = PendingQuery(function, STORE_FAILURES)
         if not self._queries:
             self._tick()
         self._queries.append(Query(call.run))

@@ -127,13 +127,10 @@ def _pause_another_bank(context: ScenarioContext) -> None:
 
 
 async def _place_hold(database: Database, bank: str, hold: Hold) -> None:
-    store = await database.open_bank(bank)
-    try:
+    async with await database.open_bank(bank) as store:
         ledger = Ledger(await store.load_accounts([hold.debit_account, hold.credit_account]))
         ledger.place_hold(hold, ledger.accounts[hold.debit_account], ledger.accounts[hold.credit_account])
         await store.commit(ledger.take_changes(), ChainPage())
-    finally:
-        await store.close()
 
 
 def _resolve_future_hold(context: ScenarioContext) -> Steps:

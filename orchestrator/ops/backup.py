@@ -8,7 +8,7 @@ import asyncio
 import os
 import shutil
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -129,14 +129,11 @@ def _copy_records(gateway: GatewayRecords, banks: Sequence[BankRecords], staging
 
 
 async def _write_database(records: GatewayRecords | BankRecords, path: Path) -> None:
-    async with AsyncExitStack() as stack:
-        if isinstance(records, GatewayRecords):
-            gateway = await database_at(path).open_gateway()
-            stack.push_async_callback(gateway.close)
+    if isinstance(records, GatewayRecords):
+        async with await database_at(path).open_gateway() as gateway:
             await copy_gateway(records, gateway)
-        else:
-            bank = await database_at(path).open_bank(records.name)
-            stack.push_async_callback(bank.close)
+    else:
+        async with await database_at(path).open_bank(records.name) as bank:
             await copy_bank(records, bank)
 
 

@@ -119,15 +119,12 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], curre
     """
     for bank in banks:
         await (await database_at(staging.database(bank)).open_bank(bank)).close()
-    store = await database_at(staging.database(GATEWAY)).open_gateway()
-    try:
+    async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         changes = SessionChanges(ended=[session.token_id for session in await store.sessions()])
         with suppress(DatabaseError), database_at(current.database(GATEWAY)).read_gateway() as records:
             overrides = {**dict.fromkeys(await store.password_overrides()), **records.password_overrides}
             changes = SessionChanges(ended=changes.ended, overrides=overrides)
         await store.commit_sessions(changes)
-    finally:
-        await store.close()
 
 
 def _stage_configuration(config: ClusterConfig, staging: ClusterFolder) -> ClusterConfig:
