@@ -3,6 +3,9 @@
 The store may suspend. Meanwhile the node accepts events, and the ledger in memory is ahead of the database.
 Whatever reads either of them is therefore a `Query`, which runs between two batches.
 
+Another replica may have taken the lease at any time. So a step that writes nothing is fenced too, after it has read
+and before it responds.
+
 This module has no networking, so `nodes.bank.engine` and the simulator run the same code.
 """
 
@@ -58,9 +61,10 @@ class Received(Struct):
 
 
 class Query(Struct):
-    """``run`` has the state to itself once all earlier events are durable. It delivers its own result."""
+    """``run`` has the state to itself once all earlier events are durable. ``reply`` delivers its result."""
 
     run: Callable[[BankState], Awaitable[None]]
+    reply: Callable[[], None] = lambda: None
 
 
 Event = StreamOpened | Received | Query
@@ -101,7 +105,7 @@ async def load_state(bank: str, store: BankStore) -> BankState:
 async def process_batch(
     state: BankState, events: list[Event], now_us: int, send: Callable[[Response], None]
 ) -> None:
-    """Process ``events``, and ``send`` each response once durable. After an exception, exit the process."""
+    """Process ``events``, and ``send`` each response once durable. After an exception, discard the state."""
     for segment in _split_at_barriers(events):
         messages = [event for event in segment if isinstance(event, Received)]
         state.participant.start_batch(await _load(state, messages), now_us)
@@ -110,27 +114,33 @@ async def process_batch(
         for message in messages:
             if message.head:
                 state.chain.add_checkpoint(GATEWAY, message.head)
-        await commit(state, now_us)
+        is_fenced = await commit(state, now_us)
         if messages and messages[-1].snapshot_number:
-            responses[-1].snapshot = await _take_snapshot(state, messages[-1])
+            responses[-1].snapshot, is_fenced = await _take_snapshot(state, messages[-1]), False
+        if responses and not is_fenced:
+            await state.store.fence()
         for response in responses:
             send(response)
-    for event in events:
-        if isinstance(event, Query):
-            await event.run(state)
+    if queries := [event for event in events if isinstance(event, Query)]:
+        for query in queries:
+            await query.run(state)
+        await state.store.fence()
+        for query in queries:
+            query.reply()
 
 
-async def commit(state: BankState, now_us: int) -> None:
-    """Write the changes of the ledger with one fsync, if there are any."""
+async def commit(state: BankState, now_us: int) -> bool:
+    """Write the changes of the ledger with one fsync. Return whether there were any."""
     changes = state.participant.ledger.take_changes()
     if not changes:
-        return
+        return False
     if changes.entries:
         state.chain.append(changes.entries, now_us)
     for snapshot in state.snapshots:
         await snapshot.preserve(account.name for account in changes.accounts)
     state.snapshots = [snapshot for snapshot in state.snapshots if not snapshot.is_expired]
     await state.store.commit(changes, state.chain.take_changes())
+    return True
 
 
 async def open_accounts(state: BankState, opening_minor: Mapping[str, int], currency: str, now_us: int) -> int:

@@ -85,7 +85,7 @@ class BankEngine:
     async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
         """Return the result of ``function``, which runs between two batches and may await only the store."""
         call = PendingQuery(function, STORE_FAILURES)
-        self._queue.put(Query(call.run))
+        self._queue.put(Query(call.run, call.reply))
         return await call.result
 
     async def holds(self) -> list[Hold]:

@@ -56,7 +56,6 @@ class BankOptions(NodeOptions):
     """A bank's command line."""
 
     name: str
-    advertise: str | None
     gateway: str
     accounts: Path
 
@@ -69,12 +68,6 @@ def _parse_name(text: str) -> str:
 
 @click.command()
 @click.option("--name", type=_parse_name, metavar="NAME", required=True, help=f"Name: {BANK_NAME_RULE}.")
-@click.option(
-    "--advertise",
-    type=parse_address,
-    metavar="HOST:PORT",
-    help="Address at which the gateway reaches this bank, if it differs from --listen.",
-)
 @click.option("--gateway", type=parse_address, metavar="HOST:PORT", required=True, help="Address of the gateway.")
 @click.option(
     "--accounts",
@@ -111,7 +104,7 @@ def _is_wildcard(address: str) -> bool:
 async def _serve(options: BankOptions, stop: asyncio.Event) -> None:
     tls = load_server_tls(options.tls_files, kind=PeerKind.BANK, name=options.name)
     version, accounts = file_versions(options.accounts), load_accounts(options.accounts)
-    store = await database_at(options.database).open_bank(options.name)
+    store = await database_at(options.location).open_bank(options.name)
     bank = Bank(options, tls, await load_state(options.name, store), {version: accounts})
     del accounts  # They can take 100 MB, and the first reload drops them.
     await bank.serve(stop)

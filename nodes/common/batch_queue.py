@@ -6,6 +6,7 @@ batch waiting when its commit returns.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
 from typing import Generic, TypeVar
 
 Item = TypeVar("Item")
@@ -61,23 +62,26 @@ class BatchQueue(Generic[Item]):
 class PendingQuery(Generic[State, Result]):
     """A function that an engine runs on its state between two batches, and the future of its result.
 
-    An exception goes to the caller. One of the ``fatal`` types also ends the engine.
+    An exception goes to the caller, except one of the ``fatal`` types, which ends the engine and its callers.
     """
 
     def __init__(self, function: Callable[[State], Awaitable[Result]], fatal: tuple[type[Exception], ...]) -> None:
         self.result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._function = function
         self._fatal = fatal
+        self._complete: Callable[[], None]
 
     async def run(self, state: State) -> None:
         """Run the function to its end, even if the caller is cancelled: it may be writing."""
         try:
-            result = await self._function(state)
+            self._complete = partial(self.result.set_result, await self._function(state))
+        except self._fatal:
+            raise
         except Exception as error:
-            if not self.result.done():
-                self.result.set_exception(error)
-            if isinstance(error, self._fatal):
-                raise
-        else:
-            if not self.result.done():
-                self.result.set_result(result)
+            self._complete = partial(self.result.set_exception, error)
+
+    def reply(self) -> None:
+        """Deliver what `run` returned or raised."""
+        if not self.result.done():
+            self._complete()
+        del self._complete  # an exception and its traceback would form a reference cycle with this object

@@ -34,6 +34,7 @@ import uvloop
 from interbank.names import is_address
 from interbank.tls import TlsFiles
 from nodes.common.errors import ConfigError, DiskError, TransientError, print_error
+from nodes.common.location import Location, PostgresLocation, parse_database
 from nodes.common.platform import set_parent_death_signal
 
 EXIT_CRASHED = 70
@@ -81,7 +82,12 @@ class NodeOptions:
     """The values of `node_options`. Each node subclasses this with the values of its own options."""
 
     listen: str
-    database: Path
+    advertise: str | None
+    database: str | Path
+    database_password_file: Path | None
+    require_standby: bool
+    cluster_id: str
+    lease_duration: float
     ca: Path
     certificate: Path
     key: Path
@@ -93,6 +99,13 @@ class NodeOptions:
     failpoints: Path | None
 
     @property
+    def location(self) -> Location:
+        """Where the node keeps its data."""
+        if isinstance(self.database, Path):
+            return self.database
+        return PostgresLocation(self.database, self.cluster_id, self.database_password_file, self.require_standby)
+
+    @property
     def tls_files(self) -> TlsFiles:
         """The node's certificate files."""
         return TlsFiles(self.ca, self.certificate, self.key, self.revoked)
@@ -100,7 +113,30 @@ class NodeOptions:
 
 _NODE_OPTIONS = (
     click.option("--listen", type=parse_address, metavar="HOST:PORT", required=True, help="Address to listen on."),
-    click.option("--database", type=FILE, required=True, help="SQLite database; created if missing."),
+    click.option(
+        "--advertise",
+        type=parse_address,
+        metavar="HOST:PORT",
+        help="Address at which other nodes and replicas reach this one, if it differs from --listen.",
+    ),
+    click.option(
+        "--database",
+        type=parse_database,
+        metavar="FILE|URL",
+        required=True,
+        help="SQLite file, created if missing; or postgresql://USER@HOST/DATABASE, which replicas share.",
+    ),
+    click.option("--database-password-file", type=FILE, help="PostgreSQL password. Default: PGPASSWORD."),
+    click.option("--require-standby", is_flag=True, help="Refuse a PostgreSQL without a synchronous standby."),
+    click.option("--cluster-id", default="", help="Recorded in a PostgreSQL database, which refuses any other."),
+    click.option(
+        "--lease-duration",
+        type=parse_duration,
+        metavar="DURATION",
+        default="1.5s",
+        show_default=True,
+        help="How long the leader may be silent before this replica takes over.",
+    ),
     click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
     click.option("--certificate", type=FILE, required=True, help="This node's certificate (PEM)."),
     click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),

@@ -3,6 +3,9 @@
 The store may suspend. Meanwhile the node keeps accepting events, and the coordinator is ahead of the database.
 Whatever reads either of them is therefore a `Query`, which runs between two batches.
 
+Another replica may have taken the lease at any time. So a step that writes nothing is fenced too, after it has read
+and before it responds.
+
 This module has no networking, so `nodes.gateway.engine` and the simulator run the same code.
 """
 
@@ -73,9 +76,10 @@ class Resolve(Struct):
 
 
 class Query(Struct):
-    """``run`` has the state to itself once all earlier events are durable. It delivers its own result."""
+    """``run`` has the state to itself once all earlier events are durable. ``reply`` delivers its result."""
 
     run: Callable[[GatewayState], Awaitable[None]]
+    reply: Callable[[], None] = lambda: None
 
 
 class Tick(Struct):
@@ -114,14 +118,22 @@ async def begin_epoch(store: GatewayStore, **options: int) -> GatewayState:
 async def process_batch(
     state: GatewayState, events: list[Event], now: Now, send: Callable[[BatchResult], None]
 ) -> None:
-    """Process ``events``, and ``send`` the result once it is durable. After an exception the process must exit."""
+    """Process ``events``, and ``send`` the result once it is durable. After an exception the epoch must end."""
     recorded = await _load(state.store, events)
     result = _apply(state.coordinator, events, recorded, now)
-    await _commit(state, result.effects, now)
+    effects = result.effects
+    if effects.decisions or effects.contradictions or effects.resolutions:
+        await _commit(state, effects, now)
+    # Prepares alone need no fence: those of a former leader can never be committed.
+    elif effects.answers or effects.decision_messages or result.inquiries or result.resolutions:
+        await state.store.fence()
     send(result)
-    for event in events:
-        if isinstance(event, Query):
-            await event.run(state)
+    if queries := [event for event in events if isinstance(event, Query)]:
+        for query in queries:
+            await query.run(state)
+        await state.store.fence()
+        for query in queries:
+            query.reply()
 
 
 async def _load(store: GatewayStore, events: list[Event]) -> dict[PaymentKey, Decision]:
@@ -181,7 +193,5 @@ async def _commit(state: GatewayState, effects: Effects, now: Now) -> None:
         resolutions.append(replace(resolution, entry=chain.head.number))
     if decisions:
         chain.append(decisions, now.wall_us)
-    if decisions or effects.contradictions or resolutions:
-        await state.store.commit(
-            GatewayChanges(decisions, effects.contradictions, resolutions, chain=chain.take_changes())
-        )
+    changes = GatewayChanges(decisions, effects.contradictions, resolutions, chain=chain.take_changes())
+    await state.store.commit(changes)

@@ -152,7 +152,7 @@ class PaymentEngine(BankListener):
         call = PendingQuery(function, STORE_FAILURES)
         if not self._queries:
             self._tick()
-        self._queries.append(Query(call.run))
+        self._queries.append(Query(call.run, call.reply))
         return call.result
 
     async def inquire(self, bank: str, transactions: list[TransactionKey]) -> list[DecisionMessage]:

@@ -121,7 +121,7 @@ class Gateway:
         users_version, users = file_versions(options.users), load_users(options.users)
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._log = log = open_event_log(options.log, "gateway")
-        store = await database_at(options.database).open_gateway()
+        store = await database_at(options.location).open_gateway()
         failpoint("gateway.start.before-new-epoch")
         state = await begin_epoch(store, timeout_ms=int(options.payment_timeout * 1000))
         failpoint("gateway.start.after-new-epoch")

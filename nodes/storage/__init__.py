@@ -4,18 +4,27 @@ interface   what the nodes, audit, backup and recovery require of a database
 copy        writes a node's records into an empty store of any kind
 verify      checks the hash chain of a store of any kind
 sqlite      the implementation on one file for each node
+postgres    the implementation on one PostgreSQL database for each node, which its replicas share
 """
 
 from pathlib import Path
 
-from nodes.storage.interface import Database
+from nodes.common.location import Location
+from nodes.storage.interface import Database, LeaseLost
 from nodes.storage.sqlite import SqliteDatabase
-from nodes.storage.sqlite.database import STORE_FAILURES
+from nodes.storage.sqlite.database import DISK_FAILURES
 from nodes.storage.sqlite.failpoint_vfs import enable_storage_failpoints
 
 __all__ = ["STORE_FAILURES", "database_at", "enable_storage_failpoints"]
 
+STORE_FAILURES = (*DISK_FAILURES, LeaseLost)
+"""After one of these a node cannot know what is durable. Its epoch must end, whichever request failed."""
 
-def database_at(location: Path) -> Database:
+
+def database_at(location: Location) -> Database:
     """Return the database at ``location``, which need not exist yet."""
-    return SqliteDatabase(location)
+    if isinstance(location, Path):
+        return SqliteDatabase(location)
+    from nodes.storage.postgres import PostgresDatabase  # slow to import, and most clusters do not need it
+
+    return PostgresDatabase(location)

@@ -6,8 +6,13 @@ protocol, but its constraints reject what the rules must never produce.
 Every method of a store may suspend for any length of time. Its caller makes one call at a time: in a running node
 that is the engine. A write is atomic, and durable when it returns. If it raises, its outcome is unknown, and the
 store must not be used again.
+
+Replicas of a node share one database. Only the holder of its lease has a `Store`, and every write is fenced by the
+lease. A read is not: it may return what a successor wrote, or what a failover of the database will take back. So
+the holder reads first, writes or calls `Store.fence` second, and responds last. The others have a `Follower`.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -17,6 +22,7 @@ from nodes.common.errors import ConfigError, TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.heuristic import Resolution
+from nodes.core.lease import Lease
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Contradiction, Decision, PaymentKey, Record, TransactionKey
 from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery
@@ -32,6 +38,17 @@ class DatabaseInUse(DatabaseError, TransientError):
 
 class SchemaVersionError(DatabaseError):
     """The database was written by a version of this program whose schema cannot be migrated to this one's."""
+
+
+class DatabaseUnavailable(DatabaseError, TransientError):
+    """A database server cannot be reached, or does not accept writes at present."""
+
+
+class LeaseLost(DatabaseUnavailable):
+    """A store may no longer hold the lease: another replica took it, or the connection failed or gave a warning.
+
+    Whether the last write took effect is unknown. The epoch is over: send nothing more, and discard all state.
+    """
 
 
 class Session(Record, frozen=True):
@@ -80,7 +97,17 @@ class Store(ABC):
     """What the stores of the gateway and of a bank have in common: a hash chain."""
 
     commits: int
-    """The number of transactions committed since the store was opened."""
+    """The number of transactions committed since the store was opened, not counting `fence`."""
+
+    async def fence(self) -> None:  # noqa: B027 - a lock on a file cannot be lost
+        """Confirm that this store held the lease during all earlier reads, and that what they read is durable.
+
+        Every write does the same. Raises `LeaseLost`.
+        """
+
+    async def keep_lease(self) -> None:
+        """Wait until the lease is lost, and raise `LeaseLost`. The store renews its lease without this call."""
+        await asyncio.Event().wait()
 
     @abstractmethod
     async def chain_head(self) -> ChainHead:
@@ -108,7 +135,7 @@ class Store(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Release the database. ``async with store`` calls it."""
+        """Release the database and its lease. ``async with store`` calls it. It may be called again."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -247,11 +274,49 @@ class BankStore(Store):
         """Return the newest transaction that moved money, or None if the last 10,000 entries have none."""
 
 
+class Follower(ABC):
+    """A replica's connection to a shared database while it does not hold the lease.
+
+    All methods raise `DatabaseError`, after which only `close` may be called.
+    """
+
+    @abstractmethod
+    async def read_lease(self) -> Lease:
+        """Return the lease."""
+
+    @abstractmethod
+    async def take_lease(self, seen: Lease, address: str) -> Store | None:
+        """Take the lease if it is still as ``seen``, and publish ``address`` with it. Return None if it is not.
+
+        The result is a `GatewayStore` or a `BankStore`, checked as by `Database.open_gateway`, on a connection
+        of its own. Everything that it can read is durable.
+        """
+
+    @abstractmethod
+    async def read_decisions(self, after: int, until: int) -> list[Decision]:
+        """Like `GatewayStore.read_decisions`, but only those that a leader has seen acknowledged as durable."""
+
+    @abstractmethod
+    async def decisions_of(self, payment_id: bytes) -> list[Decision]:
+        """Like `GatewayStore.decisions_of`."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close the connection."""
+
+
 class Database(ABC):
     """The place where one node keeps its data. ``str`` gives its name for messages.
 
     All methods raise `DatabaseError`, also if the database is in use or has an unknown schema.
     """
+
+    async def follow(self, node: str) -> Follower | None:  # noqa: ARG002
+        """Connect as a replica of ``node``, a bank's name or ``gateway``. Return None if it cannot be shared.
+
+        This creates or migrates it, and refuses settings that would lose commits.
+        """
+        return None
 
     @abstractmethod
     def exists(self) -> bool:

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
@@ -30,6 +31,7 @@ from interbank.names import (
 )
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
+from nodes.common.location import Location, PostgresLocation, parse_postgres_url
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.strict_yaml import YamlDocument
 from orchestrator.output.errors import CommandError
@@ -123,10 +125,14 @@ class LimitsConfig(_Section):
     """Requests per second, or None for no limit."""
 
 
-class _NodeConfig(_Section):
+class ProcessConfig(_Section):
+    """Where one process listens: a node without replicas, or one replica."""
+
     address: Address
-    """Where other hosts reach the node."""
+    """Where other hosts reach it."""
     listen: Annotated[str, AfterValidator(_parse_listen)] = ""
+    monitoring: Address = ""
+    """Where it serves metrics, liveness and readiness over HTTP; empty for nowhere."""
 
     @property
     def listen_address(self) -> str:
@@ -139,6 +145,43 @@ class _NodeConfig(_Section):
         host, port = split_address(self.listen_address)
         # gRPC also accepts IPv4 on [::], and many containers have no ::1.
         return f"127.0.0.1:{port}" if host in _WILDCARD_HOSTS else self.listen_address
+
+
+class ReplicaConfig(ProcessConfig):
+    """One replica of a node, and whether this host starts it. It may be written as its address alone."""
+
+    runs: Literal["here", "elsewhere"] = "here"
+
+
+def _expand_replica(value: object) -> object:
+    return {"address": value} if isinstance(value, str) else value
+
+
+class _NodeConfig(ProcessConfig):
+    address: Address = ""
+    replicas: tuple[Annotated[ReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
+    """In place of ``address``, ``listen`` and ``monitoring``."""
+    database: Annotated[str, AfterValidator(parse_postgres_url)] = ""
+    """The URL of a PostgreSQL database; empty for a SQLite file in state/."""
+    password_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
+    require_standby: bool = False
+    lease_duration: Seconds = 1.5
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One process of the cluster. ``name`` is that of its ``node``, or for a replica as in ``HDFC-2``."""
+
+    name: str
+    node: str
+    config: ProcessConfig
+    is_local: bool
+    """Whether this host starts it."""
+
+    @property
+    def address(self) -> str:
+        """Where this host reaches it."""
+        return self.config.local_address if self.is_local else self.config.address
 
 
 class GatewayConfig(_NodeConfig):
@@ -198,6 +241,34 @@ class ClusterConfig(_Section):
     def is_test(self) -> bool:
         """Whether faults may be injected. Only this file can permit that, never the environment."""
         return self.profile == "test"
+
+    @property
+    def nodes(self) -> dict[str, GatewayConfig | BankConfig]:
+        """The nodes by name, the gateway first."""
+        return {GATEWAY: self.gateway, **self.banks}
+
+    @property
+    def members(self) -> list[Member]:
+        """All processes of the nodes, the gateway's first."""
+        return [member for node in self.nodes for member in self.members_of(node)]
+
+    def members_of(self, node: str) -> list[Member]:
+        """Return the replicas of a node, or its only process."""
+        config, is_local = self.nodes[node], node not in self.remote_banks
+        return [
+            Member(f"{node}-{number}", node, replica, is_local and replica.runs == "here")
+            for number, replica in enumerate(config.replicas, 1)
+        ] or [Member(node, node, config, is_local)]
+
+    def database(self, node: str) -> Location:
+        """Return where a node keeps its data."""
+        config = self.nodes[node]
+        if not config.database:
+            return self.folder.database(node)
+        password_file = config.password_file and self.folder.root / config.password_file
+        return PostgresLocation(
+            config.database, self.folder.read_cluster_id(), password_file, config.require_standby
+        )
 
     @property
     def remote_banks(self) -> dict[str, str]:
@@ -363,7 +434,7 @@ def _check_addresses(document: YamlDocument) -> None:
         document.report(("gateway", "address"), message)
 
 
-def _bound_key(node: _NodeConfig) -> str:
+def _bound_key(node: ProcessConfig) -> str:
     return "listen" if node.listen else "address"
 
 

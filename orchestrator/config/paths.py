@@ -72,6 +72,15 @@ class ClusterFolder:
         return self.certs / "ca" / "revoked.json"
 
     @property
+    def cluster_id(self) -> Path:
+        """A random id, by which a PostgreSQL database tells this cluster from another with the same name."""
+        return self.certs / "ca" / "cluster-id"
+
+    def read_cluster_id(self) -> str:
+        """Return the content of `cluster_id`, or an empty string if the cluster has never been up."""
+        return self.cluster_id.read_text().strip() if self.cluster_id.exists() else ""
+
+    @property
     def token_key(self) -> Path:
         """The key that signs users' tokens."""
         return self.certs / "gateway" / "token.key"

@@ -192,6 +192,7 @@ class PeerKind(Enum):
     OPERATOR = 2
     BANK = 3
     GATEWAY = 4
+    PROXY = 5
 
 
 @dataclass(frozen=True, slots=True)

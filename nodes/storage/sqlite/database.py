@@ -27,7 +27,7 @@ from nodes.common.failpoints import failpoint
 from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite.schema import Schema, check_version, migrate
 
-STORE_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
+DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 """After one of these a process cannot know what is durable. It must exit, whichever request failed."""
 
 DiskError.register(apsw.FullError)

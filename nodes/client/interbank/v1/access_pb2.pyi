@@ -36,10 +36,12 @@ class _PeerKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     PEER_KIND_OPERATOR: _PeerKind.ValueType  # 2
     PEER_KIND_BANK: _PeerKind.ValueType  # 3
     PEER_KIND_GATEWAY: _PeerKind.ValueType  # 4
+    PEER_KIND_PROXY: _PeerKind.ValueType  # 5
+    """The reverse proxy in front of the gateway. It calls on behalf of clients."""
 
 class PeerKind(_PeerKind, metaclass=_PeerKindEnumTypeWrapper):
     """The kind of peer that a certificate identifies, from the path of its single SPIFFE URI:
-    spiffe://<cluster>/gateway, /bank/<NAME>, /client/<name> or /operator.
+    spiffe://<cluster>/gateway, /bank/<NAME>, /client/<name>, /operator or /proxy.
     """
 
 PEER_KIND_UNSPECIFIED: PeerKind.ValueType  # 0
@@ -47,6 +49,8 @@ PEER_KIND_CLIENT: PeerKind.ValueType  # 1
 PEER_KIND_OPERATOR: PeerKind.ValueType  # 2
 PEER_KIND_BANK: PeerKind.ValueType  # 3
 PEER_KIND_GATEWAY: PeerKind.ValueType  # 4
+PEER_KIND_PROXY: PeerKind.ValueType  # 5
+"""The reverse proxy in front of the gateway. It calls on behalf of clients."""
 Global___PeerKind: typing_extensions.TypeAlias = PeerKind
 
 class _Role:

@@ -49,6 +49,8 @@ class GetStatusResponse(google.protobuf.message.Message):
     CERTIFICATE_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
     REJECTIONS_FIELD_NUMBER: builtins.int
+    REPLICA_FIELD_NUMBER: builtins.int
+    USERS_DIGEST_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: builtins.str
     """"gateway" or "bank"."""
@@ -60,13 +62,17 @@ class GetStatusResponse(google.protobuf.message.Message):
     version: builtins.str
     is_ready: builtins.bool
     """Whether the node is ready for payments. A bank is ready once it has registered and the
-    gateway has connected.
+    gateway has connected. A follower is ready while it can reach its leader.
     """
     not_ready_reason: builtins.str
     """Why the node is not ready, in one line; empty if it is ready."""
     commits: builtins.int
     """Database transactions committed since the start. Each costs one fsync of the write-ahead
     log; a checkpoint, after about 4 MB of log, costs two more.
+    """
+    users_digest: builtins.str
+    """Gateway only: the SHA-256 of the users file in force, in hexadecimal. Replicas should agree
+    on it, and on `certificate.token_key`.
     """
     @property
     def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
@@ -86,6 +92,10 @@ class GetStatusResponse(google.protobuf.message.Message):
         first; at most 100 entries.
         """
 
+    @property
+    def replica(self) -> Global___ReplicaStatus:
+        """Absent if the node's database is SQLite. A follower has no `detail`."""
+
     def __init__(
         self,
         *,
@@ -103,12 +113,40 @@ class GetStatusResponse(google.protobuf.message.Message):
         certificate: Global___CertificateStatus | None = ...,
         warnings: collections.abc.Iterable[builtins.str] | None = ...,
         rejections: collections.abc.Iterable[Global___Rejections] | None = ...,
+        replica: Global___ReplicaStatus | None = ...,
+        users_digest: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
+
+@typing.final
+class ReplicaStatus(google.protobuf.message.Message):
+    """A node's place among the replicas that share its database."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    IS_LEADER_FIELD_NUMBER: builtins.int
+    LEADER_ADDRESS_FIELD_NUMBER: builtins.int
+    LEASES_TAKEN_FIELD_NUMBER: builtins.int
+    is_leader: builtins.bool
+    """Whether this replica holds the lease. Otherwise it forwards calls to the one that does."""
+    leader_address: builtins.str
+    """The host:port of the leader; empty if none is known."""
+    leases_taken: builtins.int
+    """How often this process has taken the lease."""
+    def __init__(
+        self,
+        *,
+        is_leader: builtins.bool = ...,
+        leader_address: builtins.str = ...,
+        leases_taken: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_leader", b"is_leader", "leader_address", b"leader_address", "leases_taken", b"leases_taken"]) -> None: ...
+
+Global___ReplicaStatus: typing_extensions.TypeAlias = ReplicaStatus
 
 @typing.final
 class Rejections(google.protobuf.message.Message):

@@ -1,0 +1,44 @@
+"""Where a node keeps its data: a SQLite file, or a PostgreSQL database."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+_SCHEMES = ("postgresql://", "postgres://")
+_EXAMPLE = "postgresql://USER@HOST:5432/DATABASE"
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresLocation:
+    """A PostgreSQL database. ``url`` is a libpq connection URI that has passed `parse_postgres_url`."""
+
+    url: str
+    cluster_id: str
+    """The database records it when it is created, and refuses any other."""
+    password_file: Path | None = None
+    """A file with only the password. Without it, libpq looks at PGPASSWORD and ~/.pgpass."""
+    require_standby: bool = False
+    """Whether to refuse a server that acknowledges commits without a synchronous standby."""
+
+    def __str__(self) -> str:
+        return self.url.partition("?")[0]
+
+
+Location = Path | PostgresLocation
+
+
+def parse_postgres_url(text: str) -> str:
+    """Return ``text``. Raises ValueError, which does not repeat it, unless it is a URL without a password."""
+    if not text.startswith(_SCHEMES) or not text.isprintable():
+        raise ValueError(f"must be a URL such as {_EXAMPLE}")
+    userinfo, _, rest = text.partition("://")[2].rpartition("@")
+    if ":" in userinfo or {"password", "sslpassword"} & parse_qs(rest.partition("?")[2]).keys():
+        raise ValueError("must not contain the password: put it into a file, or into the variable PGPASSWORD")
+    if not urlsplit("/" + rest.partition("/")[2]).path.strip("/"):
+        raise ValueError(f"must name the database, as in {_EXAMPLE}")
+    return text
+
+
+def parse_database(text: str) -> str | Path:
+    """Return the URL of a PostgreSQL database, or the path of a SQLite file. Raises ValueError."""
+    return parse_postgres_url(text) if "://" in text else Path(text)
