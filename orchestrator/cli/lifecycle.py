@@ -1,4 +1,4 @@
-"""The commands that create, start and stop a cluster: init, up, down, restart and export."""
+"""The commands that create, start and stop a cluster: init, up, down and restart."""
 
 import json
 import os
@@ -282,38 +282,3 @@ def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, fold
     for restarted in restart_nodes(folder, node, wait_s):
         name, pid = restarted["name"], restarted["pid"]
         print_result(output, f"{name} was restarted (process {pid})", node=name, pid=pid)
-
-
-@click.command()
-@click.argument("bank", type=fold_node, shell_complete=complete_node)
-@click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path, file_okay=False))
-@output_option
-@folder_option
-def export(*, bank: str, target: Path | None, output: str, folder: ClusterFolder) -> None:
-    """Write everything that the remote bank BANK needs into DIR (default: ./BANK).
-
-    DIR receives the bank's certificate and private key, the trusted certificate authorities, its accounts, and
-    a script, `start`. Copy it to the bank's host, and keep the key private. A running bank reloads the new
-    files. An export never touches the bank's database.
-
-    \b
-    Examples:
-      cluster export SBI && scp -rp SBI sbi.example.org:
-      cluster export SBI /mnt/sbi
-    """
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.export import export_bank
-
-    config = load_config(folder.config)
-    script = export_bank(config, bank, target or Path(bank))
-    message = (
-        f"Wrote {script.parent}. Copy it to the host of {config.banks[bank].address}, and start the bank there:"
-        f" PYTHON=<checkout>/.venv/bin/python {script}"
-        "\nA running bank reloads the new files; restart it only if addresses have changed."
-    )
-    if folder.database(bank).exists():
-        message += (
-            f"\n{folder.database(bank)} is left from when the bank ran here: if it has the bank's ledger, move it"
-            " to state/ there before the first start; otherwise delete it."
-        )
-    print_result(output, message, bank=bank, written=str(script.parent), start=str(script))

@@ -36,7 +36,7 @@ COMMANDS = {
     "settlement": ("ledger:settlement", "Show what the banks owe each other."),
     "payment": ("ledger:payment", "List payments, show the records of one, and explain its outcome."),
     "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
-    "export": ("lifecycle:export", "Write the files that a remote bank needs."),
+    "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),
     "certs": ("security:certs", "List, replace and revoke certificates."),
     "user": ("security:user", "Hash passwords for users.json."),
     "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
