@@ -83,6 +83,7 @@ class NodeOptions:
 
     listen: str
     advertise: str | None
+    monitoring: str | None
     database: str | Path
     database_password_file: Path | None
     require_standby: bool
@@ -118,6 +119,12 @@ _NODE_OPTIONS = (
         type=parse_address,
         metavar="HOST:PORT",
         help="Address at which other nodes and replicas reach this one, if it differs from --listen.",
+    ),
+    click.option(
+        "--monitoring",
+        type=parse_address,
+        metavar="HOST:PORT",
+        help="Serve /metrics, /livez and /readyz at this address, over plain HTTP.",
     ),
     click.option(
         "--database",

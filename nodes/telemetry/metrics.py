@@ -1,4 +1,4 @@
-"""The latency histogram of a node. Its status carries the buckets, and `cluster metrics` exports them."""
+"""The latency histogram of a node. Its status carries the buckets, and `monitoring` exports them."""
 
 from bisect import bisect_left
 from collections import Counter

@@ -197,7 +197,7 @@ class PeerKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The principal of a certificate. ``name`` is empty for the gateway and the operator, which exist once."""
+    """The principal of a certificate. ``name`` is empty for the gateway, the operator and the proxy."""
 
     cluster: str
     kind: PeerKind
@@ -226,7 +226,7 @@ def parse_identity(uri: str) -> Identity:
     cluster, _, path = rest.partition("/")
     kind, _, name = path.partition("/")
     named = {"bank": (PeerKind.BANK, _BANK_NAME), "client": (PeerKind.CLIENT, _CLIENT_NAME)}
-    single = {"gateway": PeerKind.GATEWAY, "operator": PeerKind.OPERATOR}
+    single = {"gateway": PeerKind.GATEWAY, "operator": PeerKind.OPERATOR, "proxy": PeerKind.PROXY}
     if scheme == "spiffe" and is_cluster_name(cluster):
         if path in single:
             return Identity(cluster, single[path])

@@ -1,0 +1,197 @@
+"""A node's monitoring endpoint: /metrics, /livez and /readyz over plain HTTP.
+
+The server runs on the node's event loop, so a stuck loop answers nothing, not even /livez. It shares that loop
+with payments, and therefore bounds its connections, their duration, their size and their rate.
+"""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from itertools import accumulate
+
+from cachetools.func import ttl_cache
+from prometheus_client import generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from interbank.v1.operator_pb2 import GatewayStatus, GetStatusResponse
+from nodes.common.errors import TransientError
+from nodes.common.tasks import cancel_all
+from nodes.telemetry.metrics import BUCKETS_MS
+
+_CONNECTIONS_MAX = 32
+_CONNECTION_TIMEOUT_S = 5.0
+_REQUEST_MAX_BYTES = 8192
+_ACCEPT_INTERVAL_S = 0.005
+_METRICS_TTL_S = 0.25
+
+METRICS = {
+    "node_ready": "Whether the node serves.",
+    "node_leader": "Whether this replica holds the lease. Always 1 on SQLite.",
+    "node_leases_taken_total": "How often this process has taken the lease.",
+    "node_certificate_expiry_seconds": "Unix time at which the certificate expires.",
+    "warnings": "Problems that need an operator; `cluster status` marks them with !.",
+    "gateway_epoch": "The epoch. It increases with each start or failover of the gateway.",
+    "gateway_bank_connected": "Whether the gateway is connected to the bank, according to the gateway.",
+    "payments_total": "Payments with a final outcome.",
+    "payments_in_flight": "Payments that have started and are not decided.",
+    "payment_seconds": "Time from receiving a payment to reporting its outcome, in this epoch.",
+    "rejected_requests_total": "Requests that exceeded a client's limit.",
+    "money_conserved": "Whether the ledgers balanced at the last check.",
+    "money_conserved_age_seconds": "Age of that check.",
+    "bank_connected": "Whether the gateway is connected to the bank, according to the bank.",
+    "bank_in_doubt": "Prepared transactions whose decision the bank does not know.",
+    "bank_in_doubt_seconds": "Age of the oldest transaction in doubt.",
+    "bank_net_due_minor": "What the bank owes all other banks in total.",
+}
+"""The description of each metric, by its name after ``interbank_``."""
+
+Labels = Mapping[str, str]
+Sample = tuple[str, Labels, float]
+"""The name of a sample after ``interbank_``, its labels, and its value."""
+
+
+def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
+    """Yield the samples of one process. Only a leader has those of payments and of the ledger."""
+    yield "node_ready", {}, status.is_ready
+    yield "node_leader", {}, status.replica.is_leader or status.HasField("detail")
+    yield "warnings", {}, len(status.warnings)
+    if status.HasField("replica"):
+        yield "node_leases_taken_total", {}, status.replica.leases_taken
+    if status.certificate.HasField("not_after"):
+        yield "node_certificate_expiry_seconds", {}, status.certificate.not_after.seconds
+    for each in status.rejections:
+        yield "rejected_requests_total", {"identity": each.identity, "limit": each.limit}, each.count
+    if status.HasField("gateway"):
+        yield from _gateway_samples(status.gateway)
+    if status.HasField("bank"):
+        yield "bank_connected", {}, status.bank.gateway_is_connected
+        yield "bank_in_doubt", {}, status.bank.in_doubt
+        yield "bank_in_doubt_seconds", {}, status.bank.oldest_in_doubt_ms / 1000
+        yield "bank_net_due_minor", {}, status.bank.net_due_minor
+
+
+def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:
+    yield "gateway_epoch", {}, gateway.epoch
+    for bank in gateway.banks:
+        yield "gateway_bank_connected", {"bank": bank.name}, bank.is_connected
+    yield "payments_total", {"outcome": "committed"}, gateway.committed
+    yield "payments_total", {"outcome": "declined"}, gateway.declined
+    yield "payments_in_flight", {}, gateway.in_flight
+    bounds = [*(str(bound_ms / 1000) for bound_ms in BUCKETS_MS), "+Inf"]
+    for bound, count in zip(bounds, accumulate(gateway.durations), strict=False):
+        yield "payment_seconds_bucket", {"le": bound}, count
+    yield "payment_seconds_count", {}, sum(gateway.durations)
+    yield "payment_seconds_sum", {}, gateway.durations_sum_us / 1_000_000
+    if gateway.balance_check:
+        yield "money_conserved", {}, not gateway.balance_check_failed
+        yield "money_conserved_age_seconds", {}, gateway.balance_check_age_ms / 1000
+
+
+@dataclass(frozen=True)
+class SampleCollector(Collector):
+    """Groups samples into metrics. ``descriptions`` has an entry for each metric, like `METRICS`."""
+
+    samples: Iterable[Sample]
+    descriptions: Mapping[str, str]
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the metrics that have samples."""
+        metrics: dict[str, Metric] = {}
+        for name, labels, value in self.samples:
+            family, kind = name, "counter" if name.endswith("_total") else "gauge"
+            if name not in self.descriptions:
+                family, kind = name.rpartition("_")[0], "histogram"
+            if family not in metrics:
+                description = self.descriptions[family]
+                metrics[family] = Metric(f"interbank_{family}".removesuffix("_total"), description, kind)
+            metrics[family].add_sample(f"interbank_{name}", dict(labels), value)
+        return metrics.values()
+
+
+@asynccontextmanager
+async def serve_monitoring(address: str, get_status: Callable[[], GetStatusResponse]) -> AsyncIterator[None]:
+    """Serve at ``host:port`` until the context exits. Raises `TransientError` if the port cannot be bound.
+
+    ``get_status`` is called on the event loop, and must not wait for the database.
+    """
+    host, _, port = address.rpartition(":")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server(
+            (host.strip("[]"), int(port)), family=family, dualstack_ipv6=host == "[::]"
+        )
+    except OSError as error:
+        cause = str(error.strerror).partition(" (")[0]
+        raise TransientError(
+            f"cannot listen on {address}: {cause}; choose another address for monitoring"
+        ) from error
+    with listener:
+        listener.setblocking(False)
+        task = asyncio.create_task(_Endpoint(get_status).accept(listener))
+        try:
+            yield
+        finally:
+            await cancel_all(task)
+
+
+class _Endpoint:
+    """An HTTP server that answers one GET on each connection."""
+
+    def __init__(self, get_status: Callable[[], GetStatusResponse]) -> None:
+        self._get_status = get_status
+        self._metrics = ttl_cache(ttl=_METRICS_TTL_S)(self._render_metrics)
+        self._loop = asyncio.get_running_loop()
+
+    async def accept(self, listener: socket.socket) -> None:
+        tasks: list[asyncio.Task[None]] = []
+        try:
+            while True:
+                with suppress(OSError):  # the client has left, or the process is out of file descriptors
+                    connection, _ = await self._loop.sock_accept(listener)
+                    tasks = [task for task in tasks if not task.done()]
+                    if len(tasks) >= _CONNECTIONS_MAX:
+                        # Refusing the newest instead would let idle connections fail a liveness probe.
+                        tasks.pop(0).cancel()
+                    tasks.append(asyncio.create_task(self._serve(connection)))
+                await asyncio.sleep(_ACCEPT_INTERVAL_S)
+        finally:
+            await cancel_all(*tasks)
+
+    async def _serve(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError):  # includes TimeoutError
+            async with asyncio.timeout(_CONNECTION_TIMEOUT_S):
+                request = await self._loop.sock_recv(connection, _REQUEST_MAX_BYTES)
+                while b"\r\n\r\n" not in request:
+                    await asyncio.sleep(_ACCEPT_INTERVAL_S)  # a request sent byte by byte must not occupy the loop
+                    if not (more := await self._loop.sock_recv(connection, _REQUEST_MAX_BYTES - len(request))):
+                        return
+                    request += more
+                status, body = self._respond(request)
+                head = (
+                    f"HTTP/1.1 {status.value} {status.phrase}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n"
+                    "Content-Type: text/plain; version=0.0.4; charset=utf-8\r\n\r\n"
+                )
+                await self._loop.sock_sendall(connection, head.encode() + body)
+
+    def _respond(self, request: bytes) -> tuple[HTTPStatus, bytes]:
+        match request.partition(b"?")[0].split(maxsplit=2)[:2]:
+            case [b"GET", b"/livez"]:
+                return HTTPStatus.OK, b"ok\n"
+            case [b"GET", b"/readyz"]:
+                if (status := self._get_status()).is_ready:
+                    return HTTPStatus.OK, b"ok\n"
+                return HTTPStatus.SERVICE_UNAVAILABLE, f"{status.not_ready_reason}\n".encode()
+            case [b"GET", b"/metrics"]:
+                return HTTPStatus.OK, self._metrics()
+        return HTTPStatus.NOT_FOUND, b"GET /metrics, /livez or /readyz\n"
+
+    def _render_metrics(self) -> bytes:
+        status = self._get_status()
+        samples = [
+            (name, {"node": status.name, **labels}, value) for name, labels, value in status_samples(status)
+        ]
+        return generate_latest(SampleCollector(samples, METRICS))
