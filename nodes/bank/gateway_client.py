@@ -15,6 +15,7 @@ import grpc
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_random_exponential
 
 from interbank.names import Identity, PeerKind
+from interbank.resolver import Target, resolve
 from interbank.tls import Tls, dial
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
@@ -46,6 +47,7 @@ class GatewayClient:
         self._log = log
         self._channel: grpc.aio.Channel | None = None
         self._channel_tls: Tls | None = None
+        self._target: Target | None = None
         self._inquiry_offset = 0
 
     async def run(self, name: str, address: str, is_connected: Callable[[], bool]) -> None:
@@ -113,11 +115,11 @@ class GatewayClient:
         self._log.info("registered", epoch=response.epoch)
 
     async def _stub(self) -> "registry_pb2_grpc.RegistryServiceAsyncStub":
-        """Return a stub that uses the current certificate. A channel keeps the one that it was created with."""
-        tls = self._server.tls
-        if self._channel is None or self._channel_tls is not tls:
+        """Return a stub that uses the current certificate and IP addresses. A channel keeps its first ones."""
+        tls, target = self._server.tls, resolve(self._gateway)
+        if self._channel is None or self._channel_tls is not tls or self._target != target:
             gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
-            previous, self._channel_tls = self._channel, tls
+            previous, self._channel_tls, self._target = self._channel, tls, target
             self._channel = guard_channel(dial(self._gateway, tls, gateway), gateway)
             if previous is not None:
                 await previous.close(_CALL_TIMEOUT_S)

@@ -12,6 +12,8 @@ from grpc_health.v1 import health_pb2_grpc
 from nodes.rpc.context import Context
 from nodes.rpc.errors import NotFound, Unimplemented
 
+WATCH_METHOD = "/grpc.health.v1.Health/Watch"
+"""A channel to replicas keeps this call open at each, and makes no other call where it fails."""
 _SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 _NOT_SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.NOT_SERVING)
 _UNKNOWN = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVICE_UNKNOWN)

@@ -12,7 +12,7 @@ import asyncio
 import os
 import time
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from itertools import accumulate
@@ -34,7 +34,7 @@ from interbank.connection import (
     REQUEST_ID_KEY,
     Response,
     forbid_fork,
-    require_address,
+    join_addresses,
 )
 from interbank.errors import (
     STREAM_REJECTIONS,
@@ -63,6 +63,7 @@ from interbank.models import (
     parse_key,
 )
 from interbank.names import Identity, PeerKind, fold_user
+from interbank.resolver import resolve
 from interbank.retry import Answer, Attempts, policy, split_batches
 from interbank.tls import PathLike, Pem, Tls, dial, load_client_tls, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
@@ -114,7 +115,7 @@ class AsyncClient:
 
     def __init__(  # noqa: PLR0913 - keyword arguments
         self,
-        address: str,
+        address: str | Sequence[str],
         certs: PathLike | Tls | None = None,
         name: str | None = None,
         *,
@@ -124,8 +125,7 @@ class AsyncClient:
         revoked: PathLike | None = None,
         retry: bool = True,
     ) -> None:
-        require_address(address)
-        self._address = address
+        self._address = join_addresses(address)
         self._tls = load_client_tls(certs, name, (ca, certificate, key), revoked)
         self._gateway = Identity(self._tls.identity.cluster, PeerKind.GATEWAY)
         self._retry = retry
@@ -161,7 +161,7 @@ class AsyncClient:
         return loop
 
     def _open(self, tls: Tls) -> None:
-        self._tls = tls
+        self._tls, self._target = tls, resolve(self._address)
         self._channel = dial(self._address, tls, self._gateway)
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
 
@@ -355,7 +355,7 @@ class AsyncClient:
         """Fail payments past their deadline. Sent ones keep their id reserved until their result arrives."""
         loop = asyncio.get_running_loop()
         self._expiry_timer = loop.call_later(_EXPIRY_INTERVAL_S, self._expire_pending) if self._pending else None
-        self._apply_revocation()
+        self._refresh_channel()
         now = loop.time()
         for pending in [pending for pending in self._pending.values() if pending.deadline <= now]:
             pending.resolve(DeadlineExceeded(f"the gateway did not respond in time at {self._address}"))
@@ -382,11 +382,11 @@ class AsyncClient:
     async def _run_streams(self) -> None:
         """Open one stream after another for as long as payments are queued."""
         while self._has_queued.is_set():
-            self._apply_revocation()
+            self._refresh_channel()
             # A channel closes with its last reference, and other tasks may switch to a new one.
-            tls, metadata, _channel = self._tls, self._metadata, self._channel
+            tls, metadata, channel = self._tls, self._metadata, self._channel
             stream = self._stream = self._stub.PayMany(metadata=metadata)
-            sender = asyncio.create_task(self._send(stream, tls))
+            sender = asyncio.create_task(self._send(stream, channel))
             try:
                 await self._receive(stream)
                 if sender.done() and not self._has_in_flight():
@@ -412,12 +412,12 @@ class AsyncClient:
                 self._is_session_untried = False
                 self._fail_pending(error)
 
-    async def _send(self, stream: _Stream, tls: Tls) -> None:
-        """Send the queued payments in batches until the stream is idle or ``tls`` is replaced."""
+    async def _send(self, stream: _Stream, channel: grpc.aio.Channel) -> None:
+        """Send the queued payments in batches until the stream is idle or its ``channel`` is replaced."""
         # gRPC reports a write to a rejected stream as an internal error, which would hide the rejection.
         if not any(key == REQUEST_ID_KEY for key, _ in await stream.initial_metadata()):
             return
-        while await self._wait_for_queue() and self._tls is tls:
+        while await self._wait_for_queue() and self._channel is channel:
             sizes = list(accumulate(pending.size for pending in self._queue[:BATCH_MAX]))
             count = bisect_right(sizes, REQUEST_BYTES_MAX)
             batch = [pending for pending in self._queue[:count] if pending.callers]
@@ -501,13 +501,15 @@ class AsyncClient:
 
     # The channel
 
-    def _apply_revocation(self) -> None:
-        """If the gateway's certificate was revoked, switch to a new channel and soon cancel the old stream."""
+    def _refresh_channel(self) -> None:
+        """Switch to a new channel if DNS has changed, or the gateway's certificate was revoked."""
         tls = refresh_for_peer(self._tls, self._gateway)
         if tls is not self._tls:
             self._open(tls)
             if self._stream is not None:
                 asyncio.get_running_loop().call_later(_REVOCATION_GRACE_S, self._stream.cancel)
+        elif self._target != resolve(self._address):
+            self._open(tls)
 
     def _reload_certificate(self, failed: Tls) -> bool:
         """Switch to the certificate and CAs on disk; return whether they differ from those that failed."""
@@ -548,7 +550,7 @@ class AsyncClient:
     async def _call(
         self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message, **options: Any
     ) -> Response:
-        self._apply_revocation()
+        self._refresh_channel()
         channel = self._channel  # keeps it open if another task switches to a new one during the call
         try:
             return await get_method()(request, timeout=CALL_TIMEOUT_S, **options)

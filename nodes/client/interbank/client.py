@@ -17,7 +17,7 @@ from interbank.connection import (
     REQUEST_ID_KEY,
     Connection,
     Response,
-    require_address,
+    join_addresses,
 )
 from interbank.errors import (
     STREAM_REJECTIONS,
@@ -62,6 +62,9 @@ class _Session(NamedTuple):
 class Client(Connection):
     """A client of the gateway at ``address`` (host:port), for one user at a time.
 
+    For a gateway with replicas, give their addresses as a list or with commas between them. The client uses them
+    in turn, and repeats a call at another if one fails.
+
     ``certs`` is a cluster's certs folder or a copy of it, and ``name`` is the program's name under ``clients`` in
     cluster.yaml. Alternatively, give ``ca``, ``certificate`` and ``key`` as paths or as PEM bytes, and
     ``revoked``, the path of revoked.json. Raises `CertificateError`. Replaced files are reloaded.
@@ -73,7 +76,7 @@ class Client(Connection):
 
     def __init__(  # noqa: PLR0913 - keyword arguments
         self,
-        address: str,
+        address: str | Sequence[str],
         certs: PathLike | Tls | None = None,
         name: str | None = None,
         *,
@@ -84,7 +87,7 @@ class Client(Connection):
         retry: bool = True,
         interceptors: Sequence[Any] = (),
     ) -> None:
-        require_address(address)
+        address = join_addresses(address)
         super().__init__(address, load_client_tls(certs, name, (ca, certificate, key), revoked), interceptors)
         self._retry = retry
         self._session = _Session()

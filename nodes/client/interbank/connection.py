@@ -14,7 +14,8 @@ from typing import Any, Self, TypeVar, cast
 import grpc
 
 from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error, is_disconnected
-from interbank.names import Identity, PeerKind, is_address
+from interbank.names import Identity, PeerKind, is_address_list
+from interbank.resolver import resolve
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
 CALL_TIMEOUT_S = 5.0
@@ -99,10 +100,12 @@ def _gevent_pool(hub: object, _pid: int) -> Any:
     return import_module("gevent.threadpool").ThreadPool(_GEVENT_THREADS_MAX, hub)
 
 
-def require_address(address: str) -> None:
-    """Raise ValueError unless ``address`` is host:port. gRPC would accept it and never reach the node."""
-    if not is_address(address):
-        raise ValueError(f"{address!r} is not host:port, such as localhost:50052")
+def join_addresses(address: str | Sequence[str]) -> str:
+    """Return one or more host:port with commas between them. Raises ValueError, where gRPC would never connect."""
+    joined = (address if isinstance(address, str) else ",".join(address)).replace(", ", ",")
+    if not is_address_list(joined):
+        raise ValueError(f"{address!r} is not host:port, such as localhost:50052, or a list of them")
+    return joined
 
 
 class Connection:
@@ -121,8 +124,7 @@ class Connection:
     def __init__(
         self, address: str, tls: Tls, interceptors: Sequence[Any] = (), *, peer: Identity | None = None
     ) -> None:
-        require_address(address)
-        self._address = address
+        self._address = join_addresses(address)
         self._tls = tls
         self._interceptors = interceptors
         self._peer = peer or Identity(tls.identity.cluster, PeerKind.GATEWAY)
@@ -155,6 +157,7 @@ class Connection:
 
     def _open(self) -> None:
         # A previous channel is not closed: other threads may have calls in flight. It ends with the last of them.
+        self._target = resolve(self._address)
         with _native_locks():
             self._channel = dial_blocking(self._address, self._tls, self._peer, interceptors=self._interceptors)
 
@@ -209,18 +212,21 @@ class Connection:
         raise ClientClosed("this client was closed: create a new one")
 
     def _connect(self) -> None:
-        """Open a channel if this process has none, or if the peer's certificate was revoked since."""
+        """Open a channel if this process has none, if DNS has changed, or if the peer's certificate was revoked."""
         require_unforked()
-        if self._is_closed or (self._pid == os.getpid() and refresh_for_peer(self._tls, self._peer) is self._tls):
+        if self._is_closed or (self._is_connected() and refresh_for_peer(self._tls, self._peer) is self._tls):
             return
         with self._exclusive("channel"):
             tls = refresh_for_peer(self._tls, self._peer)
-            if tls is not self._tls or self._pid != os.getpid():
+            if tls is not self._tls or not self._is_connected():
                 self._tls = tls
                 self._open()
                 self._pid = os.getpid()
                 if os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "false", "f", "no", "n"):
                     forbid_fork(self._pid)
+
+    def _is_connected(self) -> bool:
+        return self._pid == os.getpid() and self._target == resolve(self._address)
 
     def _reload_certificate(self, failed: Tls) -> bool:
         """Switch to the certificate on disk; return whether it differs from the one that failed."""

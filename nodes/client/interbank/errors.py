@@ -34,7 +34,7 @@ CERTIFICATE_FIELD = "certificate"
 _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.
 _HANDSHAKE_REJECTED = ("ssl_error_ssl", "certificate", "hostname verification")
-_NOT_CONNECTED = "failed to connect to all addresses"
+_NOT_CONNECTED = ("failed to connect to all addresses", "connections to all backends failing")
 _NOT_RESOLVED = ("errors resolving ", "DNS resolution failed ")  # the latter in older releases
 _CONNECT_PREAMBLE = re.compile(r".*last error: (\w+: )?(ipv[46]:\S+: )?(Failed to connect to remote host: )?")
 

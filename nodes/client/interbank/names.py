@@ -179,6 +179,11 @@ def is_address(text: str) -> bool:
     return match is not None and 1 <= int(match["port"]) <= _PORT_MAX
 
 
+def is_address_list(text: str) -> bool:
+    """Return whether ``text`` is one host:port, or several with commas between them."""
+    return all(map(is_address, text.split(",")))
+
+
 def encode_address(address: str) -> str:
     """Return host:port with the host in ASCII (IDNA), which gRPC and certificates need. Raises ValueError."""
     host, colon, port = address.rpartition(":")

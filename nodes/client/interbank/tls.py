@@ -29,14 +29,14 @@ from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import quote
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from interbank.names import Identity, PeerKind, encode_address, parse_identity
+from interbank.names import Identity, PeerKind, parse_identity
+from interbank.resolver import resolve
 from interbank.sanitize import decode_text
 
 if TYPE_CHECKING:
@@ -74,6 +74,14 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     # A web proxy from the environment would see who is called, and could drop every connection.
     ("grpc.enable_http_proxy", 0),
 ]
+_FAILOVER_OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.lb_policy_name", "round_robin"),
+    # Only pings detect a frozen replica. A single server gets more time, because no other can take its calls.
+    ("grpc.keepalive_time_ms", 1_000),
+    ("grpc.keepalive_timeout_ms", 1_000),
+    ("grpc.http2.ping_timeout_ms", 1_000),
+]
+_HEALTH_CHECK_OPTION = ("grpc.service_config", '{"healthCheckConfig": {"serviceName": ""}}')
 
 PRIVATE_KEY_BLOCK = re.compile(
     rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----\n?", re.DOTALL
@@ -156,29 +164,36 @@ class Tls:
 
 
 def dial(address: str, tls: Tls, peer: Identity) -> "grpc.aio.Channel":
-    """Open a channel to ``peer`` at ``address`` (host:port). Any other certificate fails the handshake."""
+    """Open a channel to ``peer`` at ``address`` (host:port). Any other certificate fails the handshake.
+
+    A comma-separated list, or a name with several IP addresses, stands for replicas (`interbank.resolver`). Calls
+    go to each in turn, except to one that is down or has been silent for 2 s, or to a gateway that is not ready.
+    """
     import grpc
 
-    return grpc.aio.secure_channel(_target(address), tls.channel_credentials(), options=_options(peer, tls))
+    uri, options = _channel_arguments(address, tls, peer)
+    return grpc.aio.secure_channel(uri, tls.channel_credentials(), options=options)
 
 
 def dial_blocking(address: str, tls: Tls, peer: Identity, *, interceptors: Sequence[Any] = ()) -> "grpc.Channel":
     """Like `dial`, for callers without an event loop."""
     import grpc
 
+    uri, options = _channel_arguments(address, tls, peer)
     # The caller's thread reads a stream of responses. By default another thread does, which hangs under gevent.
-    options = [*_options(peer, tls), ("SingleThreadedUnaryStream", 1)]
-    channel = grpc.secure_channel(_target(address), tls.channel_credentials(), options=options)
+    options.append(("SingleThreadedUnaryStream", 1))
+    channel = grpc.secure_channel(uri, tls.channel_credentials(), options=options)
     return grpc.intercept_channel(channel, *interceptors) if interceptors else channel
 
 
-def _target(address: str) -> str:
-    # Without a scheme, gRPC takes ``unix:1`` for a socket file and ``xds:1`` for a service to query.
-    return f"dns:///{quote(encode_address(address), safe=':[]')}"
-
-
-def _options(peer: Identity, tls: Tls) -> list[tuple[str, Any]]:
-    return [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", expected_server_name(peer, tls.revoked))]
+def _channel_arguments(address: str, tls: Tls, peer: Identity) -> tuple[str, list[tuple[str, Any]]]:
+    target = resolve(address)
+    options = [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", expected_server_name(peer, tls.revoked))]
+    if target.is_replicated:
+        options += _FAILOVER_OPTIONS
+        # Not for a bank, which must be reachable before it is ready.
+        options += [_HEALTH_CHECK_OPTION] if peer.kind is PeerKind.GATEWAY else []
+    return target.uri, list(dict(options).items())
 
 
 # Certificates

@@ -16,7 +16,8 @@ from google.protobuf.message import Message
 
 from nodes.common.process import die
 from nodes.rpc.context import Context, peer_host
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import RpcError, Unimplemented
+from nodes.rpc.health_service import WATCH_METHOD
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.rpc.interceptors.logging import caller_name
 from nodes.storage import STORE_FAILURES
@@ -44,6 +45,10 @@ class ErrorInterceptor(Interceptor):
             call.error = self._internal_error(call, error)
         if call.error.code in _DENIED:
             self._on_denied(_denial(call, call.error))
+            if call.method == WATCH_METHOD:
+                # After any other status, gRPC reports an outage. After this one, the caller's next call is sent,
+                # and is told what is wrong with the certificate.
+                return await _abort(call.context, Unimplemented(call.error.message))
         return await _abort(call.context, call.error)
 
     def _internal_error(self, call: Call, error: Exception) -> RpcError:

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from interbank.names import PeerKind
 from nodes.common.limits import LeakyBuckets
 from nodes.rpc.errors import ResourceExhausted
+from nodes.rpc.health_service import WATCH_METHOD
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 
 _RETRY_AFTER_S = 0.5
@@ -60,7 +61,7 @@ class LimitsInterceptor(Interceptor):
         super().__init__()
         self.rejections: Counter[tuple[str, str]] = Counter()
         """The number of rejections by identity and by the name of the limit in `Limits`."""
-        self._exempt_methods = limits.exempt_methods
+        self._exempt_methods = limits.exempt_methods | {WATCH_METHOD}
         self._concurrency = ConcurrencyLimit("calls", per_identity=limits.max_concurrent_calls)
         self._rate = limits.rate_limit or 0
         self._buckets = LeakyBuckets(clock, leak_rate=self._rate, max_keys=_CLIENTS_TRACKED)

@@ -60,7 +60,8 @@ class LoggingInterceptor(Interceptor):
             code = grpc.StatusCode.OK
             return response
         finally:
-            if not (is_quiet and code is grpc.StatusCode.OK):
+            # A health watch normally ends by cancellation.
+            if not is_quiet or call.error is not None:
                 self._defer(call, partial(_format_end, call, response, code, time.perf_counter() - started_s))
 
     def close(self) -> None:
