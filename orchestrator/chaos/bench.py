@@ -95,7 +95,7 @@ class BenchLoad:
         """Configure the generator for a cluster of `cluster_spec`, or for ``user`` in any running cluster."""
         spec, config = self.cluster_spec, cluster.config
         return GeneratorConfig(
-            address=config.gateway.local_address,
+            address=config.addresses[GATEWAY],
             tls_files=cluster.tls_files,
             password=cluster.password,
             currency=config.currency,

@@ -2,11 +2,12 @@
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
+from urllib.parse import quote
 
 from pydantic import (
     AfterValidator,
@@ -32,12 +33,14 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation, parse_postgres_url
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.strict_yaml import YamlDocument
+from orchestrator.config.paths import POSTGRES, ClusterFolder
+from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
 from orchestrator.proxy.addresses import GATEWAY, Link, list_routes, split_address
 
+SUPERVISED = "supervised"
+"""The value of ``database`` for a node that uses the PostgreSQL server that the supervisor runs."""
 _DURATION_MAX_S = 3600.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
@@ -89,6 +92,10 @@ def _parse_listen(text: str, info: ValidationInfo) -> str:
         raise ValueError(f"{text!r} is not host:port; write 0.0.0.0:{text} to listen on all interfaces")
     port = split_address(info.data.get("address", ":1"))[1]
     return _parse_address(next(filter(is_address, (f"{text}:{port}", f"[{text}]:{port}")), text))
+
+
+def _parse_database(text: str) -> str:
+    return text if text == SUPERVISED else parse_postgres_url(text)
 
 
 def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
@@ -161,11 +168,16 @@ class _NodeConfig(ProcessConfig):
     address: Address = ""
     replicas: tuple[Annotated[ReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
     """In place of ``address``, ``listen`` and ``monitoring``."""
-    database: Annotated[str, AfterValidator(parse_postgres_url)] = ""
-    """The URL of a PostgreSQL database; empty for a SQLite file in state/."""
+    database: Annotated[str, AfterValidator(_parse_database)] = ""
+    """The URL of a PostgreSQL database, or `SUPERVISED`; empty for a SQLite file in state/."""
     password_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
     require_standby: bool = False
     lease_duration: Seconds = 1.5
+
+    @property
+    def public_address(self) -> str:
+        """Where other hosts reach the node: its address, or those of its replicas with commas between them."""
+        return ",".join(replica.address for replica in self.replicas) or self.address
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +189,11 @@ class Member:
     config: ProcessConfig
     is_local: bool
     """Whether this host starts it."""
+
+    @property
+    def is_replica(self) -> bool:
+        """Whether it is an entry of its node's ``replicas``."""
+        return self.name != self.node
 
     @property
     def address(self) -> str:
@@ -196,6 +213,14 @@ class BankConfig(_NodeConfig):
     """Where a bank listens, and whether this host starts it."""
 
     runs: Literal["here", "elsewhere"] = "here"
+
+
+class PostgresConfig(_Section):
+    """The PostgreSQL server that the supervisor runs for the nodes of this host."""
+
+    address: Annotated[
+        Address, _require(lambda text: split_address(text)[0] == "localhost", "must be localhost:PORT")
+    ] = "localhost:5433"
 
 
 class RestartConfig(_Section):
@@ -222,6 +247,7 @@ class ClusterConfig(_Section):
     currency: Currency = "INR"
     gateway: GatewayConfig = GatewayConfig()
     banks: dict[BankName, BankConfig]
+    postgres: PostgresConfig | None = None
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
     restart: RestartConfig = RestartConfig()
@@ -254,43 +280,53 @@ class ClusterConfig(_Section):
 
     def members_of(self, node: str) -> list[Member]:
         """Return the replicas of a node, or its only process."""
-        config, is_local = self.nodes[node], node not in self.remote_banks
+        config = self.nodes[node]
+        is_local = node == GATEWAY or self.banks[node].runs == "here"
         return [
             Member(f"{node}-{number}", node, replica, is_local and replica.runs == "here")
             for number, replica in enumerate(config.replicas, 1)
         ] or [Member(node, node, config, is_local)]
 
-    def database(self, node: str) -> Location:
-        """Return where a node keeps its data."""
-        config = self.nodes[node]
+    def database(self, node: str, folder: ClusterFolder | None = None) -> Location:
+        """Return where a node keeps its data, if its files are in ``folder`` (default: the cluster's own)."""
+        config, folder = self.nodes[node], folder or self.folder
         if not config.database:
-            return self.folder.database(node)
-        password_file = config.password_file and self.folder.root / config.password_file
+            return folder.database(node)
+        if config.database == SUPERVISED:
+            return self.supervised_database(node)
+        password_file = config.password_file and folder.root / config.password_file
         return PostgresLocation(
             config.database, self.folder.read_cluster_id(), password_file, config.require_standby
         )
 
+    def supervised_database(self, node: str) -> PostgresLocation:
+        """Return the database that the supervised server has for a node. The cluster must have ``postgres``."""
+        assert self.postgres is not None
+        name, certificate = role_name(node), quote(str(self.folder.postgres_certificate))
+        url = f"postgresql://{name}@{self.postgres.address}/{name}?sslmode=verify-full&sslrootcert={certificate}"
+        return PostgresLocation(url, self.folder.read_cluster_id(), self.folder.postgres_password(node))
+
     @property
     def remote_banks(self) -> dict[str, str]:
-        """The addresses of the banks that run on other hosts, by name."""
-        return {name: bank.address for name, bank in self.banks.items() if bank.runs == "elsewhere"}
+        """The addresses of the banks that have no process on this host, by name."""
+        local = self.local_banks
+        return {name: bank.public_address for name, bank in self.banks.items() if name not in local}
 
     @property
     def local_banks(self) -> list[str]:
-        """The names of the banks that run on this host."""
-        return [name for name, bank in self.banks.items() if bank.runs == "here"]
+        """The names of the banks that have a process on this host."""
+        return [name for name in self.banks if any(member.is_local for member in self.members_of(name))]
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The address at which this host reaches each node, by name, the gateway first."""
-        banks = {name: bank.local_address for name, bank in self.banks.items()}
-        return {GATEWAY: self.gateway.local_address, **banks, **self.remote_banks}
+        """Where this host reaches each node, by name, the gateway first. Commas separate those of replicas."""
+        return {node: ",".join(member.address for member in self.members_of(node)) for node in self.nodes}
 
     @property
     def listen_addresses(self) -> dict[str, str]:
-        """The address that each node of this host binds, by name, the gateway first."""
-        banks = {name: self.banks[name].listen_address for name in self.local_banks}
-        return {GATEWAY: self.gateway.listen_address, **banks}
+        """The address that each process of this host binds, by name, the gateway's first."""
+        members = {member.name: member.config.listen_address for member in self.members if member.is_local}
+        return members | ({POSTGRES: self.postgres.address} if self.postgres else {})
 
     @property
     def links(self) -> tuple[Link, ...]:
@@ -309,9 +345,14 @@ class ClusterConfig(_Section):
     def address_for(self, caller: str, server: str) -> str:
         """Return the address at which ``caller`` reaches ``server``: in a test cluster, that of the proxy."""
         if caller in self.remote_banks:
-            return self.gateway.address
+            return self.gateway.public_address
         proxied = {(link.caller, link.server): link.address for link in self.links}
         return proxied.get((caller, server), self.addresses[server])
+
+
+def role_name(node: str) -> str:
+    """Return the name of a node's role and database on the supervised server, such as ``bank_hdfc``."""
+    return node if node == GATEWAY else f"bank_{node.lower().replace('-', '_')}"
 
 
 def export_hint(bank: str) -> str:
@@ -339,7 +380,10 @@ def load_config(path: Path) -> ClusterConfig:
         raise ConfigError(f"{path}: {error}") from error
     if document.content is not None:
         _check_names(document)
-        _check_addresses(document)
+        nodes = _valid_nodes(document)
+        _check_nodes(document, nodes)
+        _check_databases(document, nodes)
+        _check_addresses(document, nodes)
         _check_durations(document)
         try:
             config = ClusterConfig.model_validate(document.content, context=ClusterFolder(path.parent, path.name))
@@ -354,7 +398,8 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
     """Report pydantic's errors in the terms of cluster.yaml."""
     for error in errors.errors():
         key = tuple(str(part) for part in error["loc"] if part != "[key]")
-        actual = repr(str(error["input"])[:40])
+        # A misplaced URL may have a password.
+        actual = "a URL" if "://" in str(error["input"]) else repr(str(error["input"])[:40])
         match error["type"]:
             case "extra_forbidden":
                 message = f"there is no such key; {_suggest_key(key)}"
@@ -363,21 +408,27 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
             case "model_type" | "model_attributes_type" | "dict_type":
                 message = f"must be a block of keys, not {actual}"
             case "tuple_type":
-                message = f"must be a list, such as [till], not {actual}"
+                example = "[localhost:50052, localhost:50053]" if key[-1] == "replicas" else "[till]"
+                message = f"must be a list, such as {example}, not {actual}"
+            case "bool_parsing" | "bool_type":
+                message = f"must be true or false, not {actual}"
             case "literal_error":
                 message = f"must be {error['ctx']['expected']}, not {actual}"
             case "string_type":
                 message = "must be plain text"
             case _:
                 message = error["msg"].removeprefix("Value error, ")
+                message = message.replace(repr(error["input"]), actual) if actual == "a URL" else message
         document.report(key, message)
 
 
 def _suggest_key(key: tuple[str, ...]) -> str:
     section: type[BaseModel] = ClusterConfig
+    if key[0] == "banks":
+        section, key = BankConfig, key[2:]
     for name in key[:-1]:
-        if name == "banks":
-            section = BankConfig
+        if name in ("replicas", POSTGRES):
+            section = PostgresConfig if name == POSTGRES else ReplicaConfig
             break
         section = type(section.model_fields[name].default)
     similar = get_close_matches(key[-1], section.model_fields, n=1)
@@ -406,32 +457,87 @@ def _check_names(document: YamlDocument) -> None:
             document.report(key, f"{name!r} is also the name of {'.'.join(owner)}; case is ignored, so rename one")
 
 
-def _check_addresses(document: YamlDocument) -> None:
+def _valid_nodes(document: YamlDocument) -> dict[KeyPath, _NodeConfig]:
+    nodes: dict[KeyPath, _NodeConfig | None] = {(GATEWAY,): _valid_section(document, GatewayConfig, GATEWAY)}
+    for name in document.section("banks"):
+        if isinstance(document.section("banks")[name], dict):
+            nodes["banks", name] = _valid_section(document, BankConfig, "banks", name)
+    return {key: node for key, node in nodes.items() if node}
+
+
+def _processes(key: KeyPath, node: _NodeConfig) -> Iterator[tuple[KeyPath, ProcessConfig, bool]]:
+    """Yield the key and the section of each process of a node, and whether it runs elsewhere."""
+    is_elsewhere = isinstance(node, BankConfig) and node.runs == "elsewhere"
+    for index, replica in enumerate(node.replicas):
+        yield (*key, "replicas", str(index)), replica, is_elsewhere or replica.runs == "elsewhere"
+    if node.address and not node.replicas:
+        yield key, node, is_elsewhere
+
+
+def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> None:
+    """Report keys of a node that exclude or need each other, and banks that are named like another process."""
+    processes = [POSTGRES] if POSTGRES in document.section() else []
+    for key, node in nodes.items():
+        processes += [f"{key[-1].lower()}-{number + 1}" for number in range(len(node.replicas))]
+        if not node.public_address:
+            document.report((*key, "address"), "is missing")
+        for name in node.model_fields_set & ProcessConfig.model_fields.keys() if node.replicas else ():
+            document.report((*key, name), "cannot be combined with replicas: each replica has its own")
+        if node.replicas and not node.database:
+            message = (
+                "share one PostgreSQL database, which SQLite cannot replace: add `database: postgresql://...`"
+            )
+            document.report((*key, "replicas"), message)
+        for name in ("password_file", "require_standby") if node.database in ("", SUPERVISED) else ():
+            if getattr(node, name):
+                document.report((*key, name), "applies only with `database: postgresql://...`")
+    for name in document.section("banks"):
+        if name.lower() in processes:
+            document.report(("banks", name), f"{name!r} is also the name of another process; rename the bank")
+
+
+def _check_databases(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> None:
+    owners: dict[str, KeyPath] = {}
+    for key, node in nodes.items():
+        if node.database == SUPERVISED:
+            if POSTGRES not in document.section():
+                document.report((*key, "database"), "needs the server: add `postgres: {address: localhost:5433}`")
+            elif any(is_elsewhere for _, _, is_elsewhere in _processes(key, node)):
+                document.report((*key, "database"), "is only for this host; write a URL that all hosts can reach")
+        elif node.database:
+            servers_and_name = node.database.partition("://")[2].partition("?")[0].rpartition("@")[2]
+            if (owner := owners.setdefault(servers_and_name, key)) != key:
+                message = f"is also the database of {'.'.join(owner)}; each node needs its own"
+                document.report((*key, "database"), message)
+
+
+def _check_addresses(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> None:
     is_test = document.section().get("profile") == "test"
     if document.section().get("banks") == {}:
         document.report(("banks",), "needs at least one bank")
-    gateway = _valid_section(document, GatewayConfig, "gateway")
-    # The key that has each node's port, its value, and whether the node is on another host.
-    nodes: list[tuple[tuple[str, ...], str, bool]] = []
-    if gateway:
-        nodes.append((("gateway", _bound_key(gateway)), gateway.listen_address, False))
-    for name in document.section("banks"):
-        if bank := _valid_section(document, BankConfig, "banks", name):
-            if bank.runs == "elsewhere" and not _is_local(bank.address):
-                nodes.append((("banks", name, "address"), bank.address, True))
-            else:
-                nodes.append((("banks", name, _bound_key(bank)), bank.listen_address, False))
-            if is_test and bank.runs == "elsewhere":
-                document.report(("banks", name, "runs"), "in a test cluster, every bank runs here: remove this")
-    owners: dict[tuple[str, int], tuple[str, ...]] = {}
-    for key, address, is_remote in nodes:
+    processes = [process for key, node in nodes.items() for process in _processes(key, node)]
+    # The key that has each port, its value, and whether its process is on another host.
+    ports: list[tuple[KeyPath, str, bool]] = []
+    for key, process, is_elsewhere in processes:
+        if is_elsewhere and not _is_local(process.address):
+            ports.append(((*key, "address"), process.address, True))
+        else:
+            ports.append(((*key, _bound_key(process)), process.listen_address, False))
+            ports += [((*key, "monitoring"), process.monitoring, False)] if process.monitoring else []
+        if is_test and is_elsewhere:
+            document.report((*key, "runs"), "in a test cluster, every bank runs here: remove this")
+    if POSTGRES in document.section() and (postgres := _valid_section(document, PostgresConfig, POSTGRES)):
+        ports.append(((POSTGRES, "address"), postgres.address, False))
+    owners: dict[tuple[str, int], KeyPath] = {}
+    for key, address, is_remote in ports:
         host, port = split_address(address)
         if (owner := owners.setdefault((host if is_remote else "", port), key)) != key:
             document.report(key, f"port {port} is also the port of {'.'.join(owner)}")
-    remote = [key[1] for key, _, is_remote in nodes if is_remote]
-    if remote and gateway and _is_local(gateway.address) and not is_test:
-        message = f"{remote[0]} runs elsewhere and must be able to reach it: write this host's name or address"
-        document.report(("gateway", "address"), message)
+    remote = [key[1] if key[0] == "banks" else "a replica" for key, _, is_remote in ports if is_remote]
+    for key, process, _ in processes if remote and not is_test else ():
+        if key[0] == GATEWAY and _is_local(process.address):
+            message = f"{remote[0]} runs elsewhere and must be able to reach it: write this host's name or address"
+            document.report((*key, "address"), message)
 
 
 def _bound_key(node: ProcessConfig) -> str:

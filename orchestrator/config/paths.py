@@ -12,6 +12,8 @@ from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 
 CONFIG_NAME = "cluster.yaml"
+POSTGRES = "postgres"
+"""The process name and the role of the PostgreSQL server that the supervisor runs."""
 README = "README.md"
 """In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
@@ -94,6 +96,18 @@ class ClusterFolder:
         """Return the private key of that certificate."""
         return self.certificate(name).with_suffix(".key")
 
+    # -- logs/ ------------------------------------------------------------------
+
+    def transaction_log(self, member: str) -> Path:
+        """Return the transactions.json of ``gateway``, or of a replica such as ``gateway-1``."""
+        return (self.logs if member == GATEWAY else self.logs / member) / "transactions.json"
+
+    def audit_log(self, member: str) -> Path:
+        """Return the audit log of a node or a replica."""
+        if member.startswith(GATEWAY):
+            return self.transaction_log(member).with_name("audit.log")
+        return self.logs / f"{member}.audit.log"
+
     # -- state/ -----------------------------------------------------------------
 
     def database(self, node: str) -> Path:
@@ -103,6 +117,25 @@ class ClusterFolder:
     def accounts(self, bank: str) -> Path:
         """Return the list of accounts that a bank should open."""
         return self.state / f"{bank}.accounts.json"
+
+    @property
+    def postgres(self) -> Path:
+        """The files of the supervised PostgreSQL server."""
+        return self.state / POSTGRES
+
+    @property
+    def postgres_data(self) -> Path:
+        """Its data directory."""
+        return self.postgres / "data"
+
+    @property
+    def postgres_certificate(self) -> Path:
+        """Its self-signed certificate, which its clients trust."""
+        return self.postgres / "server.crt"
+
+    def postgres_password(self, node: str) -> Path:
+        """Return the file with a node's password for it."""
+        return self.postgres / f"{node}.password"
 
     @property
     def bank_list(self) -> Path:

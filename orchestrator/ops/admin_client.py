@@ -128,7 +128,7 @@ class AdminClient(Connection):
 
 def connect_gateway(config: ClusterConfig) -> AdminClient:
     """Return a client of the gateway. Raises if the operator's certificate is missing or unusable."""
-    return AdminClient(config.gateway.local_address, _load_operator_tls(config.folder))
+    return AdminClient(config.addresses["gateway"], _load_operator_tls(config.folder))
 
 
 def connect_bank(config: ClusterConfig, name: str) -> AdminClient:

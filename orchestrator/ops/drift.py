@@ -14,15 +14,18 @@ _ADD = "`cluster up` starts it while the others keep running"
 def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
     """Yield the differences in nodes and settings."""
     running = {node["name"]: node for node in nodes}
-    for name, address in (config.addresses | config.listen_addresses).items():
+    members = {member.name: member for member in config.members}
+    for name, address in (
+        {name: each.address for name, each in members.items()} | config.listen_addresses
+    ).items():
         node = running.pop(name, None)
         if node is None:
-            remedy = _ADD if name in addable_banks(config, nodes) else _RESTART
+            remedy = _ADD if name in members and members[name].node in addable_banks(config, nodes) else _RESTART
             yield f"{name} is in cluster.yaml, but not in the running cluster: {remedy}"
             continue
         if (actual := node.get("listen") or node["address"]) != address:
             yield f"{name} runs at {actual}, but cluster.yaml has {address}: {_RESTART}"
-        if (is_remote := node["state"] == "REMOTE") != (name in config.remote_banks):
+        if (is_remote := node["state"] == "REMOTE") == (name in config.listen_addresses):
             yield f"{name} runs {'elsewhere' if is_remote else 'here'}, unlike in cluster.yaml: {_RESTART}"
     for name in running:
         yield f"{name} is running, but is not in cluster.yaml: {_RESTART}"

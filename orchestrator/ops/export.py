@@ -15,7 +15,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
 from orchestrator.pki.x509 import certificate_pem
-from orchestrator.supervisor.planner import bank_command
+from orchestrator.supervisor.planner import node_command
 
 
 def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
@@ -74,7 +74,7 @@ def _trust_bundle(config: ClusterConfig) -> bytes:
 
 
 def _start_script(config: ClusterConfig, name: str) -> str:
-    _, *arguments = bank_command(config, ClusterFolder(Path()), name)
+    _, *arguments = node_command(config, ClusterFolder(Path()), config.members_of(name)[0])
     return f"""#!/bin/sh
 # Runs the bank {name} of {config.name} until SIGTERM. PYTHON must be a Python that has this project, such as
 # .venv/bin/python of a checkout in which ./cluster was run once.

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
+from uuid import uuid4
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -115,8 +116,9 @@ def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
         **{name: Identity(config.name, PeerKind.CLIENT, name) for name in ("shell", *config.clients)},
     }
     # A certificate has no place for the zone of an IPv6 address, or for the final dot of a name.
-    host = split_address(config.gateway.address)[0].partition("%")[0].removesuffix(".").lower()
-    gateway_hosts = "localhost", "127.0.0.1", "::1", host
+    addresses = config.gateway.public_address.split(",")
+    hosts = [split_address(each)[0].partition("%")[0].removesuffix(".").lower() for each in addresses]
+    gateway_hosts = "localhost", "127.0.0.1", "::1", *hosts
     revoked = _load_revocations(config.folder)
     return [
         LeafSpec(
@@ -165,6 +167,8 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
         if not problem:  # a new CA has revoked nothing
             reason = "was missing: revoked certificates are accepted until you repeat `cluster certs revoke`"
             yield CertificateChange(folder.revoked, reason)
+    if not folder.read_cluster_id() and os.access(folder.cluster_id.parent, os.W_OK):
+        atomic_write(folder.cluster_id, f"{uuid4()}\n".encode())
     yield from renew_leaves(config)
     if not config.remote_banks and authority.drop_old(folder):
         yield CertificateChange(folder.ca_certificate, "the new authority has replaced the old one")

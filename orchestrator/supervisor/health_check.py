@@ -3,7 +3,7 @@
 The daemon cannot do this itself, because a process that has loaded gRPC can deadlock when it forks (grpc#14258).
 The two exchange JSON lines, and the checker exits at the end of its input::
 
-    in   {"node": "HDFC", "target": {"role": "bank", "address": "...", "instance": "..."}}
+    in   {"node": "HDFC", "target": {"role": "bank", "node": "HDFC", "address": "...", "instance": "..."}}
     in   {"node": "HDFC", "target": null}
     out  {"node": "HDFC", "instance": "...", "responder": "...", "health": {"is_ready": true, ...}}
     out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
@@ -62,8 +62,7 @@ class _OperatorCredentials:
 class _HealthProbe:
     """Calls GetStatus on one instance of a node."""
 
-    def __init__(self, node: str, target: Message, credentials: _OperatorCredentials) -> None:
-        self._node = node
+    def __init__(self, target: Message, credentials: _OperatorCredentials) -> None:
         self._target = target
         self._credentials = credentials
         self._call: asyncio.Future[operator_pb2.GetStatusResponse] | None = None
@@ -98,7 +97,8 @@ class _HealthProbe:
         await self._channel.close()
 
     def _connect(self, tls: Tls) -> None:
-        kind, name = (PeerKind.BANK, self._node) if self._target["role"] == "bank" else (PeerKind.GATEWAY, "")
+        is_bank = self._target["role"] == "bank"
+        kind, name = (PeerKind.BANK, self._target["node"]) if is_bank else (PeerKind.GATEWAY, "")
         self._tls = tls
         self._channel = dial(self._target["address"], tls, Identity(tls.identity.cluster, kind, name))
         self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
@@ -129,7 +129,11 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
             "has_stale_streams": certificate.has_stale_streams,
         },
         "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
+        "users_digest": _sanitize(status.users_digest),
     }
+    if status.HasField("replica"):
+        leader_address = _sanitize(status.replica.leader_address)
+        health["replica"] = {"is_leader": status.replica.is_leader, "leader_address": leader_address}
     return {"responder": status.instance, "health": health}
 
 
@@ -162,7 +166,7 @@ def _sanitize(text: str) -> str:
 
 
 async def _poll(node: str, target: Message, credentials: _OperatorCredentials, interval_s: float) -> None:
-    probe = _HealthProbe(node, target, credentials)
+    probe = _HealthProbe(target, credentials)
     startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
     try:
         while True:

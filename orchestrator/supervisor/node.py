@@ -57,11 +57,15 @@ class Health:
     counters: dict[str, Any] = field(default_factory=dict)
     certificate: dict[str, Any] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
+    replica: dict[str, Any] | None = None
+    """``is_leader`` and ``leader_address``; None unless the node's database is PostgreSQL."""
+    users_digest: str = ""
 
     def describe(self, spec: NodeSpec) -> Message:
         """Return the status of a node without a local process, except for its ``state``."""
         return {
             "name": spec.name,
+            "node": spec.node,
             "role": spec.role,
             "address": spec.address,
             "listen": spec.listen,
@@ -69,6 +73,8 @@ class Health:
             "certificate_ends_at": self.certificate.get("ends_at") or spec.certificate_ends_at,
             "certificate": self.certificate,
             "warnings": self.warnings,
+            "replica": self.replica,
+            "users_digest": self.users_digest,
             "is_responding": self.is_responding,
             "is_ready": self.is_ready,
             "reason": self.reason,
@@ -96,7 +102,7 @@ class HealthMonitor:
 
     def watch(self, spec: NodeSpec, instance: str) -> None:
         """Start checking this instance of a node."""
-        target = {"role": spec.role, "address": spec.address, "instance": instance}
+        target = {"role": spec.role, "node": spec.node, "address": spec.address, "instance": instance}
         self._watched[spec.name] = {"node": spec.name, "target": target}
         self.checker.send(self._watched[spec.name])
 

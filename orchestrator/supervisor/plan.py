@@ -20,7 +20,7 @@ class NodeSpec:
 
     name: str
     role: str
-    """``gateway`` or ``bank``."""
+    """``gateway``, ``bank`` or ``postgres``."""
     address: str
     """host:port at which this host reaches it."""
     command: list[str]
@@ -29,6 +29,13 @@ class NodeSpec:
     """RFC 3339; empty if unknown."""
     listen: str = ""
     """host:port that it binds; empty for a remote node."""
+    replica_of: str = ""
+    """For a replica such as ``HDFC-2``, the name of its node."""
+
+    @property
+    def node(self) -> str:
+        """The name of the gateway or bank that this process belongs to."""
+        return self.replica_of or self.name
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,9 @@
 
 from typing import Any
 
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.paths import ClusterFolder
+from nodes.common.location import PostgresLocation
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
+from orchestrator.config.paths import POSTGRES, ClusterFolder
 from orchestrator.proxy.addresses import GATEWAY, Link
 from orchestrator.supervisor.control import Nodes
 from orchestrator.supervisor.plan import NodeSpec, Plan
@@ -20,7 +21,7 @@ def make_plan(config: ClusterConfig) -> Plan:
     start_limit, window_s = config.restart.give_up_after
     return Plan(
         root=str(folder.root),
-        nodes=[_node_spec(config, name, expiry.get(name, "")) for name in config.addresses],
+        nodes=[_node_spec(config, member, expiry.get(member.node, "")) for member in config.members],
         policy=RestartPolicy(
             backoff_s=config.restart.backoff,
             max_backoff_s=config.restart.max_backoff,
@@ -45,9 +46,12 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
     """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses."""
-    return config.model_dump(
+    settings = config.model_dump(
         mode="json", exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}}
     )
+    for name, bank in config.banks.items():
+        settings[f"banks.{name}"] = bank.model_dump(mode="json", exclude={"address", "listen", "runs"})
+    return settings
 
 
 def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
@@ -55,11 +59,12 @@ def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
 
     None can if a running bank is missing from cluster.yaml: it was probably renamed, and the new name would open
     the same accounts again. None can in a test cluster either, whose proxy is configured at the start.
+    Databases on the supervised server are created only while that is stopped.
     """
-    running = {node["name"] for node in nodes}
-    if config.is_test or not running <= config.addresses.keys():
+    running = {node["node"] for node in nodes if node["role"] != POSTGRES}
+    if config.is_test or not running <= config.nodes.keys():
         return []
-    return [bank for bank in config.banks if bank not in running]
+    return [name for name, bank in config.banks.items() if name not in running and bank.database != SUPERVISED]
 
 
 def proxy_command(links: list[Link]) -> list[str]:
@@ -70,51 +75,81 @@ def proxy_command(links: list[Link]) -> list[str]:
     return command
 
 
-def bank_command(config: ClusterConfig, folder: ClusterFolder, name: str) -> list[str]:
-    """Return the command line of a bank whose files are in ``folder``, on this host or another."""
+def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -> list[str]:
+    """Return the command line of a node or replica whose files are in ``folder``, on this host or another."""
+    flags = {
+        "listen": member.config.listen_address,
+        **({"monitoring": member.config.monitoring} if member.config.monitoring else {}),
+        **_database_flags(config, folder, member.node),
+        "ca": folder.ca_certificate,
+        "certificate": folder.certificate(member.node),
+        "key": folder.key(member.node),
+        "revoked": folder.revoked,
+        "log": folder.logs / f"{member.name}.log",
+        "audit": folder.audit_log(member.name),
+        **({"failpoints": folder.failpoint_file(member.name)} if config.is_test else {}),
+    }
+    if member.node == GATEWAY:
+        return module_command(
+            "nodes.gateway",
+            **({"advertise": member.config.address} if config.gateway.database else {}),
+            users=config.users if folder == config.folder else folder.root / config.users.name,
+            banks=folder.bank_list,
+            token_key=folder.token_key,
+            transactions=folder.transaction_log(member.name),
+            payment_timeout=f"{config.gateway.payment_timeout:g}s",
+            **config.gateway.limits.model_dump(exclude_none=True),
+            **flags,
+        )
     return module_command(
         "nodes.bank",
-        name=name,
-        listen=config.banks[name].listen_address,
-        advertise=config.address_for(GATEWAY, name),
-        gateway=config.address_for(name, GATEWAY),
-        accounts=folder.accounts(name),
-        audit=folder.logs / f"{name}.audit.log",
-        **_common_flags(config, folder, name),
+        name=member.node,
+        advertise=_advertised_address(config, member),
+        gateway=config.address_for(member.node, GATEWAY) if member.is_local else config.gateway.public_address,
+        accounts=folder.accounts(member.node),
+        **flags,
     )
 
 
-def _gateway_command(config: ClusterConfig) -> list[str]:
-    folder = config.folder
-    return module_command(
-        "nodes.gateway",
-        listen=config.gateway.listen_address,
-        users=config.users,
-        banks=folder.bank_list,
-        token_key=folder.token_key,
-        transactions=folder.logs / "transactions.json",
-        audit=folder.logs / "audit.log",
-        payment_timeout=f"{config.gateway.payment_timeout:g}s",
-        **config.gateway.limits.model_dump(exclude_none=True),
-        **_common_flags(config, folder, GATEWAY),
-    )
+def bank_list(config: ClusterConfig) -> dict[str, str | None]:
+    """Return the content of banks.json: the banks that the gateway admits, with their addresses.
 
-
-def _common_flags(config: ClusterConfig, folder: ClusterFolder, name: str) -> dict[str, object]:
-    return {
-        "database": folder.database(name),
-        "ca": folder.ca_certificate,
-        "certificate": folder.certificate(name),
-        "key": folder.key(name),
-        "revoked": folder.revoked,
-        "log": folder.logs / f"{name}.log",
-        **({"failpoints": folder.failpoint_file(name)} if config.is_test else {}),
+    A remote bank has no address here and registers itself, so that a copy of this cluster never contacts it.
+    """
+    return dict.fromkeys(config.banks) | {
+        name: ",".join(_advertised_address(config, member) for member in config.members_of(name))
+        for name in config.local_banks
     }
 
 
-def _node_spec(config: ClusterConfig, name: str, certificate_ends_at: str) -> NodeSpec:
-    address, listen = config.addresses[name], config.listen_addresses.get(name, "")
-    if name == GATEWAY:
-        return NodeSpec(name, "gateway", address, _gateway_command(config), certificate_ends_at, listen)
-    command = [] if name in config.remote_banks else bank_command(config, config.folder, name)
-    return NodeSpec(name, "bank", address, command, certificate_ends_at, listen)
+def _advertised_address(config: ClusterConfig, member: Member) -> str:
+    """Return where the gateway, and the other replicas of a bank, reach one of its processes."""
+    if member.is_replica or not all(gateway.is_local for gateway in config.members_of(GATEWAY)):
+        return member.config.address
+    return config.address_for(GATEWAY, member.node)
+
+
+def _database_flags(config: ClusterConfig, folder: ClusterFolder, node: str) -> dict[str, object]:
+    location = config.database(node, folder)
+    if not isinstance(location, PostgresLocation):
+        return {"database": location}
+    flags = {
+        "database": location.url,
+        "database_password_file": location.password_file,
+        "require_standby": location.require_standby,
+        "cluster_id": location.cluster_id,
+        "lease_duration": f"{config.nodes[node].lease_duration:g}s",
+    }
+    return {name: value for name, value in flags.items() if value}
+
+
+def _node_spec(config: ClusterConfig, member: Member, certificate_ends_at: str) -> NodeSpec:
+    return NodeSpec(
+        member.name,
+        role="gateway" if member.node == GATEWAY else "bank",
+        address=member.address,
+        command=node_command(config, config.folder, member) if member.is_local else [],
+        certificate_ends_at=certificate_ends_at,
+        listen=member.config.listen_address if member.is_local else "",
+        replica_of=member.node if member.is_replica else "",
+    )

@@ -40,11 +40,14 @@ _HELPER_LINE_MAX_BYTES = 16 * 1024 * 1024
 
 
 def module_command(module: str, **flags: object) -> list[str]:
-    """Return the command line that runs a Python module. ``token_key=path`` becomes ``--token-key path``."""
+    """Return the command line that runs a Python module. ``token_key=path`` becomes ``--token-key path``.
+
+    A flag whose value is True stands alone.
+    """
     # -P keeps a file in the working directory from shadowing a module.
     command = [sys.executable, "-P", "-m", module]
     for name, value in flags.items():
-        command += [f"--{name.replace('_', '-')}", str(value)]
+        command += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
     return command
 
 

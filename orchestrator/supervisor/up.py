@@ -40,7 +40,7 @@ from orchestrator.supervisor.control import (
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
 from orchestrator.supervisor.plan import NodeSpec, Plan
-from orchestrator.supervisor.planner import addable_banks, make_plan
+from orchestrator.supervisor.planner import addable_banks, bank_list, make_plan
 from orchestrator.supervisor.preflight import require_current_schemas, require_no_removed_banks, restrict_access
 from orchestrator.supervisor.process import child_environment, module_command, open_output
 
@@ -129,6 +129,9 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     for bank in ensure_accounts(config):
         if bank in config.remote_banks and folder.certificate(bank).exists():
             notify(f"accounts: updated the list for {bank}; {export_hint(bank)}")
+    for member in config.members_of(GATEWAY):
+        if member.is_local:
+            folder.transaction_log(member.name).parent.mkdir(mode=0o700, exist_ok=True)
     if config.is_test:
         _write_links(config)
     _write_bank_list(config)
@@ -177,14 +180,7 @@ def _write_links(config: ClusterConfig) -> None:
 
 
 def _write_bank_list(config: ClusterConfig) -> None:
-    """Write the banks that the gateway admits, with their addresses.
-
-    A remote bank has no address here and registers itself, so that a copy of this cluster never contacts it.
-    """
-    banks = {
-        name: None if name in config.remote_banks else config.address_for(GATEWAY, name) for name in config.banks
-    }
-    atomic_write(config.folder.bank_list, json.dumps(banks).encode())
+    atomic_write(config.folder.bank_list, json.dumps(bank_list(config)).encode())
 
 
 # -- starting the daemon ------------------------------------------------------------
@@ -289,7 +285,7 @@ def _update_running_cluster(config: ClusterConfig) -> None:
         return  # nodes of two versions must not run side by side
     with cluster_lock(config.folder.state):
         nodes = fetch_nodes(socket)
-        running = {node["name"] for node in nodes}
+        running = {node["node"] for node in nodes}
         new_banks = addable_banks(config, nodes)
         changes = list(refresh(config))
         for name, description in changes:
@@ -307,7 +303,7 @@ def _update_running_cluster(config: ClusterConfig) -> None:
 
 
 def _add_banks(config: ClusterConfig, banks: list[str]) -> None:
-    specs = [spec for spec in make_plan(config).nodes if spec.name in banks]
+    specs = [spec for spec in make_plan(config).nodes if spec.node in banks]
     _require_ports(specs)
     _write_bank_list(config)
     for spec in specs:

@@ -6,6 +6,9 @@ from typing import Any
 def node(name: str = "HDFC", **fields: Any) -> dict[str, Any]:
     return {
         "name": name,
+        "node": name,
+        "replica": None,
+        "users_digest": "",
         "role": "gateway" if name == "gateway" else "bank",
         "address": "localhost:60051",
         "version": "",

@@ -8,7 +8,7 @@ from nodes.common.errors import ConfigError
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor import up
-from orchestrator.supervisor.planner import bank_command
+from orchestrator.supervisor.planner import node_command
 
 BANKS = "banks: {HDFC: {address: localhost:6001}, SBI: {address: localhost:6002}}\n"
 
@@ -46,7 +46,7 @@ def test_a_remote_bank_binds_its_listening_address_and_uses_the_public_ones(load
         "gateway: {address: 192.0.2.7:443, listen: 0.0.0.0:5000}\n"
         "banks: {SBI: {address: sbi.example:443, listen: 0.0.0.0:5000, runs: elsewhere}}"
     )
-    command = " ".join(bank_command(config, config.folder, "SBI"))
+    command = " ".join(node_command(config, config.folder, *config.members_of("SBI")))
     assert "--listen 0.0.0.0:5000 --advertise sbi.example:443 --gateway 192.0.2.7:443" in command
     assert config.addresses["SBI"] == "sbi.example:443"
 

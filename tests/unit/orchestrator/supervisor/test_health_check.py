@@ -59,6 +59,7 @@ class HealthChecker:
     def watch(self, port, *, node="HDFC", instance="i1"):
         target = {
             "role": "gateway" if node == "gateway" else "bank",
+            "node": node,
             "address": f"localhost:{port}",
             "instance": instance,
         }
