@@ -1,16 +1,23 @@
 """`cluster export`: the files with which nodes run on other hosts, without the supervisor."""
 
+import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from interbank.names import fold_node
-from orchestrator.cli.options import complete_node, folder_option, output_option
+from orchestrator.cli.options import Group, complete_node, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 
+if TYPE_CHECKING:
+    from orchestrator.config.cluster_yaml import ClusterConfig
 
-class _ExportGroup(click.Group):
+
+class _ExportGroup(Group):
     """Reads ``export SBI`` as ``export bank SBI``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -24,13 +31,81 @@ def export() -> None:
 
     \b
     Examples:
+      cluster export kubernetes --image registry.example.org/interbank:1
       cluster export SBI          short for `cluster export bank SBI`
     """
 
 
+_target_argument = click.argument(
+    "target", metavar="[DIR]", required=False, type=click.Path(path_type=Path, file_okay=False)
+)
+_image_option = click.option("--image", default="interbank", show_default=True, help="Built from the Dockerfile.")
+
+
+@export.command()
+@_target_argument
+@click.option(
+    "--python",
+    default="/opt/interbank/.venv/bin/python",
+    show_default=True,
+    help="A Python that has this project, on every host and outside /home.",
+)
+@output_option
+@folder_option
+def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFolder) -> None:
+    """Write a unit and its files for each node and replica into DIR (default: ./systemd)."""
+    from orchestrator.deploy.targets import export_systemd
+
+    advice = "Copy each folder in it to its node's host, and run its `install` there as root."
+    _deploy(partial(export_systemd, python=python), folder, target or Path("systemd"), output, advice)
+
+
+@export.command()
+@_target_argument
+@_image_option
+@output_option
+@folder_option
+def compose(*, target: Path | None, image: str, output: str, folder: ClusterFolder) -> None:
+    """Write a Docker Compose project into DIR (default: ./compose)."""
+    from orchestrator.deploy.targets import export_compose
+
+    advice = "Run `docker compose up --detach` there."
+    _deploy(partial(export_compose, image=image), folder, target or Path("compose"), output, advice)
+
+
+@export.command()
+@_target_argument
+@_image_option
+@click.option("--namespace", default="payments", show_default=True, help="For this cluster alone.")
+@output_option
+@folder_option
+def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, folder: ClusterFolder) -> None:
+    """Write Kubernetes manifests into DIR (default: ./kubernetes)."""
+    from orchestrator.deploy.targets import export_kubernetes
+
+    if not re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
+        raise click.UsageError("--namespace must be 1 to 63 characters from a-z and 0-9, with inner hyphens")
+    advice = "Run `kubectl apply --server-side -f namespace.yaml -f secrets.yaml -f nodes.yaml` there."
+    write = partial(export_kubernetes, image=image, namespace=namespace)
+    _deploy(write, folder, target or Path("kubernetes"), output, advice)
+
+
+def _deploy(
+    write: "Callable[[ClusterConfig, Path], None]", folder: ClusterFolder, target: Path, output: str, advice: str
+) -> None:
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.deploy.processes import list_omissions
+
+    config = load_config(folder.config)
+    write(config, target)
+    notes = list(list_omissions(config))
+    message = "\n".join([f"Wrote {target}, which has private keys. {advice}", *notes])
+    print_result(output, message, written=str(target), notes=notes)
+
+
 @export.command("bank")
 @click.argument("bank", type=fold_node, shell_complete=complete_node)
-@click.argument("target", metavar="[DIR]", required=False, type=click.Path(path_type=Path, file_okay=False))
+@_target_argument
 @output_option
 @folder_option
 def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterFolder) -> None:

@@ -40,7 +40,7 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
         if not path.exists():
             raise CommandError(f"{path} is missing: `cluster up` creates it")
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _require_private(target)
+    require_private(target)
     for directory in (export.certs, export.logs):
         directory.mkdir(mode=0o700, exist_ok=True)
     atomic_write(export.ca_certificate, _trust_bundle(config))
@@ -51,7 +51,7 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     return script
 
 
-def _require_private(directory: Path) -> None:
+def require_private(directory: Path) -> None:
     """Reject a folder in which others could replace the key, the trust bundle or the script."""
     status = directory.stat()
     if status.st_uid not in (0, os.getuid()) or status.st_mode & 0o022:

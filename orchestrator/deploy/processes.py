@@ -1,0 +1,152 @@
+"""What all deployment targets share: each process's command line and files, and the folder of an export.
+
+A deployed process reads its keys and lists from one folder, and writes its database and logs to another. Its
+command line is the supervisor's, with the paths moved into these two.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from urllib.parse import parse_qsl, quote, urlencode
+
+import click
+import jinja2
+import yaml
+
+from nodes.common.location import PostgresLocation
+from nodes.security.signing_keys import retired_keys_path
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ProcessConfig, ReplicaConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.config.users import ensure_accounts
+from orchestrator.ops.export import require_private
+from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.lock import cluster_lock
+from orchestrator.supervisor.planner import bank_list, node_command
+from orchestrator.supervisor.up import refresh
+
+Files = dict[str, bytes]
+"""Contents by relative path."""
+
+_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+_TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
+    loader=jinja2.PackageLoader(__package__),
+    undefined=jinja2.StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    keep_trailing_newline=True,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """A deployed member. ``arguments`` follow the Python program, and expect ``files`` in ``files_path``."""
+
+    member: Member
+    arguments: list[str]
+    files: Files
+    files_path: PurePosixPath
+    data_path: PurePosixPath
+
+    @property
+    def name(self) -> str:
+        """The member's name in lower case, as host and user names must be."""
+        return self.member.name.lower()
+
+
+def prepare_sources(config: ClusterConfig) -> None:
+    """Create or renew the cluster's certificates and account lists, and report each change on stderr."""
+    with cluster_lock(config.folder.state):
+        ensure_accounts(config)
+        if config.folder.has_certificates:
+            for _, change in refresh(config):
+                click.echo(change, err=True)
+        else:
+            list(ensure_certificates(config))
+            click.echo("certificates: created in certs, with a new certificate authority", err=True)
+
+
+def list_omissions(config: ClusterConfig) -> Iterator[str]:
+    """Yield what an export lacks, and the operator must provide."""
+    for name, node in config.nodes.items():
+        data = config.folder.postgres_data if node.database == SUPERVISED else config.folder.database(name)
+        if node.database in ("", SUPERVISED):
+            if data.exists():
+                yield f"{name} has data in {data}: move it before the first start, or {name} starts without it"
+        elif not node.password_file:
+            yield f"{name} has no password_file, so the export has no password for its database"
+
+
+def relocate(config: ClusterConfig, place: Callable[[Member], ReplicaConfig]) -> ClusterConfig:
+    """Return the cluster with every member on a host of its own, at the addresses that ``place`` gives it."""
+    nodes = {}
+    for name, node in config.nodes.items():
+        placed = tuple(
+            place(member).model_copy(update={"runs": "elsewhere"}) for member in config.members_of(name)
+        )
+        nodes[name] = node.model_copy(update={"replicas": placed} if node.replicas else dict(placed[0]))
+    return replace_nodes(config, nodes).model_copy(update={"profile": "standard"})  # no fault injection
+
+
+def replace_nodes(config: ClusterConfig, changed: Mapping[str, ProcessConfig]) -> ClusterConfig:
+    """Return the cluster with other settings for some nodes."""
+    nodes = {**config.nodes, **changed}
+    return config.model_copy(update={"gateway": nodes.pop(GATEWAY), "banks": nodes})
+
+
+def describe_process(config: ClusterConfig, member: Member, subfolder: str = "") -> Process:
+    """Return a member of a `relocate`d cluster with the files that it needs, and no others. Raises OSError."""
+    folder, node = config.folder, member.node
+    files_path, data_path = (PurePosixPath(root, "interbank", subfolder) for root in ("/etc", "/var/lib"))
+    own = [folder.ca_certificate, folder.revoked, folder.certificate(node), folder.key(node)]
+    files: Files = {}
+    moved = {}
+    if node == GATEWAY:
+        own += [folder.token_key, *filter(Path.exists, [retired_keys_path(folder.token_key)])]
+        files[folder.bank_list.name] = json.dumps(bank_list(config)).encode()
+        moved[str(folder.bank_list)] = str(files_path / folder.bank_list.name)
+    sources = {path.name: path for path in own}
+    sources |= {"users.json": config.users} if node == GATEWAY else {"accounts.json": folder.accounts(node)}
+    if isinstance(database := config.database(node), PostgresLocation):
+        if database.password_file:
+            sources["password"] = database.password_file
+        server, _, query = database.url.partition("?")
+        parameters = dict(parse_qsl(query))
+        for name in _FILE_PARAMETERS:
+            if parameters.get(name, "system") != "system":
+                sources[name], parameters[name] = folder.root / parameters[name], str(files_path / name)
+        moved[database.url] = f"{server}?{urlencode(parameters, safe='/', quote_via=quote)}".removesuffix("?")
+    for name, path in sources.items():
+        files[name], moved[str(path)] = path.read_bytes(), str(files_path / name)
+
+    def move(argument: str) -> str:
+        is_output = Path(argument).is_relative_to(folder.root)
+        name = Path(argument).name.replace(member.name, node)  # the pods of a StatefulSet share their arguments
+        return moved.get(argument, str(data_path / name) if is_output else argument)
+
+    _, *arguments = node_command(config, folder, member)
+    return Process(member, list(map(move, arguments)), files, files_path, data_path)
+
+
+def render(template: str, **context: object) -> bytes:
+    """Render a file of templates/."""
+    return _TEMPLATES.get_template(f"{template}.j2").render(context).encode()
+
+
+def prometheus_files(config: ClusterConfig, targets: list[str]) -> Files:
+    """Return the alert rules, and a Prometheus configuration that scrapes these ``host:port`` addresses."""
+    job = {"job_name": "interbank", "static_configs": [{"targets": targets, "labels": {"cluster": config.name}}]}
+    settings = {"global": {"scrape_interval": "15s"}, "rule_files": ["alerts.yaml"], "scrape_configs": [job]}
+    return {
+        "prometheus.yaml": yaml.safe_dump(settings).encode(),
+        "alerts.yaml": Path(__file__).with_name("alerts.yaml").read_bytes(),
+    }
+
+
+def write_export(target: Path, files: Files) -> None:
+    """Write files that only their owner can read. Raises `CommandError` if others can write to ``target``."""
+    target.mkdir(mode=0o700, parents=True, exist_ok=True)
+    require_private(target)
+    for name, content in files.items():
+        atomic_write(target / name, content, mode=0o700 if content.startswith(b"#!") else 0o600)

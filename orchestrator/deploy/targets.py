@@ -1,0 +1,170 @@
+"""The exports for systemd, Compose and Kubernetes. Each raises `CommandError` or OSError before it writes.
+
+Under systemd, nodes keep the addresses of cluster.yaml. In containers they reach each other by name,
+and a bank with ``runs: elsewhere`` is left out.
+"""
+
+import json
+import os
+import re
+import secrets
+from base64 import b64encode
+from pathlib import Path
+
+import yaml
+
+from nodes.common.process import EXIT_CONFIG, EXIT_TEMPFAIL
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member, ReplicaConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.deploy.processes import (
+    Files,
+    describe_process,
+    prepare_sources,
+    prometheus_files,
+    relocate,
+    render,
+    replace_nodes,
+    write_export,
+)
+from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY, split_address
+
+_GRPC_PORT = 50052
+_MONITORING_PORT = 9464
+_IMAGE_USER = 65532
+"""As in the Dockerfile."""
+_CONTAINER = {"GRPC_PORT": _GRPC_PORT, "MONITORING_PORT": _MONITORING_PORT, "IMAGE_USER": _IMAGE_USER}
+_USER_NAME_MAX = 31
+_SUPERVISED = {SUPERVISED: "needs the supervisor or Compose: write the URL of a PostgreSQL server"}
+_LOOPBACK = {
+    r"\w+://([^@/]*@)?(localhost|127\.[0-9.]+|\[::1\])[:/]": "is on localhost, which in a container is the"
+    " container itself: write the server's host name"
+}
+
+
+def _reject_databases(config: ClusterConfig, problems: dict[str, str]) -> None:
+    for name, node in config.nodes.items():
+        for pattern, problem in problems.items():
+            if re.match(pattern, node.database):
+                raise CommandError(f"the database of {name} {problem} into {config.folder.config}")
+
+
+def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
+    """Write a folder for each member, with its unit, its files and a script that installs them."""
+    _reject_databases(config, _SUPERVISED)
+    prepare_sources(config)
+    config = relocate(config, lambda member: ReplicaConfig.model_construct(**dict(member.config)))
+    files: Files = {}
+    targets = []
+    for member in config.members:
+        process = describe_process(config, member, member.name.lower())
+        context = {
+            "config": config,
+            "process": process,
+            "unit": f"interbank-{process.name}.service",
+            "user": f"interbank-{process.name}"[:_USER_NAME_MAX],
+            "command": " ".join(map(_quote_for_systemd, [python, *process.arguments])),
+            "is_port_privileged": split_address(member.config.listen_address)[1] < 1024,
+        }
+        files[f"{process.name}/{context['unit']}"] = render(
+            "node.service", EXIT_CONFIG=EXIT_CONFIG, EXIT_TEMPFAIL=EXIT_TEMPFAIL, **context
+        )
+        files[f"{process.name}/install"] = render("install", **context)
+        files |= {f"{process.name}/files/{name}": content for name, content in process.files.items()}
+        if monitoring := member.config.monitoring:
+            host = member.config.address.rpartition(":")[0]
+            targets.append(re.sub(r"^(0\.0\.0\.0|\[::\])", host, monitoring))
+    write_export(target, files | prometheus_files(config, targets))
+
+
+def _quote_for_systemd(argument: str) -> str:
+    escaped = argument.replace("%", "%%").replace("$", "$$")
+    return json.dumps(escaped, ensure_ascii=False) if re.search(r"""[\s"'\\;]|^$""", escaped) else escaped
+
+
+def export_compose(config: ClusterConfig, target: Path, image: str) -> None:
+    """Write compose.yaml and each node's files. Every port is published where the supervisor would listen."""
+    _reject_databases(config, _LOOPBACK)
+    prepare_sources(config)
+    ports = {member.name: [_publish(member.config.listen_address)] for member in config.members if member.is_local}
+    databases = {name: f"{name.lower()}_db" for name, node in config.nodes.items() if node.database == SUPERVISED}
+    for name, host in databases.items():
+        # Each has a server of its own, on a network that only its replicas join.
+        url = f"postgresql://payments@{host}:5432/payments?sslmode=disable"
+        password_file = config.folder.certs / "compose" / f"{name}.password"
+        if not password_file.exists():
+            atomic_write(password_file, secrets.token_urlsafe().encode())
+        node = config.nodes[name].model_copy(update={"database": url, "password_file": password_file})
+        config = replace_nodes(config, {name: node})
+    config, members = _containerize(config, {member.name: member.name.lower() for member in config.members})
+    processes = [describe_process(config, member) for member in members]
+    owner = (os.getuid(), os.getgid()) if os.getuid() else (_IMAGE_USER, _IMAGE_USER)
+    files = {
+        f"files/{process.member.node.lower()}/{name}": content
+        for process in processes
+        for name, content in process.files.items()
+    }
+    files["compose.yaml"] = render(
+        "compose.yaml",
+        project=config.name.replace(".", "-"),
+        owner="{}:{}".format(*owner),
+        processes=processes,
+        ports=ports,
+        databases=databases,
+        image=image,
+        **_CONTAINER,
+    )
+    write_export(target, files | _scrape(config, members))
+    for path in (target / "files").rglob("*"):
+        os.chown(path, *owner, follow_symlinks=False)
+
+
+def _publish(address: str) -> dict[str, object]:
+    host, port = split_address(address)
+    is_name = re.search("^[^:]*[a-zA-Z][^:]*$", host)  # Docker binds only IP addresses
+    host_ip = "127.0.0.1" if host == "localhost" else "0.0.0.0" if is_name else host  # noqa: S104
+    return {"host_ip": host_ip, "published": str(port), "target": _GRPC_PORT}
+
+
+def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace: str) -> None:
+    """Write a namespace, and for each node a Secret, a StatefulSet and its headless Service."""
+    _reject_databases(config, _SUPERVISED | _LOOPBACK)
+    prepare_sources(config)
+    # The name of a Service must start with a letter, which that of a bank need not.
+    services = {node: node if node == GATEWAY else f"bank-{node.lower()}" for node in config.nodes}
+    pods = {
+        member.name: f"{service}-{ordinal}.{service}.{namespace}.svc"
+        for node, service in services.items()
+        for ordinal, member in enumerate(config.members_of(node))
+    }
+    config, members = _containerize(config, pods)
+    sets, keys = [], []
+    for node in dict.fromkeys(member.node for member in members):
+        name, replicas = services[node], config.members_of(node)
+        process, first = describe_process(config, replicas[0]), replicas[0].config.address
+        own = first.replace(f"{name}-0", "$(POD_NAME)", 1)
+        arguments = [own if each == first else each.replace("$", "$$") for each in process.arguments]
+        sets.append({"name": name, "replicas": len(replicas), "process": process, "arguments": arguments})
+        data = {file: b64encode(content).decode() for file, content in process.files.items()}
+        metadata = {"name": name, "namespace": namespace}
+        keys.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
+    labelled = {"name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+    files = {
+        "namespace.yaml": yaml.safe_dump({"apiVersion": "v1", "kind": "Namespace", "metadata": labelled}).encode(),
+        "secrets.yaml": yaml.safe_dump_all(keys).encode(),
+        "nodes.yaml": render("nodes.yaml", namespace=namespace, sets=sets, image=image, **_CONTAINER),
+    }
+    write_export(target, files | _scrape(config, members))
+
+
+def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[ClusterConfig, list[Member]]:
+    """Return the cluster with each member at its host name, and the members that get a container."""
+    nodes = [node for node in config.nodes if node == GATEWAY or config.banks[node].runs == "here"]
+    ports = {"listen": f"0.0.0.0:{_GRPC_PORT}", "monitoring": f"0.0.0.0:{_MONITORING_PORT}"}
+    config = relocate(config, lambda member: ReplicaConfig(address=f"{hosts[member.name]}:{_GRPC_PORT}", **ports))
+    return config, [member for node in nodes for member in config.members_of(node)]
+
+
+def _scrape(config: ClusterConfig, members: list[Member]) -> Files:
+    hosts = (split_address(member.config.address)[0] for member in members)
+    return prometheus_files(config, [f"{host}:{_MONITORING_PORT}" for host in hosts])
