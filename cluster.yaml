@@ -44,6 +44,10 @@ banks:
 # removing it here is not enough.
 # clients: []
 
+# The proxy that `cluster export envoy` configures. Clients connect to `address`; `listen` and `monitoring` are as for
+# a node. The rate limit is in calls per second for each client, and a stream of payments counts as one call.
+# envoy: {address: localhost:50443, rate_limit: 200}
+
 # The file with the users, their accounts and the opening balances.
 # users: users.json
 

@@ -172,7 +172,8 @@ class _Endpoint:
                     request += more
                 status, body = self._respond(request)
                 head = (
-                    f"HTTP/1.1 {status.value} {status.phrase}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n"
+                    f"HTTP/1.1 {status.value} {status.phrase}\r\nConnection: close\r\n"
+                    f"Content-Length: {len(body)}\r\n"
                     "Content-Type: text/plain; version=0.0.4; charset=utf-8\r\n\r\n"
                 )
                 await self._loop.sock_sendall(connection, head.encode() + body)

@@ -194,7 +194,7 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> None:
-    """Revoke every certificate that was ever issued to NAME, a bank or a client.
+    """Revoke every certificate that was ever issued to NAME: a bank, a client or the proxy.
 
     Its connections end within a second. It stays locked out, even after restarts, until `cluster certs rotate
     NAME` issues a new certificate. The cluster cannot work without the gateway and the operator, so revoke their
@@ -216,7 +216,8 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
     with cluster_lock(folder.state):
         before = revoke_all(folder, identity)
         _rollout(config, wait_s).wait_revoked(identity, before)
-    message = f"{identity.path} is revoked; `cluster certs rotate {identity.name}` issues a new certificate"
+    name = identity.name or identity.path
+    message = f"{identity.path} is revoked; `cluster certs rotate {name}` issues a new certificate"
     print_result(output, message, identity=identity.uri, before=before)
 
 

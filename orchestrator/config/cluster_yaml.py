@@ -44,7 +44,7 @@ SUPERVISED = "supervised"
 _DURATION_MAX_S = 3600.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
-_RESERVED_NAMES = ("ca", "gateway", "operator", "shell")
+_RESERVED_NAMES = ("ca", "gateway", "operator", "proxy", "shell")
 _START_LIMIT = re.compile(r"(?P<starts>[0-9]{1,4}) starts in (?P<window>\S+)")
 
 
@@ -223,6 +223,13 @@ class PostgresConfig(_Section):
     ] = "localhost:5433"
 
 
+class EnvoyConfig(ProcessConfig):
+    """Where the proxy of `cluster export envoy` listens, and the calls per second that it admits of a client."""
+
+    address: Address = "localhost:50443"
+    rate_limit: Annotated[int, BeforeValidator(_parse_count)] = 200
+
+
 class RestartConfig(_Section):
     """The backoff between restarts, and the start limit."""
 
@@ -250,6 +257,7 @@ class ClusterConfig(_Section):
     postgres: PostgresConfig | None = None
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
+    envoy: EnvoyConfig = EnvoyConfig()
     restart: RestartConfig = RestartConfig()
     liveness: LivenessConfig = LivenessConfig()
     _folder: ClusterFolder = PrivateAttr()

@@ -12,6 +12,8 @@ from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 
 CONFIG_NAME = "cluster.yaml"
+PROXY = "proxy"
+"""The name of Envoy's certificate."""
 POSTGRES = "postgres"
 """The process name and the role of the PostgreSQL server that the supervisor runs."""
 README = "README.md"
@@ -89,7 +91,7 @@ class ClusterFolder:
 
     def certificate(self, name: str) -> Path:
         """Return the certificate of a node or a client, such as ``HDFC`` or ``operator``."""
-        kind = GATEWAY if name == GATEWAY else "bank" if is_bank_name(name) else "client"
+        kind = name if name in (GATEWAY, PROXY) else "bank" if is_bank_name(name) else "client"
         return self.certs / kind / f"{name}.crt"
 
     def key(self, name: str) -> Path:

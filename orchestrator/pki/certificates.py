@@ -3,7 +3,8 @@
 The CA signs one certificate for each node, for the operator, for the shells and for each other client. Each has
 exactly one URI, its SPIFFE ID, and repeats that identity as a DNS name (`interbank.names`). Only the gateway's is
 also valid for host names. Clients in other languages may verify nothing else, so a bank with a certificate for the
-same host could impersonate the gateway.
+same host could impersonate the gateway. The exception is the proxy, which answers clients in the gateway's name.
+Its certificate exists only after `cluster export envoy`.
 
 Every decision is based on the files alone, so `ensure_certificates` repairs whatever a crash or an edit has left.
 """
@@ -26,6 +27,8 @@ from interbank.tls import (
     RevocationList,
     certificate_identity,
     check_key_permissions,
+    direct_name,
+    expected_server_name,
     is_issued_by,
     is_revoked,
     load_revocations,
@@ -33,7 +36,7 @@ from interbank.tls import (
 )
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.revocation import write_revocations
@@ -61,6 +64,7 @@ from orchestrator.proxy.addresses import GATEWAY, split_address
 LEAF_LIFETIME = timedelta(days=365)
 RENEWAL_WINDOW = timedelta(days=7)
 REVOKED = "was revoked"
+PROXY_HINT = "run `cluster export envoy`, and restart Envoy with the result"
 _MISSING = "missing"
 _WAIT_S_MAX = 10.0
 
@@ -107,7 +111,7 @@ class CertificateStatus(NamedTuple):
     problem: str
 
 
-def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
+def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[LeafSpec]:
     """Return the leaf certificates that the cluster needs; raises `CertificateError` for a bad revocation list."""
     identities = {
         GATEWAY: Identity(config.name, PeerKind.GATEWAY),
@@ -115,16 +119,18 @@ def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
         "operator": Identity(config.name, PeerKind.OPERATOR),
         **{name: Identity(config.name, PeerKind.CLIENT, name) for name in ("shell", *config.clients)},
     }
-    # A certificate has no place for the zone of an IPv6 address, or for the final dot of a name.
-    addresses = config.gateway.public_address.split(",")
-    hosts = [split_address(each)[0].partition("%")[0].removesuffix(".").lower() for each in addresses]
-    gateway_hosts = "localhost", "127.0.0.1", "::1", *hosts
-    revoked = _load_revocations(config.folder)
+    if with_proxy or config.folder.certificate(PROXY).exists():
+        identities[PROXY] = Identity(config.name, PeerKind.PROXY)
+    revoked, gateway = _load_revocations(config.folder), identities[GATEWAY]
+    hosts = {
+        GATEWAY: _host_names(config.gateway.public_address),
+        PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *_host_names(config.envoy.address)),
+    }
     return [
         LeafSpec(
             name,
             identity,
-            hosts=gateway_hosts if name == GATEWAY else (),
+            hosts=hosts.get(name, ()),
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
             address=config.addresses.get(name, ""),
@@ -133,6 +139,12 @@ def list_leaves(config: ClusterConfig) -> list[LeafSpec]:
         )
         for name, identity in identities.items()
     ]
+
+
+def _host_names(addresses: str) -> tuple[str, ...]:
+    # A certificate has no place for the zone of an IPv6 address, or for the final dot of a name.
+    hosts = (split_address(each)[0].partition("%")[0].removesuffix(".").lower() for each in addresses.split(","))
+    return "localhost", "127.0.0.1", "::1", *hosts
 
 
 def _load_revocations(folder: ClusterFolder) -> RevocationList:
@@ -186,6 +198,16 @@ def renew_leaves(config: ClusterConfig) -> Iterator[CertificateChange]:
     yield from _report_removed_clients(config, ca)
 
 
+def ensure_proxy_certificate(config: ClusterConfig) -> None:
+    """Issue the proxy's certificate, unless it has a usable one. Raises `CommandError`, also if it was revoked."""
+    proxy = list_leaves(config, with_proxy=True)[-1]
+    problem = diagnose_leaf(proxy, authority.load_signing_certificate(config.folder))
+    if problem == REVOKED:
+        raise CommandError(f"the certificate of the proxy {REVOKED}: first `cluster certs rotate {PROXY}`")
+    if problem:
+        issue_leaf(proxy, authority.require_signing_key(config.folder, f"{proxy.certificate.name} ({problem})"))
+
+
 def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
     """Create the key that signs tokens, unless there is a usable one; a running gateway reloads it."""
     if not any(isinstance(key.curve, ec.SECP256R1) for key in load_keys(folder.token_key)[:1]):
@@ -226,6 +248,8 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     if leaf.certificate.exists() and not os.access(leaf.certificate.parent, os.W_OK):
         return f"{leaf.certificate.parent} is read-only: run `cluster certs renew` where its files come from"
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
+    if leaf.name == PROXY:
+        return f"replaced; {PROXY_HINT}"
     return f"replaced; {export_hint(leaf.name)}" if leaf.is_remote and problem != _MISSING else "replaced"
 
 
@@ -254,11 +278,13 @@ def _restrict_permissions(folder: ClusterFolder) -> Iterator[CertificateChange]:
 
 def _alternative_names(leaf: LeafSpec, *revocation_times: int) -> x509.SubjectAlternativeName:
     reissued = [reissued_name(leaf.identity, revoked_at) for revoked_at in revocation_times if revoked_at]
-    return alternative_names([leaf.identity.uri], [leaf.identity.tls_name, *reissued, *leaf.hosts])
+    names = [leaf.identity.tls_name, *reissued]
+    direct = map(direct_name, names) if leaf.name == GATEWAY else ()
+    return alternative_names([leaf.identity.uri], [*names, *direct, *leaf.hosts])
 
 
 def _key_usages(leaf: LeafSpec) -> x509.ExtendedKeyUsage:
-    server = [ExtendedKeyUsageOID.SERVER_AUTH] if leaf.is_node else []
+    server = [ExtendedKeyUsageOID.SERVER_AUTH] if leaf.is_node or leaf.name == PROXY else []
     return x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, *server])
 
 

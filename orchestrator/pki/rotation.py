@@ -25,10 +25,11 @@ from nodes.security.signing_keys import (
 from nodes.security.tokens import LIFETIME_S_MAX
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
+    PROXY_HINT,
     REVOKED,
     LeafSpec,
     diagnose_leaf,
@@ -253,4 +254,5 @@ def _wait_served(leaf: LeafSpec, certificate: x509.Certificate, rollout: Rollout
     serial = serial_of(certificate)
     rollout.wait_served(leaf, serial)
     until = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
-    return RotationStep(leaf.name, serial, f"{leaf.name}: serial {serial}, until {until}")
+    hint = f"; {PROXY_HINT}" if leaf.name == PROXY else ""
+    return RotationStep(leaf.name, serial, f"{leaf.name}: serial {serial}, until {until}{hint}")

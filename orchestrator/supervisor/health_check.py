@@ -134,11 +134,12 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
     if status.HasField("replica"):
         leader_address = _sanitize(status.replica.leader_address)
         health["replica"] = {"is_leader": status.replica.is_leader, "leader_address": leader_address}
+        health["replica"]["leases_taken"] = status.replica.leases_taken
     return {"responder": status.instance, "health": health}
 
 
 def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> Message:
-    """Return the scalar fields, and lists of scalars, of the status of ``role``, and a gateway's rejections."""
+    """Return the scalars and lists of scalars in the status of ``role``, and a gateway's banks and rejections."""
     kind = status.WhichOneof("detail")
     if kind is None:
         return {}
@@ -151,6 +152,9 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         field.name: getattr(detail, field.name) for field in detail.DESCRIPTOR.fields if field.message_type is None
     }
     if role == "gateway":
+        values["banks"] = [
+            {"name": _sanitize(each.name), "is_connected": each.is_connected} for each in status.gateway.banks
+        ]
         values["rejections"] = [
             {"identity": _sanitize(each.identity), "limit": _sanitize(each.limit), "count": each.count}
             for each in status.rejections

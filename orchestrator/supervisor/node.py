@@ -58,7 +58,7 @@ class Health:
     certificate: dict[str, Any] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     replica: dict[str, Any] | None = None
-    """``is_leader`` and ``leader_address``; None unless the node's database is PostgreSQL."""
+    """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
     users_digest: str = ""
 
     def describe(self, spec: NodeSpec) -> Message:

@@ -36,6 +36,7 @@ def test_a_client_over_its_rate_limit_is_told_when_to_retry_and_the_operator_see
         line = f"client/shell: {len(rejected)} requests rejected by rate_limit"
         wait_until(lambda: line in cluster.run("status").stdout, "the rejection in the status")
         sample = (
-            f'interbank_rejected_requests_total{{identity="client/shell",limit="rate_limit"}} {len(rejected)}.0'
+            "interbank_rejected_requests_total"
+            f'{{identity="client/shell",limit="rate_limit",node="gateway"}} {len(rejected)}.0'
         )
         assert sample in cluster.run("metrics").stdout

@@ -95,8 +95,9 @@ def test_the_metrics_count_every_payment(cluster):
         def has_all_payments():
             with urlopen(address, timeout=DEADLINE_S) as response:
                 samples = response.read().decode().splitlines()
-            counted = f'interbank_payments_total{{outcome="committed"}} {committed:.1f}'
-            return {counted, f"interbank_payment_seconds_count {len(lines):.1f}"} <= set(samples)
+            counted = f'interbank_payments_total{{node="gateway",outcome="committed"}} {committed:.1f}'
+            timed = f'interbank_payment_seconds_count{{node="gateway"}} {len(lines):.1f}'
+            return {counted, timed} <= set(samples)
 
         try:
             wait_until(has_all_payments, "all payments in the metrics")

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import Identity, PeerKind
-from interbank.tls import Tls, TlsFiles, load_tls, reissued_name
+from interbank.tls import Tls, TlsFiles, direct_name, load_tls, reissued_name
 from orchestrator.pki.x509 import (
     KeyPair,
     Validity,
@@ -78,7 +78,7 @@ class Authority:
         validity, hosts = _validity(_DAYS), _hosts(identity)
         if since is not None:
             validity = validity._replace(not_before=datetime.fromtimestamp(since, UTC))
-            hosts.append(reissued_name(identity, since))
+            hosts += [name := reissued_name(identity, since), direct_name(name)]
         pair = self._sign("test", validity, alternative_names([identity.uri], hosts), _BOTH_USAGES)
         write_pair(files.certificate, files.key, pair)
 
@@ -117,7 +117,7 @@ def make_token_key(path: Path) -> Path:
 
 
 def _hosts(identity: Identity) -> list[str]:
-    return [identity.tls_name, "localhost", "127.0.0.1"]
+    return [identity.tls_name, direct_name(identity.tls_name), "localhost", "127.0.0.1"]
 
 
 def _validity(days: tuple[int, int]) -> Validity:

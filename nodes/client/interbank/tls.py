@@ -1,7 +1,8 @@
 """Mutual TLS for clients: certificates, the revocation list, and channels.
 
 A client verifies that the server's certificate has the DNS name of the expected identity (`interbank.names`), so
-no node can answer for another.
+no node can answer for another. The proxy's certificate has the gateway's name too, so that it can answer clients.
+Banks, replicas and operators therefore require a name that only the gateway has (`direct_name`).
 
 The files may change at any time. The CA file holds two CAs during a CA rotation. A key file holds two keys while a
 certificate is replaced, and `load_tls` picks the one that matches, so a crash never leaves a mismatched pair.
@@ -186,9 +187,17 @@ def dial_blocking(address: str, tls: Tls, peer: Identity, *, interceptors: Seque
     return grpc.intercept_channel(channel, *interceptors) if interceptors else channel
 
 
+def direct_name(gateway_name: str) -> str:
+    """Return the variant of one of the gateway's DNS names that the proxy's certificate does not have."""
+    return f"direct.{gateway_name}"
+
+
 def _channel_arguments(address: str, tls: Tls, peer: Identity) -> tuple[str, list[tuple[str, Any]]]:
     target = resolve(address)
-    options = [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", expected_server_name(peer, tls.revoked))]
+    name = expected_server_name(peer, tls.revoked)
+    if peer.kind is PeerKind.GATEWAY and tls.identity.kind is not PeerKind.CLIENT:
+        name = direct_name(name)
+    options = [*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", name)]
     if target.is_replicated:
         options += _FAILOVER_OPTIONS
         # Not for a bank, which must be reachable before it is ready.

@@ -1,86 +1,196 @@
-"""The metrics, read by Prometheus' own parser."""
+"""The metrics and their alert rules, read by Prometheus' own parser and by promtool."""
 
-from prometheus_client import CollectorRegistry, generate_latest
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.telemetry.metrics import BUCKETS_MS
+from nodes.telemetry.monitoring import METRICS, status_samples
+from orchestrator import deploy
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import metrics
-from orchestrator.ops.metrics import ClusterCollector
 from orchestrator.supervisor.control import SupervisorTimeout
+from orchestrator.supervisor.health_check import _status_from_proto
+from tests.support.tools import require_programs
 from tests.unit.orchestrator.described import node, stopped
 
-GATEWAY = {
-    "committed": 5,
-    "declined": 2,
-    "in_flight": 1,
-    "durations": [3, 0, 4, *[0] * (len(BUCKETS_MS) - 2)],
-    "durations_sum_us": 13_500,
-    "balance_check": "OK 38,000.00 INR",
-    "balance_check_failed": False,
-    "balance_check_age_ms": 2_500,
-}
+ALERTS = Path(deploy.__file__).with_name("alerts.yaml")
+RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+GATEWAY = GetStatusResponse(
+    is_ready=True,
+    replica={"is_leader": True, "leases_taken": 2},
+    certificate={"not_after": {"seconds": 86_400}},
+    warnings=["users.json is invalid"],
+    rejections=[{"identity": "client/till", "limit": "rate_limit", "count": 9}],
+    gateway={
+        "epoch": 4,
+        "committed": 5,
+        "declined": 2,
+        "in_flight": 1,
+        "banks": [{"name": "HDFC", "is_connected": True}, {"name": "SBI"}],
+        "durations": [3, 0, 4, *[0] * (len(BUCKETS_MS) - 2)],
+        "durations_sum_us": 13_500,
+        "balance_check": "OK 38,000.00 INR",
+        "balance_check_age_ms": 2_500,
+    },
+)
+BANK = GetStatusResponse(
+    is_ready=True,
+    certificate={"not_after": {"seconds": 86_400}},
+    bank={"in_doubt": 2, "oldest_in_doubt_ms": 1_500, "net_due_minor": -1_250, "currency": "INR"},
+)
 
 
-def read(monkeypatch, tmp_path, describe_nodes):
-    """Return each sample by the name that a query uses."""
-    monkeypatch.setattr(metrics, "describe_nodes", describe_nodes)
-    registry = CollectorRegistry()
-    registry.register(ClusterCollector(ClusterFolder(tmp_path)))
-    text = generate_latest(registry).decode()
+def supervised(name, status, **fields):
+    """Return the supervisor's report on a process that has this status."""
+    owner, role = name.partition("-")[0], "gateway" if name.startswith("gateway") else "bank"
+    health = _status_from_proto(status, role)["health"]
+    ends_at = health["certificate"]["ends_at"]
+    return node(name, node=owner, role=role, certificate_ends_at=ends_at, **health, **fields)
+
+
+@pytest.fixture
+def scrape(monkeypatch, tmp_path):
+    def scrape(*nodes):
+        monkeypatch.setattr(metrics, "describe_nodes", lambda _: nodes)
+        return generate_latest(metrics.ClusterCollector(ClusterFolder(tmp_path))).decode()
+
+    return scrape
+
+
+def samples(text, **labels):
+    """Return the samples that have these labels, by their name and the values of their other labels."""
     return {
-        f"{sample.name}{sorted(sample.labels.items()) or ''}": sample.value
+        " ".join([name.removeprefix("interbank_"), *(own[key] for key in own if key not in labels)]): value
         for family in text_string_to_metric_families(text)
-        for sample in family.samples
+        for name, own, value, *_ in family.samples
+        if labels.items() <= own.items()
     }
 
 
-def test_payments_durations_and_money_are_reported(monkeypatch, tmp_path):
-    found = read(monkeypatch, tmp_path, lambda _: [node("gateway", counters=GATEWAY)])
-    assert found["interbank_payments_total[('outcome', 'committed')]"] == 5
-    assert found["interbank_payments_total[('outcome', 'declined')]"] == 2
-    assert found["interbank_payments_in_flight"] == 1
-    steps = {name: value for name, value in found.items() if name.startswith("interbank_payment_seconds_bucket")}
-    assert list(steps.values()) == [3, 3, *[7] * (len(BUCKETS_MS) - 1)]
-    assert found["interbank_payment_seconds_bucket[('le', '0.001')]"] == 3
-    assert found["interbank_payment_seconds_count"] == 7
-    assert found["interbank_payment_seconds_sum"] == 0.0135
-    assert found["interbank_money_conserved"] == 1
-    assert found["interbank_money_conserved_age_seconds"] == 2.5
-
-
-def test_lost_money_is_reported_and_nothing_before_the_first_check(monkeypatch, tmp_path):
-    def conserved(**changed):
-        nodes = [node("gateway", counters={**GATEWAY, **changed})]
-        return read(monkeypatch, tmp_path, lambda _: nodes).get("interbank_money_conserved")
-
-    assert conserved(balance_check_failed=True) == 0
-    assert conserved(balance_check="") is None
-
-
-def test_each_node_has_its_own_samples(monkeypatch, tmp_path):
-    counters = {"in_doubt": 2, "oldest_in_doubt_ms": 1_500, "gateway_is_connected": True, "net_due_minor": -1_250}
-    bank = node(counters=counters, certificate_ends_at="1970-01-02T00:00:00Z", faults=[{"id": 1}], restarts=3)
-    found = read(monkeypatch, tmp_path, lambda _: [bank, node("SBI", is_ready=False)])
-    assert {name.partition("[")[0]: value for name, value in found.items() if "HDFC" in name} == {
-        "interbank_node_ready": 1,
-        "interbank_node_restarts_total": 3,
-        "interbank_node_memory_bytes": 48 * 2**20,
-        "interbank_node_cpu_ratio": 0.0104,
-        "interbank_node_certificate_expiry_seconds": 86_400,
-        "interbank_node_faults": 1,
-        "interbank_bank_connected": 1,
-        "interbank_bank_in_doubt": 2,
-        "interbank_bank_in_doubt_seconds": 1.5,
-        "interbank_bank_net_due_minor": -1_250,
+def test_the_leader_reports_payments_durations_and_money(scrape):
+    found = samples(scrape(supervised("gateway-2", GATEWAY)), node="gateway", replica="gateway-2")
+    assert [value for name, value in found.items() if "_bucket" in name] == [3, 3, *[7] * (len(BUCKETS_MS) - 1)]
+    expected = {
+        "node_leader": 1,
+        "node_leases_taken_total": 2,
+        "warnings": 1,
+        "gateway_epoch": 4,
+        "gateway_bank_connected HDFC": 1,
+        "gateway_bank_connected SBI": 0,
+        "rejected_requests_total client/till rate_limit": 9,
+        "payments_total committed": 5,
+        "payments_total declined": 2,
+        "payments_in_flight": 1,
+        "payment_seconds_bucket 0.001": 3,
+        "payment_seconds_count": 7,
+        "payment_seconds_sum": 0.0135,
+        "money_conserved": 1,
+        "money_conserved_age_seconds": 2.5,
     }
-    assert found["interbank_node_ready[('node', 'SBI')]"] == 0
+    assert {name: found.get(name) for name in expected} == expected
 
 
-def test_a_stopped_cluster_is_distinguished_from_an_unresponsive_supervisor(monkeypatch, tmp_path):
+def test_a_follower_reports_neither_payments_nor_money():
+    found = {name: value for name, _, value in status_samples(GetStatusResponse(is_ready=True, replica={}))}
+    assert found == {"node_ready": 1, "node_leader": 0, "node_leases_taken_total": 0, "warnings": 0}
+
+
+@pytest.mark.parametrize(("check", "expected"), [("FAILED", [0]), ("", [])])
+def test_lost_money_is_reported_and_nothing_before_the_first_check(check, expected):
+    status = GetStatusResponse(gateway={"balance_check": check, "balance_check_failed": bool(check)})
+    assert [value for name, _, value in status_samples(status) if name == "money_conserved"] == expected
+
+
+def test_each_node_has_its_own_samples(scrape):
+    text = scrape(supervised("HDFC", BANK, faults=[{"id": 1}], restarts=3), node("SBI", is_ready=False))
+    assert samples(text, node="HDFC") == {
+        "node_ready": 1,
+        "node_leader": 1,
+        "node_restarts_total": 3,
+        "node_memory_bytes": 48 * 2**20,
+        "node_cpu_ratio": 0.0104,
+        "node_certificate_expiry_seconds": 86_400,
+        "node_faults": 1,
+        "warnings": 0,
+        "bank_connected": 0,
+        "bank_in_doubt": 2,
+        "bank_in_doubt_seconds": 1.5,
+        "bank_net_due_minor": -1_250,
+    }
+    assert samples(text, node="SBI")["node_ready"] == 0
+
+
+def test_a_stopped_cluster_is_distinguished_from_an_unresponsive_supervisor(scrape, monkeypatch, tmp_path):
     def time_out(_):
         raise SupervisorTimeout(1)
 
-    down = read(monkeypatch, tmp_path, lambda _: [stopped("gateway")])
-    assert (down["interbank_supervisor_responding"], down["interbank_node_ready[('node', 'gateway')]"]) == (1, 0)
-    assert read(monkeypatch, tmp_path, time_out) == {"interbank_supervisor_responding": 0, "interbank_warnings": 0}
+    down = samples(scrape(stopped("gateway")))
+    assert (down["supervisor_responding"], down["node_ready gateway"]) == (1, 0)
+    monkeypatch.setattr(metrics, "describe_nodes", time_out)
+    text = generate_latest(metrics.ClusterCollector(ClusterFolder(tmp_path))).decode()
+    assert samples(text) == {"supervisor_responding": 0}
+
+
+def promtool(*arguments, stdin=""):
+    require_programs("promtool")
+    done = subprocess.run(["promtool", *arguments], input=stdin, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_promtool_finds_nothing_wrong_with_the_metrics(scrape):
+    promtool("check", "metrics", stdin=scrape(supervised("gateway-1", GATEWAY), supervised("HDFC", BANK)))
+
+
+def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names():
+    served = {name for status in (GATEWAY, BANK) for name, _, _ in status_samples(status)}
+    named = {name for rule in RULES for name in re.findall(r"interbank_(\w+)", rule["expr"])}
+    assert named - served == {"supervisor_responding"}
+    assert set(METRICS) - served == {"payment_seconds"}  # a histogram's samples have suffixes
+
+
+# For each alert: a metric, and its values for two processes, by the minute, when all is well and when it is not.
+CASES = {
+    "NoLeader": ("interbank_node_leader", ["0x10", "1x8 0 1"], ["0x10", "1x7 0x2"]),
+    "NoReadyReplica": ("interbank_node_ready", ["0x10", "1x9 0"], ["0x10", "0x10"]),
+    "ProcessDown": ("up", ["1x10", "1x9 0"], ["1x10", "0x10"]),
+    "LeaseFlapping": ("interbank_node_leases_taken_total", ["9x5 0 1x3", "0x5 1x4"], ["0x7 1+1x2", "0x7 1+1x2"]),
+    "BankDisconnected": ("interbank_gateway_bank_connected", ["0x4 stale", "_x5 1x5"], ["0x10"]),
+    "InDoubtTooLong": ("interbank_bank_in_doubt_seconds", ["2x10"], ["0x8 30 90"]),
+    "BalanceCheckFailed": ("interbank_money_conserved", ["1x10"], ["1x9 0"]),
+    "BalanceCheckOverdue": ("interbank_money_conserved_age_seconds", ["5x10"], ["5+60x10"]),
+    "CertificateExpiring": ("interbank_node_certificate_expiry_seconds", ["518400x10"], ["345600x10"]),
+    "ProxyCertificateExpiring": ("envoy_server_days_until_first_cert_expiring", ["6x10"], ["4x10"]),
+    "NeedsAttention": ("interbank_warnings", ["0x8 1 1"], ["1x10"]),
+}
+
+
+def test_each_alert_fires_for_its_fault_and_not_for_an_ordinary_failover(tmp_path):
+    assert [rule["alert"] for rule in RULES] == [f"Interbank{name}" for name in CASES]
+    tests = [
+        {
+            "name": f"{name}, expecting {count}",
+            "input_series": [
+                {"series": f'{metric}{{job="interbank", node="HDFC", instance="{number}"}}', "values": values}
+                for number, values in enumerate(series)
+            ],
+            "promql_expr_test": [
+                {
+                    "expr": f'count(ALERTS{{alertname="Interbank{name}", alertstate="firing"}}) or vector(0)',
+                    "eval_time": "10m",
+                    "exp_samples": [{"labels": "{}", "value": count}],
+                }
+            ],
+            "interval": "1m",
+        }
+        for name, (metric, *cases) in CASES.items()
+        for count, series in enumerate(cases)
+    ]
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
+    promtool("test", "rules", str(tmp_path / "tests.yaml"))

@@ -130,7 +130,7 @@ async def test_the_gateways_counters_and_diverged_banks_are_reported(bank, check
     checker.watch(bank.port, node="gateway")
     detail = (await checker.result("responder"))["counters"]
     assert (detail["committed"], detail["diverged_banks"]) == (7, ["HDFC"])
-    assert "banks" not in detail
+    assert detail["banks"] == [{"name": "HDFC", "is_connected": False}]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,53 @@
+# Prometheus alert rules for the metrics of the nodes, or of `cluster metrics --listen`. Name the job "interbank".
+groups:
+  - name: interbank
+    rules:
+      - alert: InterbankNoLeader
+        expr: max by (cluster, node) (interbank_node_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "No replica of {{ $labels.node }} holds the lease. Check its database."}
+      - alert: InterbankNoReadyReplica
+        expr: max by (cluster, node) (interbank_node_ready) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "No replica of {{ $labels.node }} is ready. /readyz gives the reason."}
+      - alert: InterbankProcessDown
+        expr: up{job="interbank"} == 0 or interbank_supervisor_responding == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} does not respond."}
+      - alert: InterbankLeaseFlapping
+        expr: sum by (cluster, node) (increase(interbank_node_leases_taken_total[10m])) > 4
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} keeps failing over. Check its database, or raise lease_duration."}
+      - alert: InterbankBankDisconnected
+        expr: max by (cluster, bank) (interbank_gateway_bank_connected) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "The gateway is not connected to {{ $labels.bank }}, and rejects its payments."}
+      - alert: InterbankInDoubtTooLong
+        expr: interbank_bank_in_doubt_seconds > 60
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} holds money for an undecided payment. Run `cluster indoubt ls`."}
+      - alert: InterbankBalanceCheckFailed
+        expr: interbank_money_conserved == 0
+        labels: {severity: critical}
+        annotations: {summary: "The ledgers do not balance. Run `cluster audit`."}
+      - alert: InterbankBalanceCheckOverdue
+        expr: interbank_money_conserved_age_seconds > 600
+        labels: {severity: warning}
+        annotations: {summary: "The gateway cannot check whether the ledgers balance. Run `cluster audit`."}
+      - alert: InterbankCertificateExpiring
+        expr: interbank_node_certificate_expiry_seconds - time() < 5 * 86400
+        labels: {severity: warning}
+        annotations: {summary: "The certificate of {{ $labels.node }} expires within 5 days. Renew and export it."}
+      - alert: InterbankProxyCertificateExpiring
+        expr: envoy_server_days_until_first_cert_expiring{job="interbank"} < 5
+        labels: {severity: warning}
+        annotations: {summary: "Envoy's certificate expires within 5 days. Run `cluster export envoy`."}
+      - alert: InterbankNeedsAttention
+        expr: interbank_warnings > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} reports a problem. `cluster status` shows it."}
