@@ -3,8 +3,8 @@
 The store may suspend. Meanwhile the node accepts events, and the ledger in memory is ahead of the database.
 Whatever reads either of them is therefore a `Query`, which runs between two batches.
 
-Another replica may have taken the lease at any time. So a step that writes nothing is fenced too, after it has read
-and before it responds.
+Another replica may have taken the lease at any time. So a step that writes nothing is fenced too, after it has
+read and before it responds.
 
 This module has no networking, so `nodes.bank.engine` and the simulator run the same code.
 """

@@ -5,6 +5,7 @@ runs four stages: load, apply, commit and send (`nodes.bank.batch.process_batch`
 one fsync (group commit). Other tasks see only what is durable, through `BankEngine.query` or `BankEngine.status`.
 """
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
@@ -64,7 +65,7 @@ class BankEngine:
         self._is_stopping = False
 
     async def run(self) -> None:
-        """Process batches until `stop`, and then close the store. After an exception, exit the process at once."""
+        """Process batches until `stop`, and then close the store. After an exception, discard the state."""
         state = self._state
         async for events in self._queue.batches():
             failpoint("bank.batch.collected")
@@ -87,6 +88,10 @@ class BankEngine:
         call = PendingQuery(function, STORE_FAILURES)
         self._queue.put(Query(call.run, call.reply))
         return await call.result
+
+    async def confirm_lease(self) -> None:
+        """Return once it is certain that no other replica has taken over before this call."""
+        await self.query(lambda _: asyncio.sleep(0))
 
     async def holds(self) -> list[Hold]:
         """Return the holds, oldest first."""

@@ -104,6 +104,7 @@ class GatewayClient:
         return len(keys), decided
 
     async def _register(self, name: str, address: str) -> None:
+        await self._engine.confirm_lease()  # or the gateway would leave the new leader for this replica
         failpoint("bank.register.before-send")
         stub, request = await self._stub(), pb.RegisterBankRequest(name=name, address=address)
         try:

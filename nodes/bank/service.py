@@ -19,8 +19,8 @@ from nodes.core.records import GATEWAY, RECORDS_PAGE
 from nodes.core.settlement import clearing_of
 from nodes.core.validation import EPOCH_MAX, ProtocolError
 from nodes.rpc.context import Context
-from nodes.rpc.errors import InvalidArgument, Unavailable, invalid_fields
-from nodes.wire.codec import head_to_proto, key_from_proto, key_to_proto, transaction_to_proto
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable, invalid_fields
+from nodes.wire.codec import EPOCH_KEY, head_to_proto, key_from_proto, key_to_proto, transaction_to_proto
 
 _LAST_DECISIONS_S = 0.05
 """Longer than the gateway lets decisions linger before it sends them."""
@@ -38,7 +38,8 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self._name = name
         self._engine = engine
         self._gateway = gateway
-        self._streams: list[_ResponseQueue] = []
+        self._streams: dict[_ResponseQueue, int] = {}
+        """The open streams, each with the epoch that the gateway stated for it."""
         self._is_closing = False
 
     def is_connected(self) -> bool:
@@ -56,15 +57,19 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         self, request_iterator: AsyncIterator[pb.TransactRequest], context: Context
     ) -> AsyncIterator[pb.TransactResponse]:
         """Pass the gateway's requests to the engine, and send its responses once they are durable."""
-        responses = _ResponseQueue()
+        responses, epoch = _ResponseQueue(), _stated_epoch(context)
+        self._refuse_deposed(epoch)
         failpoint("bank.gateway-stream.opened")
         self._engine.open_stream(responses.put)
         reader = asyncio.create_task(self._read_requests(request_iterator, responses))
-        self._streams.append(responses)
+        for other in self._streams:
+            other.put(None)
+        self._streams[responses] = epoch
         self.first_connected.set()
         sent_count = 0
         try:
             async for queued in responses.batches():
+                self._refuse_deposed(epoch)
                 if ready := [response for response in queued if response is not None]:
                     sent_count += len(ready)
                     merged = merge_responses(ready)
@@ -77,15 +82,22 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                 if self._is_closing or (reader.done() and sent_count > reader.result()):
                     return
         finally:
-            self._streams.remove(responses)
+            del self._streams[responses]
             failpoint("bank.gateway-stream.lost")
             reader.cancel()
+
+    def _refuse_deposed(self, epoch: int) -> None:
+        """Refuse a gateway whose successor is connected. Its prepares would only hold money until an inquiry."""
+        newest = max(self._streams.values(), default=0)
+        if 0 < epoch < newest:
+            raise FailedPrecondition(f"epoch {epoch} is over: the gateway is in epoch {newest}")
 
     async def _read_requests(self, requests: AsyncIterator[pb.TransactRequest], responses: _ResponseQueue) -> int:
         """Queue every request in the engine; return how many there were."""
         count = 0
         try:
             async for request in requests:
+                self._refuse_deposed(request.epoch)
                 self._engine.receive(request, responses.put)
                 count += 1
         except ProtocolError as error:
@@ -166,6 +178,11 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         except ConnectionError as error:
             raise Unavailable(str(error), retry_after_s=1.0) from error
         return pb.SendInquiryResponse(requested=requested, decided=decided)
+
+
+def _stated_epoch(context: Context) -> int:
+    stated = str(dict(context.invocation_metadata() or ()).get(EPOCH_KEY, ""))
+    return int(stated[:20]) if stated.isdecimal() else 0
 
 
 def merge_responses(responses: list[pb.TransactResponse]) -> pb.TransactResponse:

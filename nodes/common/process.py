@@ -25,6 +25,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
@@ -98,6 +99,15 @@ class NodeOptions:
     instance: str
     lifeline_fd: int | None
     failpoints: Path | None
+
+    def require_reachable(self, caller: str, what: str) -> None:
+        """Raise `click.UsageError` if the process has no address that it could give to ``caller``."""
+        with suppress(ValueError):  # a host name
+            if self.advertise is None and ip_address(self.listen.rpartition(":")[0].strip("[]")).is_unspecified:
+                raise click.UsageError(
+                    f"--advertise is required, because {caller} cannot connect to {self.listen};"
+                    f" give the host:port at which this {what} can be reached"
+                )
 
     @property
     def location(self) -> Location:

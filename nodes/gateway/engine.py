@@ -81,6 +81,7 @@ class PaymentEngine(BankListener):
         report: Callable[[Contradiction], None],
     ) -> None:
         self.coordinator = state.coordinator
+        self.epoch = state.coordinator.epoch
         self.connections: dict[str, BankConnection] = {}
         self.divergence = DivergenceCheck(self._disconnect_banks)
         self.snapshots = SnapshotManager(state.coordinator, state.chain, self.connections, self._tick)
@@ -111,7 +112,7 @@ class PaymentEngine(BankListener):
         return self._state.store.commits
 
     async def run(self) -> None:
-        """Process batches until `stop`, then close the store. After an exception the process must exit at once."""
+        """Process batches until `stop`, then close the store. After an exception the epoch must end."""
         async for events in self._queue.batches(self._wait_for_more):
             await self._step(events)
             if self._is_stopping and not self._queue:
@@ -154,6 +155,10 @@ class PaymentEngine(BankListener):
             self._tick()
         self._queries.append(Query(call.run, call.reply))
         return call.result
+
+    async def confirm_lease(self) -> None:
+        """Return once it is certain that no other replica has taken over before this call."""
+        await self.query(lambda _: asyncio.sleep(0))
 
     async def inquire(self, bank: str, transactions: list[TransactionKey]) -> list[DecisionMessage]:
         """Return the decisions on a bank's in-doubt transactions, omitting the undecided ones."""

@@ -1,8 +1,10 @@
 """The gateway's process: its command line, the wiring of its components, start-up and shutdown."""
 
 import asyncio
+import hashlib
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -12,7 +14,7 @@ import click
 
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import PeerKind
-from interbank.v1 import audit_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
+from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
 from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import file_versions
@@ -23,7 +25,6 @@ from nodes.common.process import (
     node_options,
     parse_duration,
     run_node,
-    run_or_die,
 )
 from nodes.common.tasks import cancel_all
 from nodes.gateway.api.operator import OperatorService
@@ -38,18 +39,29 @@ from nodes.gateway.batch import begin_epoch
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
+from nodes.replica.node import Node, Term
+from nodes.rpc.context import Principal
+from nodes.rpc.errors import Unavailable
 from nodes.rpc.interceptors.limits import Limits
-from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import NodeServer
 from nodes.security.signing_keys import load_token_keys, retired_keys_path
 from nodes.security.tls import load_server_tls
 from nodes.security.tokens import TokenIssuer
-from nodes.storage import database_at, enable_storage_failpoints
+from nodes.storage import enable_storage_failpoints
+from nodes.storage.interface import Database, Follower, GatewayStore
 from nodes.telemetry.logs import log_contradiction, open_event_log
 
 _EXEMPT_FROM_LIMITS = frozenset({"/interbank.v1.PaymentService/Logout"})
 """Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session."""
-_SHUTDOWN_GRACE_S = 2.5
+_CONNECT_S = 2.0
+"""How long readiness waits for the first attempt to connect to each bank."""
+_TAKEOVER_CONNECT_S = 0.5
+_SERVICES = (
+    payment_pb2_grpc.add_PaymentServiceServicer_to_server,
+    registry_pb2_grpc.add_RegistryServiceServicer_to_server,
+    operator_pb2_grpc.add_OperatorServiceServicer_to_server,
+    audit_pb2_grpc.add_AuditServiceServicer_to_server,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,123 +114,143 @@ def main(**values: Any) -> None:
     Banks register by themselves. On SIGTERM the gateway finishes the payments in flight and exits.
     """
     options = GatewayOptions(**values)
+    if not isinstance(options.database, Path):
+        options.require_reachable("other replicas", "replica")
     enable_storage_failpoints(options.failpoints)
     failpoint("gateway.start.before-parent-watch")
     exit_with_parent(options.lifeline_fd)
     sys.exit(run_node(lambda stop: Gateway(options).serve(stop)))
 
 
-class Gateway:
-    """The components of a gateway."""
+class Gateway(Node[GatewayStore]):
+    """The process of a gateway. It keeps its files across terms."""
 
     def __init__(self, options: GatewayOptions) -> None:
         self._options = options
-
-    async def _open(self) -> None:
-        """Open the files, begin a new epoch, and create the components."""
-        options = self._options
         tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
-        users_version, users = file_versions(options.users), load_users(options.users)
+        users_version, self._users_digest = file_versions(options.users), _digest(options.users)
+        self._users = load_users(options.users)
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
-        self._log = log = open_event_log(options.log, "gateway")
-        store = await database_at(options.location).open_gateway()
-        failpoint("gateway.start.before-new-epoch")
-        state = await begin_epoch(store, timeout_ms=int(options.payment_timeout * 1000))
-        failpoint("gateway.start.after-new-epoch")
+        self._sessions: SessionManager | None = None
+        log = open_event_log(options.log, "gateway")
         self._transaction_log = TransactionLog(options.transactions)
-        await self._transaction_log.open(store)
-        self._audit = audit = PaymentAuditLog(options.audit)
-        failpoint("gateway.start.after-log-catch-up")
+        self._audit = PaymentAuditLog(options.audit)
+        server = NodeServer(
+            options.listen,
+            tls,
+            log,
+            authenticate=self._authenticate,
+            denied=self._audit.deny,
+            limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
+            max_message_bytes=REQUEST_BYTES_MAX,
+        )
+        server.watch.add(self._reload_users, options.users, loaded=users_version)
+        server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
+        super().__init__("gateway", options, server, log, _SERVICES)
 
-        self._engine = engine = PaymentEngine(
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set, and close the files."""
+        with closing(self._transaction_log), closing(self._audit):
+            await super().serve(stop)
+
+    async def _open(self, database: Database) -> GatewayStore:
+        return await database.open_gateway()
+
+    async def _follow(self, follower: Follower) -> None:
+        await self._transaction_log.follow(follower)
+
+    async def _lead(self, term: Term, store: GatewayStore, stop: asyncio.Event) -> None:
+        """Begin a new epoch, and serve. At the end drain the clients' calls, and after them the banks' streams."""
+        log, audit = self._log, self._audit
+        failpoint("gateway.start.before-new-epoch")
+        state = await begin_epoch(store, timeout_ms=int(self._options.payment_timeout * 1000))
+        failpoint("gateway.start.after-new-epoch")
+        await self._transaction_log.open(store)
+        failpoint("gateway.start.after-log-catch-up")
+        engine = PaymentEngine(
             state,
             await store.counters(),
             record=self._transaction_log.append,
             report=partial(log_contradiction, log),
         )
+        stored = await store.sessions(), await store.password_overrides()
         self._sessions = sessions = SessionManager(
-            users,
+            self._users,
             self._issuer,
             lambda changes: engine.query(lambda state: state.store.commit_sessions(changes)),
-            (await store.sessions(), await store.password_overrides()),
+            stored,
         )
-        self._server = NodeServer(
-            options.listen,
-            tls,
-            log,
-            authenticate=sessions.authenticate,
-            denied=audit.deny,
-            limits=Limits(options.max_concurrent_calls, options.rate_limit, _EXEMPT_FROM_LIMITS),
-            max_message_bytes=REQUEST_BYTES_MAX,
+        banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
+        payments = PaymentService(sessions, engine, audit)
+        balance_monitor = BalanceMonitor(engine.snapshots, log)
+        status = GatewayStatusReporter(engine, balance_monitor)
+        term.describe = status.describe
+        servicers = (
+            payments,
+            RegistryService(engine, audit, banks),
+            OperatorService(engine, audit),
+            GatewayAuditService(engine.query, audit),
         )
-        self._banks = BankRegistry(engine, self._server, log, self._issuer.public_keys)
-        self._server.on_renewal = self._banks.renew
-        self._payments = PaymentService(sessions, engine, audit)
-        self._balance_monitor = BalanceMonitor(engine.snapshots, log)
-        self._status = GatewayStatusReporter(engine, self._balance_monitor, self._issuer, self._transaction_log)
-        self._add_services()
+        log.info("started", epoch=engine.epoch, decisions=state.coordinator.last_sequence)
+        with ExitStack() as cleanup:
+            cleanup.callback(self._end_term)
+            self._server.on_renewal = banks.renew
+            running = term.spawn(engine.run())
+            await banks.start(self._options.banks)
+            background = [term.spawn(component.run()) for component in (term.watch, balance_monitor)]
+            if self._router is not None:
+                # Calls are being held. A moment longer, and they are not rejected for lack of a bank.
+                await banks.wait_for_first_attempts(_TAKEOVER_CONNECT_S)
+            async with self._serving(dict(zip(_SERVICES, servicers, strict=True))):
+                failpoint("gateway.start.listening")
+                await banks.wait_for_first_attempts(_CONNECT_S)
+                failpoint("gateway.start.banks-connected")
+                status.is_ready = True
+                self._server.set_ready(True)
+                await stop.wait()
+                failpoint("gateway.stop.requested")
+                log.info("stopping", in_flight=engine.in_flight)
+                await asyncio.gather(self._stop_server(), payments.drain_streams())
+            failpoint("gateway.stop.calls-drained")
+            await banks.close()
+            failpoint("gateway.stop.streams-closed")
+            await cancel_all(*background)
+            engine.stop()
+            await running
+            failpoint("gateway.stop.database-closed")
 
-        watch = self._server.watch
-        watch.add(self._reload_users, options.users, loaded=users_version)
-        watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
-        store.guard(watch)
+    def _end_term(self) -> None:
+        assert self._sessions is not None
+        self._sessions.close()
+        self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
-    async def serve(self, stop: asyncio.Event) -> None:
-        """Serve until ``stop`` is set. Then drain the clients' calls, and after them the banks' streams."""
-        await self._open()
-        coordinator = self._engine.coordinator
-        self._log.info("started", epoch=coordinator.epoch, decisions=coordinator.last_sequence)
-        engine = asyncio.create_task(run_or_die(self._engine.run()))
-        background = self._server.watch, self._balance_monitor
-        tasks = [asyncio.create_task(run_or_die(component.run())) for component in background]
-        await self._banks.start(self._options.banks)
-        await self._server.start()
-        failpoint("gateway.start.listening")
-        await self._banks.wait_for_first_attempts()
-        failpoint("gateway.start.banks-connected")
-        self._status.is_ready = True
-        self._server.set_ready(True)
+    def _authenticate(self, token: str, thumbprint: str) -> Principal:
+        if self._sessions is None:
+            raise Unavailable("this replica is no longer the leader")
+        return self._sessions.authenticate(token, thumbprint)
 
-        await stop.wait()
-        failpoint("gateway.stop.requested")
-        self._log.info("stopping", in_flight=self._engine.in_flight)
-        await asyncio.gather(self._server.stop(_SHUTDOWN_GRACE_S), self._payments.drain_streams())
-        failpoint("gateway.stop.calls-drained")
-        await self._banks.close()
-        failpoint("gateway.stop.streams-closed")
-        await cancel_all(*tasks)
-        self._engine.stop()
-        await engine
-        for resource in (self._sessions, self._transaction_log, self._audit):
-            resource.close()
-        failpoint("gateway.stop.database-closed")
-        self._log.info("stopped")
-
-    def _add_services(self) -> None:
-        server = self._server
-        registry = RegistryService(self._engine, self._audit, self._banks)
-        operator = OperatorService(self._engine, self._audit)
-        audit = GatewayAuditService(self._engine.query, self._audit)
-        node = NodeService(
-            name="gateway",
-            role="gateway",
-            instance=self._options.instance,
-            describe=self._status.describe,
-            server=server,
-        )
-        server.add(payment_pb2_grpc.add_PaymentServiceServicer_to_server, self._payments)
-        server.add(registry_pb2_grpc.add_RegistryServiceServicer_to_server, registry)
-        server.add(operator_pb2_grpc.add_OperatorServiceServicer_to_server, operator)
-        server.add(audit_pb2_grpc.add_AuditServiceServicer_to_server, audit)
-        server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, node)
+    def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
+        super()._describe(status)
+        status.users_digest = self._users_digest
+        status.certificate.token_key = self._issuer.key_id
+        status.warnings.extend(filter(None, [self._transaction_log.error]))
 
     def _reload_users(self) -> Iterator[None]:
         """Reload the users file in steps, between which payments continue."""
+        digest = _digest(self._options.users)
         users = yield from load_users_incrementally(self._options.users)
         yield
-        self._sessions.use_users(users)
+        self._users, self._users_digest = users, digest
+        if self._sessions is not None:
+            self._sessions.use_users(users)
         self._log.info("users_reloaded", file=str(self._options.users))
 
     def _reload_token_keys(self) -> None:
         self._issuer.use_keys(load_token_keys(self._options.token_key))
         self._log.info("token_key_reloaded", key_id=self._issuer.key_id)
+
+
+def _digest(path: Path) -> str:
+    with suppress(OSError), path.open("rb") as file:  # loading the file reports the error
+        return hashlib.file_digest(file, "sha256").hexdigest()
+    return ""

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from interbank.v1 import operator_pb2 as pb
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.transaction_log import TransactionLog
-from nodes.security.tokens import TokenIssuer
 
 
 @dataclass
@@ -18,8 +16,6 @@ class GatewayStatusReporter:
 
     engine: PaymentEngine
     balance_monitor: BalanceMonitor
-    issuer: TokenIssuer
-    transaction_log: TransactionLog
     is_ready: bool = False
 
     def describe(self, status: pb.GetStatusResponse) -> None:
@@ -28,11 +24,10 @@ class GatewayStatusReporter:
         status.is_ready = self.is_ready
         status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
         status.commits = self.engine.commits
-        status.certificate.token_key = self.issuer.key_id
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
         status.warnings.extend(self._warnings())
         gateway = status.gateway
-        gateway.epoch = self.engine.coordinator.epoch
+        gateway.epoch = self.engine.epoch
         gateway.committed, gateway.declined = self.engine.committed, self.engine.declined
         gateway.in_flight = self.engine.in_flight
         gateway.durations.extend(self.engine.durations.counts)
@@ -50,8 +45,6 @@ class GatewayStatusReporter:
     def _warnings(self) -> Iterator[str]:
         coordinator, connections = self.engine.coordinator, self.engine.connections.values()
         yield from sorted({each.divergence for each in connections if each.divergence})
-        if self.transaction_log.error:
-            yield self.transaction_log.error
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
         unresolved = {transaction.key for transaction in coordinator.unresolved}
         conflicts = Counter(bank for key, bank in coordinator.contradicted.items() if key not in unresolved)

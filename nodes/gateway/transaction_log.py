@@ -3,6 +3,8 @@
 The file is a view of the database for people and their tools, not a second source of truth, so it is never synced
 and no payment waits for it. Missing lines are restored from the database, at start-up and after a failed write.
 A torn last line is truncated. A file that belongs to another database is renamed, never overwritten.
+
+Each replica has a complete file. A follower reads the decisions from the database.
 """
 
 import os
@@ -11,13 +13,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
+from typing import cast
 
 import msgspec
 
 from nodes.common.errors import ConfigError, print_error
 from nodes.core.models import Decision, Kind, Outcome, Reason
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
-from nodes.storage.interface import GatewayStore
+from nodes.storage.interface import Follower, GatewayStore
 from nodes.telemetry.logs import format_time
 
 _KINDS = {kind: kind.name.lower() for kind in Kind}
@@ -37,20 +40,27 @@ class TransactionLog:
         """Why the file cannot be written at present; empty if it can."""
         self._path = path
         self._file: FileIO | None = None
+        self._last_sequence: int | None = None
+        """That of the last line; None if the file must be examined first."""
         self._is_behind = True
         self._next_attempt_s = 0.0
         """When to continue catching up."""
 
     async def open(self, store: GatewayStore) -> None:
         """Open the file, and append the decisions that it lacks. Raises `ConfigError`."""
+        self._last_sequence, self._is_behind = None, True
         try:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
             while self._is_behind:
                 await self._catch_up(store)
         except OSError as error:
             raise ConfigError(f"cannot write {self._path}: {error.strerror}") from error
 
-    async def append(self, decisions: Collection[Decision], store: GatewayStore) -> None:
+    async def follow(self, follower: Follower) -> None:
+        """Append some of the decisions that a leader has made since."""
+        self._is_behind = True
+        await self.append((), follower)
+
+    async def append(self, decisions: Collection[Decision], store: GatewayStore | Follower) -> None:
         """Write a line for each of these durable decisions, or continue to catch up if the file is behind.
 
         An error of the file is not raised, but kept in ``error``.
@@ -66,7 +76,7 @@ class TransactionLog:
             if not self.error:
                 self.error = f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
                 print_error(f"warning: {self.error}")
-            self._is_behind = True
+            self._last_sequence, self._is_behind = None, True
             self._next_attempt_s = time.monotonic() + _RETRY_INTERVAL_S
 
     def close(self) -> None:
@@ -76,21 +86,28 @@ class TransactionLog:
 
     def _write(self, decisions: Collection[Decision]) -> None:
         assert self._file is not None
-        data = _encode_lines([_to_line(decision) for decision in decisions])
+        lines = [_to_line(decision) for decision in decisions]
+        data = _encode_lines(lines)
         while data:
             data = data[self._file.write(data) :]
+        if lines:
+            self._last_sequence = cast(int, lines[-1]["sequence"])
 
-    async def _catch_up(self, store: GatewayStore) -> None:
-        """Reopen the file, and append one chunk of the decisions that it lacks."""
-        self.close()
-        last_sequence = await self._recover(store)
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._file = FileIO(descriptor, "ab")
-        missing = await store.read_decisions(last_sequence, last_sequence + _CHUNK_LINES)
+    async def _catch_up(self, store: GatewayStore | Follower) -> None:
+        """Append one chunk of the decisions that the file lacks."""
+        if self._last_sequence is None:
+            self.close()
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            self._last_sequence = await self._recover(store)
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._file = FileIO(descriptor, "ab")
+        missing = await store.read_decisions(self._last_sequence, self._last_sequence + _CHUNK_LINES)
+        if missing and isinstance(store, GatewayStore):
+            await store.fence()  # a successor's decisions may not be durable yet
         self._write(missing)
         self._is_behind, self.error = len(missing) == _CHUNK_LINES, ""
 
-    async def _recover(self, store: GatewayStore) -> int:
+    async def _recover(self, store: GatewayStore | Follower) -> int:
         """Return the sequence number of the file's last line. Rename a file that belongs to another database."""
         if not self._path.exists() or not self._path.stat().st_size:
             return 0

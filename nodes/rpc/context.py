@@ -15,6 +15,8 @@ Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 
 Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
+FORWARDED_FOR_KEY = "x-forwarded-for"
+
 
 class Principal(NamedTuple):
     """An authenticated user. ``role`` is an interbank.v1.Role."""
@@ -43,6 +45,8 @@ class Caller(NamedTuple):
 
 
 _caller: ContextVar[Caller] = ContextVar("caller")
+forwarded_host: ContextVar[str] = ContextVar("forwarded_host", default="")
+"""The caller's IP address according to the proxy that the current call came through."""
 
 
 def current_caller() -> Caller:
@@ -64,6 +68,8 @@ def set_caller(caller: Caller) -> None:
 
 def peer_host(context: Context) -> str:
     """Return the IP address of the caller, or an empty string if the transport has none."""
+    if host := forwarded_host.get():
+        return host
     # gRPC gives "ipv4:127.0.0.1:50051" or "ipv6:%5B::1%5D:50051".
     scheme, _, address = unquote(context.peer()).partition(":")
     return address.rpartition(":")[0].strip("[]") if scheme in ("ipv4", "ipv6") else ""

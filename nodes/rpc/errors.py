@@ -6,9 +6,11 @@ from collections.abc import Sequence
 import grpc
 from google.rpc.error_details_pb2 import BadRequest, RetryInfo
 from google.rpc.status_pb2 import Status
-from grpc_status import rpc_status
 
 from nodes.core.validation import FieldViolation
+
+STATUS_KEY = "grpc-status-details-bin"
+"""The trailing metadata with the encoded google.rpc.Status."""
 
 
 class RpcError(Exception):
@@ -35,7 +37,12 @@ class RpcError(Exception):
         self.about = about
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
-        """Return the error details (google.rpc.BadRequest and RetryInfo) as metadata; empty if there are none."""
+        """Return the error details as metadata; empty if there are none."""
+        status = self.to_status()
+        return ((STATUS_KEY, status.SerializeToString()),) if status.details else ()
+
+    def to_status(self) -> Status:
+        """Return the status, with google.rpc.BadRequest and RetryInfo as details."""
         status = Status(code=self.code.value[0], message=self.message)
         if self.violations:
             bad_request = BadRequest()
@@ -46,7 +53,7 @@ class RpcError(Exception):
             retry_info = RetryInfo()
             retry_info.retry_delay.FromMilliseconds(math.ceil(self.retry_after_s * 1000))
             status.details.add().Pack(retry_info)
-        return tuple(rpc_status.to_status(status).trailing_metadata or ()) if status.details else ()
+        return status
 
 
 class InvalidArgument(RpcError):
@@ -92,7 +99,7 @@ class ResourceExhausted(RpcError):
 
 
 class Unavailable(RpcError):
-    """The node cannot serve the request now. The caller may retry."""
+    """The node cannot serve the request now. With ``retry_after_s`` it had no effect; without, that is unknown."""
 
     code = grpc.StatusCode.UNAVAILABLE
 

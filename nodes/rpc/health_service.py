@@ -29,7 +29,10 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     def set_ready(self, is_ready: bool) -> None:
         """Set whether the node serves. After `shut_down` it never does again."""
-        self._status = _SERVING if is_ready and not self._is_shut_down else _NOT_SERVING
+        status = _SERVING if is_ready and not self._is_shut_down else _NOT_SERVING
+        if status is self._status and not self._is_shut_down:
+            return
+        self._status = status
         self._changed.set()
         self._changed = asyncio.Event()
 

@@ -45,6 +45,10 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
 
     async def GetStatus(self, request: pb.GetStatusRequest, context: Context) -> pb.GetStatusResponse:
         """Return the status of this node."""
+        return self.status()
+
+    def status(self) -> pb.GetStatusResponse:
+        """Collect the status, without waiting for anything."""
         status = pb.GetStatusResponse()
         status.CopyFrom(self._constant)
         tls = self._server.tls

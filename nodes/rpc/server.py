@@ -6,19 +6,25 @@ calls are denied once the client's certificate is revoked or has expired.
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
+from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2_grpc
 from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
+from interbank.names import Identity
 from interbank.tls import Tls, reload_revocations
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import FileWatch
+from nodes.rpc.context import Context
 from nodes.rpc.health_service import HealthService
 from nodes.rpc.interceptors.authentication import Authenticate, AuthenticationInterceptor
 from nodes.rpc.interceptors.authorization import AuthorizationInterceptor, load_access_rules
+from nodes.rpc.interceptors.base import Call, Interceptor
 from nodes.rpc.interceptors.errors import ErrorInterceptor
 from nodes.rpc.interceptors.limits import Limits, LimitsInterceptor
 from nodes.rpc.interceptors.logging import LoggingInterceptor
@@ -27,6 +33,9 @@ from nodes.rpc.transport import require_free_address, server_options
 from nodes.security.tls import ServerCertificate, reload_server_tls
 from nodes.telemetry.audit_log import Denial
 from nodes.telemetry.logs import EventLog
+
+AddToServer = Callable[[Any, grpc.aio.Server], None]
+"""The generated ``add_..._to_server`` function of a service."""
 
 _MESSAGE_BYTES_MAX = 4 * 1024 * 1024
 _MONITORING_METHODS = frozenset(
@@ -71,23 +80,29 @@ class NodeServer:
         self._max_message_bytes = max_message_bytes
         self._services = ServiceRegistry()
         self._authentication: AuthenticationInterceptor | None = None
+        self._interceptors: list[Interceptor] = []
+        self._unary_handlers: dict[str, Any] = {}
         self._server: grpc.aio.Server | None = None
         self._health = HealthService()
         self.add(health_pb2_grpc.add_HealthServicer_to_server, self._health)
 
-    def add(self, add_to_server: Callable[[Any, grpc.aio.Server], None], servicer: object) -> None:
-        """Add a service, given its generated ``add_..._to_server`` function. Call this before `start`."""
+    def add(self, add_to_server: AddToServer, servicer: object) -> None:
+        """Add a service. Call this before `start`."""
         add_to_server(servicer, cast(grpc.aio.Server, self._services))
 
-    async def start(self) -> None:
-        """Start serving. Raises `ConfigError` if a method has no access rule or the address is unusable."""
+    async def start(self, router: Interceptor | None = None) -> None:
+        """Start serving. Raises `ConfigError` if a method has no access rule or the address is unusable.
+
+        ``router`` sees each call before its token is checked, which only a leader can do.
+        """
         self.add(add_ServerReflectionServicer_to_server, reflection_service(self._services.names))
         rules = load_access_rules(self._services.names)
         require_free_address(self._listen)
         self._authentication = AuthenticationInterceptor(self.tls, rules, self._authenticate)
-        interceptors = [
+        self._interceptors = interceptors = [
             self._logging,
             ErrorInterceptor(self._log, self._denied),
+            *filter(None, [router]),
             self._authentication,
             AuthorizationInterceptor(rules),
             self._limits,
@@ -111,6 +126,20 @@ class NodeServer:
         if self._server is not None:
             await self._server.stop(grace_s)
         self._logging.close()
+
+    async def call(self, method: str, request: bytes, context: Context) -> Message:
+        """Run a unary call that did not arrive by itself through the interceptors, as gRPC would."""
+        if method not in self._unary_handlers:
+            find_handler: Any = self._services.find_handler
+            for interceptor in reversed(self._interceptors):
+                find_handler = partial(interceptor.intercept_service, find_handler)
+            self._unary_handlers[method] = (await find_handler(SimpleNamespace(method=method))).unary_unary
+        return cast(Message, await self._unary_handlers[method](request, context))
+
+    def verify_certificate(self, call: Call) -> Identity:
+        """Return who is calling. Raises `PermissionDenied`."""
+        assert self._authentication is not None
+        return self._authentication.verify_certificate(call)
 
     def set_ready(self, is_ready: bool) -> None:
         """Answer health checks with SERVING or NOT_SERVING."""
@@ -165,6 +194,10 @@ class ServiceRegistry:
     def names(self) -> list[str]:
         """The full names of the services."""
         return [handler.service_name() for handler in self.handlers]
+
+    async def find_handler(self, details: grpc.HandlerCallDetails) -> object:
+        """Return the handler of a method, without interceptors."""
+        return next(filter(None, (service.service(details) for service in self.handlers)))
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.ServiceRpcHandler]) -> None:
         """Collect the handlers of a service."""

@@ -4,11 +4,13 @@
 """
 
 import math
+import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from urllib.parse import quote, unquote_to_bytes
 
 import grpc
 from cryptography import x509
@@ -27,6 +29,10 @@ from interbank.tls import (
 )
 from nodes.common.errors import ConfigError, TransientError
 
+FORWARDED_CERTIFICATE_KEY = "x-forwarded-client-cert"
+"""The metadata in which a proxy passes on its caller's certificate, in Envoy's format."""
+
+_FORWARDED_PEM = re.compile(r'(?:^|[;,])Cert="([^"]*)"')
 _SWAP_DELAY_S = 0.005
 _PEERS_CACHED = 4096
 
@@ -122,6 +128,26 @@ def read_peer(auth_context: Mapping[str, Iterable[bytes]]) -> Peer:
     a SPIFFE ID, whereas ``peer_identities()`` falls back to the common name.
     """
     return _parse_peer(tuple(auth_context.get("peer_spiffe_id", ())), tuple(auth_context.get("x509_pem_cert", ())))
+
+
+@lru_cache(maxsize=_PEERS_CACHED)
+def encode_forwarded_peer(peer: Peer) -> str:
+    """Return the value of `FORWARDED_CERTIFICATE_KEY` for a caller."""
+    return f'Cert="{quote(peer.certificate_pem)}"'
+
+
+@lru_cache(maxsize=_PEERS_CACHED)
+def read_forwarded_peer(value: str) -> Peer:
+    """Return the certificate in a value of `FORWARDED_CERTIFICATE_KEY`. Raises ValueError unless there is one."""
+    [encoded] = _FORWARDED_PEM.findall(value)
+    pem = unquote_to_bytes(encoded)
+    uris = [
+        uri.encode()
+        for extension in x509.load_pem_x509_certificate(pem).extensions
+        if isinstance(extension.value, x509.SubjectAlternativeName)
+        for uri in extension.value.get_values_for_type(x509.UniformResourceIdentifier)
+    ]
+    return _parse_peer(tuple(uris), (pem,))
 
 
 @lru_cache(maxsize=_PEERS_CACHED)

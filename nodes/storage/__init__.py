@@ -25,6 +25,6 @@ def database_at(location: Location) -> Database:
     """Return the database at ``location``, which need not exist yet."""
     if isinstance(location, Path):
         return SqliteDatabase(location)
-    from nodes.storage.postgres import PostgresDatabase  # slow to import, and most clusters do not need it
+    from nodes.storage.postgres import PostgresDatabase  # noqa: PLC0415 - slow to import, and rarely needed
 
     return PostgresDatabase(location)

@@ -302,7 +302,13 @@ class Follower(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Close the connection."""
+        """Close the connection. ``async with follower`` calls it."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class Database(ABC):
@@ -311,12 +317,17 @@ class Database(ABC):
     All methods raise `DatabaseError`, also if the database is in use or has an unknown schema.
     """
 
-    async def follow(self, node: str) -> Follower | None:  # noqa: ARG002
-        """Connect as a replica of ``node``, a bank's name or ``gateway``. Return None if it cannot be shared.
+    @property
+    def is_shared(self) -> bool:
+        """Whether replicas can share it, which means that it implements `follow`."""
+        return type(self).follow is not Database.follow
+
+    async def follow(self, node: str) -> Follower:
+        """Connect as a replica of ``node``, a bank's name or ``gateway``.
 
         This creates or migrates it, and refuses settings that would lose commits.
         """
-        return None
+        raise NotImplementedError
 
     @abstractmethod
     def exists(self) -> bool:

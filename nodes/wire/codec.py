@@ -30,6 +30,9 @@ from nodes.core.settlement import Clearing
 from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 
 # A dict finds an enum member ten times as fast as a call of the enum.
+EPOCH_KEY = "x-epoch"
+"""The metadata in which the gateway states its epoch when it opens a Transact stream."""
+
 _KINDS = {kind.value: kind for kind in Kind}
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
 _REASONS = {reason.value: reason for reason in Reason}

@@ -216,6 +216,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
         """List the user's active sessions."""
+        await self._engine.confirm_lease()
         principal = current_principal()
         return pb.ListSessionsResponse(
             sessions=[

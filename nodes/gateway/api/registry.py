@@ -41,7 +41,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         await self._engine.query(save_address)
         failpoint("gateway.register.before-connect")
         self._banks.dial(bank, request.address)
-        return pb.RegisterBankResponse(epoch=self._engine.coordinator.epoch)
+        return pb.RegisterBankResponse(epoch=self._engine.epoch)
 
     async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
         """Return the decisions on the calling bank's in-doubt transactions, omitting those in flight."""

@@ -78,6 +78,7 @@ class BankConnection:
         log: EventLog,
         *,
         token_keys: Callable[[], Sequence[str]],
+        epoch: int = 0,
     ) -> None:
         self.name = name
         self.address = ""
@@ -91,7 +92,9 @@ class BankConnection:
         self._engine = engine
         self._log = log.bind(bank=name)
         self._token_keys = token_keys
+        self._epoch = epoch
         self._stream: BankStream | None = None
+        self._scope: asyncio.Timeout | None = None
         self._dial_requested = asyncio.Event()
         self._renewal_requested = asyncio.Event()
         self._is_stale = False
@@ -116,7 +119,9 @@ class BankConnection:
             self._stream.send(batch)
 
     def dial(self, address: str) -> None:
-        """Connect to ``address``: now, or once the current stream has ended."""
+        """Connect to ``address``. A new one ends the current stream or attempt: that replica may be frozen."""
+        if address != self.address and self._scope is not None and not self._scope.expired():
+            self._scope.reschedule(0)
         if not self.is_connected or address != self.address:
             self.address = address
             self._dial_requested.set()
@@ -191,7 +196,12 @@ class BankConnection:
     async def run(self) -> None:
         """Keep a stream open until cancelled. Call `dial` first."""
         while True:
-            await AsyncRetrying(retry=retry_if_exception_type(_FAILED), wait=_FLAPPING_BACKOFF)(self._connect)
+            with suppress(TimeoutError):
+                # A timeout without a deadline is a cancel scope, which `dial` can expire.
+                async with asyncio.timeout(None) as self._scope:
+                    await AsyncRetrying(retry=retry_if_exception_type(_FAILED), wait=_FLAPPING_BACKOFF)(
+                        self._connect
+                    )
 
     async def _connect(self) -> None:
         """Open a stream and serve it until it fails. Raise only if it fails early, to keep backing off."""
@@ -220,7 +230,9 @@ class BankConnection:
         channel, revocation_count = self._open_channel(self.name, self.address), self._revocation_count
         try:
             await self._handshake(bank_pb2_grpc.BankServiceStub(channel))
-            stream = BankStream(channel, partial(self._engine.bank_responded, self.name), self._token_keys)
+            stream = BankStream(
+                channel, partial(self._engine.bank_responded, self.name), self._token_keys, self._epoch
+            )
             opening = await stream.open()
             # Both may have changed while the stream was opening.
             if self._engine.divergence.gateway_error:

@@ -1,7 +1,8 @@
 """The banks of the cluster: which may register, their addresses, and a connection to each.
 
 A bank's certificate may stay valid for a year after the bank has left the cluster, so membership is decided by the
-bank list, a JSON file such as ``{"HDFC": "localhost:60051", "SBI": null}`` that is reloaded when it changes.
+bank list, a JSON file such as ``{"HDFC": "localhost:60051", "SBI": null}`` that is reloaded when it changes. The
+addresses of a bank's replicas are separated by commas. Its leader registers its own.
 """
 
 import asyncio
@@ -16,16 +17,15 @@ from pydantic import TypeAdapter, ValidationError
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, expected_server_name
 from nodes.common.errors import ConfigError
-from nodes.common.process import run_or_die
 from nodes.common.tasks import cancel_all
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
+from nodes.replica.node import Term
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import EventLog
 
 _BANK_LIST = TypeAdapter(dict[str, str | None])
-_STARTUP_TIMEOUT_S = 2.0
 _FLUSH_TIMEOUT_S = 0.5
 _REVOCATION_GRACE_S = 0.4
 """How long a bank whose certificate was revoked has to present a new one before it is disconnected."""
@@ -35,12 +35,18 @@ class BankRegistry:
     """Creates the connections in ``engine``, and runs each in a task. ``server`` has the current certificates."""
 
     def __init__(
-        self, engine: PaymentEngine, server: NodeServer, log: EventLog, token_keys: Callable[[], Sequence[str]]
+        self,
+        engine: PaymentEngine,
+        server: NodeServer,
+        log: EventLog,
+        token_keys: Callable[[], Sequence[str]],
+        term: Term,
     ) -> None:
         self._engine = engine
         self._server = server
         self._log = log
         self._token_keys = token_keys
+        self._term = term
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, bank_list: Path | None) -> None:
@@ -53,12 +59,12 @@ class BankRegistry:
         if bank_list is not None:
             listed = load_bank_list(bank_list)
             self._engine.allow_banks(listed)
-            self._server.watch.add(lambda: self._engine.allow_banks(load_bank_list(bank_list)), bank_list)
+            self._term.watch.add(lambda: self._engine.allow_banks(load_bank_list(bank_list)), bank_list)
             for name in await self._engine.query(lambda state: state.store.forget_banks(listed)):
                 self._log.info("bank_removed", bank=name)
         stored = await self._engine.query(lambda state: state.store.banks())
         for name, address in stored.items():
-            if listed.get(name, address) == address:
+            if address in (listed.get(name, address) or "").split(","):
                 self.dial(name, address)
 
     def dial(self, name: str, address: str) -> None:
@@ -66,11 +72,16 @@ class BankRegistry:
         connection = self._engine.connections.get(name)
         if connection is None:
             connection = BankConnection(
-                name, self._open_channel, self._engine, self._log, token_keys=self._token_keys
+                name,
+                self._open_channel,
+                self._engine,
+                self._log,
+                token_keys=self._token_keys,
+                epoch=self._engine.epoch,
             )
             self._engine.add_bank(connection)
             # An empty context, so that the task does not inherit the request id of the RegisterBank call.
-            self._tasks.append(asyncio.create_task(run_or_die(connection.run()), context=contextvars.Context()))
+            self._tasks.append(contextvars.Context().run(self._term.spawn, connection.run()))
         connection.dial(address)
 
     def renew(self, old: Tls, new: Tls) -> None:
@@ -80,10 +91,10 @@ class BankRegistry:
             is_revoked = expected_server_name(bank, new.revoked) != expected_server_name(bank, old.revoked)
             connection.renew(within_s=_REVOCATION_GRACE_S if is_revoked else None)
 
-    async def wait_for_first_attempts(self) -> None:
+    async def wait_for_first_attempts(self, timeout_s: float) -> None:
         """Wait until each known bank is connected or has proved unreachable."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(_STARTUP_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 for connection in list(self._engine.connections.values()):
                     await connection.attempted.wait()
 

@@ -17,7 +17,7 @@ from nodes.common.tasks import first_to_end
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
-from nodes.wire.codec import decisions_to_proto, head_to_proto, keys_from_proto, prepares_to_proto
+from nodes.wire.codec import EPOCH_KEY, decisions_to_proto, head_to_proto, keys_from_proto, prepares_to_proto
 
 OPEN_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = 2.0
@@ -106,10 +106,11 @@ class BankStream:
         channel: grpc.aio.Channel,
         on_response: Callable[[pb.TransactResponse], None],
         token_keys: Callable[[], Sequence[str]],
+        epoch: int = 0,
     ) -> None:
         self._channel = channel
         self._stub = bank_pb2_grpc.BankServiceStub(channel)
-        self._call = self._stub.Transact()
+        self._call = self._stub.Transact(metadata=[(EPOCH_KEY, str(epoch))])
         self._on_response = on_response
         self._token_keys = token_keys
         self._window = InFlightWindow()

@@ -3,6 +3,9 @@
 The TLS handshake has checked the certificate's signature. Every call checks the rest again, because a connection
 outlives revocations and a resumed TLS session skips the certificate altogether (RFC 8446, section 2.2). On an open
 stream the token is checked again for each message, and the certificate whenever revocations or CAs change.
+
+A call may come through a proxy, which passes on its caller's certificate. That is believed only from another
+replica of this node, and at the gateway from the proxy's identity, which may speak only for clients.
 """
 
 import asyncio
@@ -14,10 +17,11 @@ from google.protobuf.message import Message
 from interbank.errors import CERTIFICATE_FIELD
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
-from nodes.rpc.context import Caller, Metadata, Principal
+from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host
 from nodes.rpc.errors import PermissionDenied, Unauthenticated
 from nodes.rpc.interceptors.authorization import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
+from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_peer
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
@@ -36,7 +40,7 @@ class AuthenticationInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Verify the certificate, and the bearer token if the method requires a session."""
-        identity = self._verify_certificate(call)
+        identity = self.verify_certificate(call)
         rule = self._rules.get(call.method, DENY_ALL)
         # A certificate that may not call the method is denied by the next interceptor, whatever its token.
         if rule.roles and identity.kind in rule.peers:
@@ -53,7 +57,7 @@ class AuthenticationInterceptor(Interceptor):
         self._tls = tls
         for call, scope in self._streams.items():
             try:
-                self._verify_certificate(call)
+                self.verify_certificate(call)
             except PermissionDenied:
                 if not scope.expired():
                     scope.reschedule(0)
@@ -64,7 +68,7 @@ class AuthenticationInterceptor(Interceptor):
             async with asyncio.timeout(None) as self._streams[call]:
                 return await proceed(call)
         except TimeoutError:
-            self._verify_certificate(call)
+            self.verify_certificate(call)
             raise
         finally:
             del self._streams[call]
@@ -74,8 +78,30 @@ class AuthenticationInterceptor(Interceptor):
         thumbprint = call.peer.thumbprint
         call.caller = Caller(identity, thumbprint, self._authenticate(token, thumbprint), token)
 
-    def _verify_certificate(self, call: Call) -> Identity:
-        peer = call.peer
+    def verify_certificate(self, call: Call) -> Identity:
+        """Return who is calling, directly or through a proxy. Raises `PermissionDenied`."""
+        sender = self._verify_peer(call, call.proxy or call.peer)
+        if call.proxy is None and (sender.kind is PeerKind.PROXY or sender == self._tls.identity):
+            self._read_forwarded(call)
+        if call.proxy is None:
+            return sender
+        identity = self._verify_peer(call, call.peer)
+        if sender.kind is PeerKind.PROXY and (
+            identity.kind is not PeerKind.CLIENT or self._tls.identity.kind is not PeerKind.GATEWAY
+        ):
+            raise PermissionDenied("the proxy may call only the gateway, and only for clients")
+        return identity
+
+    def _read_forwarded(self, call: Call) -> None:
+        if values := [str(value) for key, value in call.metadata if key == FORWARDED_CERTIFICATE_KEY]:
+            try:
+                call.peer, call.proxy = read_forwarded_peer(",".join(values)), call.peer
+            except ValueError:
+                raise PermissionDenied(f"{FORWARDED_CERTIFICATE_KEY} must have exactly one Cert") from None
+            # The last address is the one that the proxy itself appended.
+            forwarded_host.set(str(dict(call.metadata).get(FORWARDED_FOR_KEY, "")).rpartition(",")[2].strip())
+
+    def _verify_peer(self, call: Call, peer: Peer) -> Identity:
         identity, cluster = peer.identity, self._tls.identity.cluster
         if identity is None:
             problem = "the certificate must have exactly one URI, a SPIFFE ID of a payment cluster"
@@ -83,7 +109,7 @@ class AuthenticationInterceptor(Interceptor):
             problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
         elif peer.valid_until < time.time():
             problem = f"the certificate of {identity.path} has expired: use a new one"
-        elif not self._has_trusted_issuer(identity, call):
+        elif not self._has_trusted_issuer(identity, call, peer):
             problem = (
                 f"the certificate of {identity.path} is signed by an authority no longer trusted: use a new one"
             )
@@ -94,14 +120,15 @@ class AuthenticationInterceptor(Interceptor):
         # Naming the field lets a client tell a rejected certificate from a rejected request.
         raise PermissionDenied(problem, [(CERTIFICATE_FIELD, problem)])
 
-    def _has_trusted_issuer(self, identity: Identity, call: Call) -> bool:
-        if not self._has_ca_changed:
+    def _has_trusted_issuer(self, identity: Identity, call: Call, peer: Peer) -> bool:
+        # No handshake here has checked a forwarded certificate.
+        if not self._has_ca_changed and (call.proxy is None or peer is call.proxy):
             return True
         # A client's session outlasts a CA rotation, because its token is bound to the old certificate. That
         # certificate cannot start another session.
         if identity.kind is PeerKind.CLIENT and self._rules.get(call.method, DENY_ALL).roles:
             return True
-        return call.peer.is_signed_by_any(self._tls.ca_pem)
+        return peer.is_signed_by_any(self._tls.ca_pem)
 
 
 def _bearer_token(metadata: Metadata) -> str:

@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any, TypeAlias, cast
 
 import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from interbank.connection import REQUEST_ID_KEY
@@ -39,6 +41,8 @@ class Call:
     """The encoded requests of a method that takes a stream."""
     request_id: str = ""
     """Set by the logging interceptor, and sent to the caller as soon as a stream of requests is admitted."""
+    proxy: Peer | None = None
+    """The proxy or follower that forwarded the call. Authentication sets it, and replaces `peer`."""
     caller: Caller | None = None
     """Set by the authentication interceptor."""
     error: RpcError | None = None
@@ -57,6 +61,15 @@ class Call:
         """Call ``hook`` with each request of a stream, before the method gets it. It may raise `RpcError`."""
         if self.requests is not None:
             self.request_hooks.append(hook)
+
+    async def write(self, response: Message) -> None:
+        """Send one response of a streaming method."""
+        for hook in self.response_hooks:
+            hook(response)
+        try:
+            await self.context.write(response)
+        except grpc.aio.BaseError:
+            raise asyncio.CancelledError from None  # the caller has left
 
 
 Proceed = Callable[[Call], Awaitable[Message | None]]
@@ -127,7 +140,7 @@ async def _call_method(handler: MethodHandler, call: Call) -> Message | None:
     set_caller(call.authenticated_caller)
     method: Any = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     if call.requests is None:
-        result = method(_require_decoded(call.request), call.context)
+        result = method(require_decoded(call.request), call.context)
     else:
         await call.context.send_initial_metadata(((REQUEST_ID_KEY, call.request_id),))
         decode = cast(Callable[[bytes], Message], handler.request_deserializer)
@@ -137,12 +150,7 @@ async def _call_method(handler: MethodHandler, call: Call) -> Message | None:
     # Written here and not yielded to gRPC, so that an interceptor can also end a call that is blocked in a write.
     async with aclosing(cast(AsyncGenerator[Message, None], result)) as responses:
         async for response in responses:
-            for hook in call.response_hooks:
-                hook(response)
-            try:
-                await call.context.write(response)
-            except grpc.aio.BaseError:
-                raise asyncio.CancelledError from None  # the caller has left
+            await call.write(response)
     return None
 
 
@@ -152,7 +160,7 @@ async def _read_requests(
     # Closed explicitly, or gRPC's iterator and its last message would wait for the garbage collector.
     async with aclosing(cast(AsyncGenerator[bytes, None], aiter(requests))) as stream:
         async for encoded in stream:
-            request = _require_decoded(_try_decode(decode, encoded))
+            request = require_decoded(_try_decode(decode, encoded))
             for hook in call.request_hooks:
                 hook(request)
             yield request
@@ -165,8 +173,14 @@ def _try_decode(decode: Callable[[bytes], Message], encoded: bytes) -> Message |
         return None
 
 
-def _require_decoded(request: Message | None) -> Message:
+def require_decoded(request: Message | None) -> Message:
+    """Return a request. Raises `RpcError` for one that could not be decoded."""
     if request is None:
         # gRPC's status code specification prescribes INTERNAL for a request that cannot be parsed.
         raise RpcError("the request cannot be decoded")
     return request
+
+
+def find_method(method: str) -> MethodDescriptor:
+    """Return the descriptor of ``/package.Service/Method``."""
+    return descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))

@@ -89,7 +89,6 @@ BANKS = ("HDFC", "ICICI")
 AUDITOR = "eve"
 _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR}
 _PASSWORD_HASH = hash_password("alice123")
-_TRANSACTION_LOG: Any = SimpleNamespace(error="")
 _COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "grpc.health.v1.Health"]
 SERVICES = {
     "gateway": [
@@ -442,9 +441,7 @@ class FuzzCluster:
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         audit = GatewayAuditService(self.gateway.query, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
-        status = GatewayStatusReporter(
-            self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self._issuer, _TRANSACTION_LOG
-        )
+        status = GatewayStatusReporter(self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG))
         _add_monitoring(services, status.describe)
         return services
 

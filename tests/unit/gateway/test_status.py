@@ -16,8 +16,7 @@ async def reporter(state):
     fields = {"is_connected": True, "has_stale_stream": False, "divergence": "", "last_error": ""}
     engine.add_bank(SimpleNamespace(name="HDFC", address="localhost:1", **fields))
     monitor = SimpleNamespace(latest=None, error="")
-    log = SimpleNamespace(error="")
-    return GatewayStatusReporter(engine, monitor, SimpleNamespace(key_id="key"), log, is_ready=True)
+    return GatewayStatusReporter(engine, monitor, is_ready=True)
 
 
 def describe(reporter):

@@ -78,6 +78,9 @@ class BankServiceServicer(object):
         """One long-lived stream carries every payment of this bank. Each message, in either
         direction, is one batch. The bank sends first: an opening message that lists its in-doubt
         transactions.
+
+        The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
+        open, the bank ends those of older epochs with FAILED_PRECONDITION.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -206,6 +206,9 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     """One long-lived stream carries every payment of this bank. Each message, in either
     direction, is one batch. The bank sends first: an opening message that lists its in-doubt
     transactions.
+
+    The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
+    open, the bank ends those of older epochs with FAILED_PRECONDITION.
     """
 
     CompareHeads: _BankServiceCompareHeadsType
@@ -269,6 +272,9 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         """One long-lived stream carries every payment of this bank. Each message, in either
         direction, is one batch. The bank sends first: an opening message that lists its in-doubt
         transactions.
+
+        The gateway states its epoch in the metadata "x-epoch". While a stream of a newer epoch is
+        open, the bank ends those of older epochs with FAILED_PRECONDITION.
         """
 
     @abc.abstractmethod

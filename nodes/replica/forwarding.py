@@ -1,0 +1,251 @@
+"""Forwarding from a follower to its leader.
+
+The follower is a reverse proxy. It passes on the caller's certificate and token, and the leader runs the call
+through all of its interceptors, so sessions and limits exist in one place. Payments share one stream, in batches,
+which spares the leader gRPC's cost per call. Other calls are forwarded one by one.
+"""
+
+import asyncio
+import contextvars
+import itertools
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import cache
+from typing import Any, NoReturn, cast
+
+import grpc
+from google.protobuf.descriptor_pb2 import MethodOptions
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from google.rpc.status_pb2 import Status
+
+from interbank.connection import REQUEST_BYTES_MAX, REQUEST_ID_KEY
+from interbank.tls import Tls, dial
+from interbank.v1 import replica_pb2 as pb
+from interbank.v1 import replica_pb2_grpc
+from nodes.common.batch_queue import BatchQueue
+from nodes.common.tasks import cancel_all, first_to_end
+from nodes.replica.router import Route, RouteLost, Router, idempotency_of
+from nodes.rpc.context import FORWARDED_FOR_KEY, Context, Metadata, current_caller, peer_host
+from nodes.rpc.errors import STATUS_KEY, PermissionDenied, RpcError
+from nodes.rpc.interceptors.base import Call, find_method, require_decoded
+from nodes.rpc.server import NodeServer
+from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer
+
+_REDIAL_INTERVAL_S = 0.05
+_BATCHED_BYTES_MAX = 8 * 1024
+"""A larger call is forwarded by itself."""
+_CODES = {code.value[0]: code for code in grpc.StatusCode}
+_TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+
+
+class LeaderError(RpcError):
+    """The status with which the leader ended a forwarded call."""
+
+    def __init__(self, status: Status) -> None:
+        super().__init__(status.message)
+        self.code = _CODES[status.code]
+        self._status = status
+
+    def to_status(self) -> Status:
+        """Return the leader's status unchanged."""
+        return self._status
+
+
+async def forward_to(address: str, tls: Tls, router: Router) -> NoReturn:
+    """Give ``router`` a route to the leader at ``address`` whenever that can be reached, until cancelled."""
+    while True:
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the latter from writing to an ended call
+            async with dial(address, tls, tls.identity) as channel:
+                await _LeaderClient(channel, lambda: dial(address, tls, tls.identity)).run(router)
+        await asyncio.sleep(_REDIAL_INTERVAL_S)
+
+
+class _LeaderClient:
+    """One connection to the leader."""
+
+    def __init__(self, channel: grpc.aio.Channel, open_channel: Callable[[], grpc.aio.Channel]) -> None:
+        self._channel = channel
+        self._open_channel = open_channel
+        self._stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward()
+        self._numbers = itertools.count()
+        self._queue: BatchQueue[tuple[Call, pb.ForwardedCall]] = BatchQueue()
+        self._results: dict[int, asyncio.Future[pb.ForwardedResult]] = {}
+
+    async def run(self, router: Router) -> None:
+        """Be the route until the stream ends."""
+        if await self._stream.read() is not grpc.aio.EOF:
+            with router.use(Route(self._forward)):
+                await first_to_end(self._write(), self._read())
+
+    async def _forward(self, call: Call) -> Message | None:
+        metadata = _forwarded_metadata(call)
+        try:
+            if call.requests is not None:
+                await self._forward_stream(call, metadata)
+                return None
+            request = require_decoded(call.request).SerializeToString()
+            if idempotency_of(call.method) == MethodOptions.IDEMPOTENT:
+                flat = itertools.chain.from_iterable(metadata)
+                item = pb.ForwardedCall(
+                    number=next(self._numbers), method=call.method, metadata=flat, request=request
+                )
+                if item.ByteSize() <= _BATCHED_BYTES_MAX:
+                    return await self._forward_in_batch(call, item)
+            method: Any = self._channel.unary_unary(call.method, response_deserializer=_decoder(call.method))
+            return cast(Message, await method(request, metadata=metadata, timeout=call.context.time_remaining()))
+        except grpc.aio.AioRpcError as error:
+            raise _translate(error) from None
+        except grpc.aio.UsageError:  # the channel is closed
+            raise RouteLost from None
+
+    async def _forward_in_batch(self, call: Call, item: pb.ForwardedCall) -> Message:
+        future = self._results[item.number] = asyncio.get_running_loop().create_future()
+        self._queue.put((call, item))
+        try:
+            result = await future
+        finally:
+            del self._results[item.number]
+        if result.HasField("status"):
+            raise LeaderError(Status.FromString(result.status))
+        return _decoder(call.method)(result.response)
+
+    async def _write(self) -> None:
+        async for queued in self._queue.batches():
+            request, size = pb.ForwardRequest(), 0
+            for call, item in queued:
+                # This process may have been paused, and the caller may since have been told NOT_FOUND.
+                if item.number not in self._results or call.context.time_remaining() == 0:
+                    continue
+                request.calls.append(item)
+                size += item.ByteSize()
+                if size > REQUEST_BYTES_MAX - 2 * _BATCHED_BYTES_MAX:
+                    await self._stream.write(request)
+                    request, size = pb.ForwardRequest(), 0
+            if size:
+                await self._stream.write(request)
+
+    async def _read(self) -> None:
+        while isinstance(response := await self._stream.read(), pb.ForwardResponse):
+            for result in response.results:
+                future = self._results.get(result.number)
+                if future is not None and not future.done():
+                    future.set_result(result)
+
+    async def _forward_stream(self, call: Call, metadata: list[tuple[str, str]]) -> None:
+        # A connection has a limited number of streams, which long calls would use up.
+        async with self._open_channel() as channel:
+            method: Any = channel.stream_stream(call.method, response_deserializer=_decoder(call.method))
+            upstream = method(metadata=metadata, timeout=call.context.time_remaining())
+            # The caller takes this as admission, so it must not come before the leader's.
+            if REQUEST_ID_KEY in await upstream.initial_metadata():
+                await call.context.send_initial_metadata(((REQUEST_ID_KEY, call.request_id),))
+            writer = asyncio.create_task(_copy_requests(cast(AsyncIterator[bytes], call.requests), upstream))
+            try:
+                async for response in upstream:
+                    await call.write(response)
+            finally:
+                await cancel_all(writer)
+
+
+async def _copy_requests(requests: AsyncIterator[bytes], upstream: Any) -> None:
+    async for request in requests:
+        await upstream.write(request)
+    await upstream.done_writing()
+
+
+def _forwarded_metadata(call: Call) -> list[tuple[str, str]]:
+    return [
+        *((key, value) for key, value in call.metadata if key == "authorization" and isinstance(value, str)),
+        (FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer(call.peer)),
+        (FORWARDED_FOR_KEY, peer_host(call.context)),
+        (REQUEST_ID_KEY, call.request_id),
+    ]
+
+
+@cache
+def _decoder(method: str) -> Callable[[bytes], Message]:
+    return GetMessageClass(find_method(method).output_type).FromString
+
+
+def _translate(error: grpc.aio.AioRpcError) -> Exception:
+    """Return the leader's own error, or `RouteLost` if the connection failed."""
+    if encoded := (error.trailing_metadata() or grpc.aio.Metadata()).get(STATUS_KEY):
+        return LeaderError(Status.FromString(cast(bytes, encoded)))
+    if error.code() in _TRANSPORT_CODES:
+        return RouteLost()
+    return LeaderError(Status(code=error.code().value[0], message=error.details() or ""))
+
+
+class ReplicaService(replica_pb2_grpc.ReplicaServiceServicer):
+    """The leader's end. Implements replica.proto."""
+
+    def __init__(self, server: NodeServer) -> None:
+        self._server = server
+        self._readers: set[asyncio.Task[None]] = set()
+
+    def close_streams(self) -> None:
+        """End the followers' streams, so that they repeat their calls at the next leader."""
+        for reader in self._readers:
+            reader.cancel()
+
+    async def Forward(
+        self, request_iterator: AsyncIterator[pb.ForwardRequest], context: Context
+    ) -> AsyncIterator[pb.ForwardResponse]:
+        """Run each call in a task of its own, and send the results in batches."""
+        if current_caller().identity != self._server.tls.identity:
+            raise PermissionDenied("only a replica of this node may forward calls to it")
+        results: BatchQueue[pb.ForwardedResult | None] = BatchQueue()
+        reader = asyncio.create_task(self._read(request_iterator, context, results))
+        reader.add_done_callback(lambda _: results.put(None))
+        self._readers.add(reader)
+        try:
+            yield pb.ForwardResponse()
+            async for queued in results.batches():
+                yield pb.ForwardResponse(results=[result for result in queued if result is not None])
+                if reader.done():
+                    return
+        finally:
+            self._readers.discard(reader)
+            await cancel_all(reader)
+
+    async def _read(
+        self,
+        requests: AsyncIterator[pb.ForwardRequest],
+        context: Context,
+        results: BatchQueue[pb.ForwardedResult | None],
+    ) -> None:
+        auth_context = context.auth_context()
+
+        async def run(item: pb.ForwardedCall) -> None:
+            metadata = list(zip(item.metadata[::2], item.metadata[1::2], strict=True))
+            try:
+                response = await self._server.call(
+                    item.method, item.request, cast(Context, _BatchedContext(auth_context, metadata))
+                )
+                results.put(pb.ForwardedResult(number=item.number, response=response.SerializeToString()))
+            except LeaderError as error:
+                results.put(pb.ForwardedResult(number=item.number, status=error.to_status().SerializeToString()))
+
+        async with asyncio.TaskGroup() as group:
+            async for request in requests:
+                for item in request.calls:
+                    group.create_task(run(item), context=contextvars.Context())
+
+
+class _BatchedContext:
+    """The part of gRPC's context that interceptors and unary methods use, for a call that came in a batch."""
+
+    def __init__(self, auth_context: object, metadata: Metadata) -> None:
+        self.auth_context = lambda: auth_context
+        self.invocation_metadata = lambda: metadata
+
+    def peer(self) -> str:
+        return ""
+
+    def time_remaining(self) -> None:
+        return None
+
+    async def abort(self, code: grpc.StatusCode, message: str, trailing_metadata: Metadata) -> NoReturn:
+        encoded = cast(bytes, dict(trailing_metadata).get(STATUS_KEY))
+        raise LeaderError(Status.FromString(encoded) if encoded else Status(code=code.value[0], message=message))

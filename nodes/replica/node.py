@@ -1,0 +1,282 @@
+"""What the processes of the gateway and of a bank share: one server, and a term for each time that they lead.
+
+On SQLite a process has a single term. On PostgreSQL it listens at once, and follows until it can take the lease.
+A term is a restart in all but the process: its components are built from the database, and are discarded when the
+lease is lost, without sending anything more.
+"""
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from typing import Any, Generic, TypeVar, cast
+
+from interbank.v1 import operator_pb2 as pb
+from interbank.v1 import operator_pb2_grpc, replica_pb2_grpc
+from nodes.common.errors import TransientError
+from nodes.common.file_watch import FileWatch
+from nodes.common.process import NodeOptions, die, run_or_die
+from nodes.common.tasks import cancel_all, first_to_end
+from nodes.core.lease import LeaseTimer
+from nodes.replica.forwarding import ReplicaService, forward_to
+from nodes.replica.router import Route, Router
+from nodes.rpc.node_service import NodeService
+from nodes.rpc.server import AddToServer, NodeServer
+from nodes.storage import database_at
+from nodes.storage.interface import Database, DatabaseError, Follower, LeaseLost, Store
+from nodes.telemetry.logs import EventLog
+from nodes.telemetry.monitoring import serve_monitoring
+
+NodeStore = TypeVar("NodeStore", bound=Store)
+
+_POLL_INTERVAL_S = 0.1
+_RECONNECT_INTERVAL_S = 0.25
+_TAKEOVER_S = 2.0
+"""How long calls wait for a new leader, beyond the duration of the lease."""
+_SHUTDOWN_GRACE_S = 2.5
+
+
+class Term:
+    """What a leader's components need of their process. Everything here ends with the term."""
+
+    def __init__(self, log: EventLog) -> None:
+        self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
+        self.describe: Callable[[pb.GetStatusResponse], None] | None = None
+        """Fills in the leader's part of the status."""
+        self.lost: asyncio.Future[LeaseLost] = asyncio.get_running_loop().create_future()
+        self.tasks: list[asyncio.Task[None]] = []
+
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+        """Run a task. If it raises `LeaseLost` the term ends, and with any other exception the process."""
+        task = asyncio.create_task(coroutine)
+        task.add_done_callback(self._check)
+        self.tasks.append(task)
+        return task
+
+    def _check(self, task: "asyncio.Task[None]") -> None:
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, LeaseLost):
+            if not self.lost.done():
+                self.lost.set_result(error)
+        elif isinstance(error, Exception):
+            die(error)
+
+
+class Node(ABC, Generic[NodeStore]):
+    """The process of the node ``name``. ``services`` are those that only its leader implements."""
+
+    def __init__(
+        self, name: str, options: NodeOptions, server: NodeServer, log: EventLog, services: Iterable[AddToServer]
+    ) -> None:
+        self._name = name
+        self._server = server
+        self._log = log
+        self._location = options.location
+        self._address = options.advertise or options.listen
+        self._monitoring = options.monitoring
+        self._lease_duration_s = options.lease_duration
+        self._term: Term | None = None
+        self._servicers: dict[AddToServer, object] = {}
+        self._router: Router | None = None
+        self._replica = pb.ReplicaStatus()
+        self._database_error = ""
+        self._has_connected = False
+        role = server.tls.identity.kind.name.lower()
+        self._status = NodeService(
+            name=name, role=role, instance=options.instance, describe=self._describe, server=server
+        )
+        self._forwarded = ReplicaService(server)
+        server.add(operator_pb2_grpc.add_NodeServiceServicer_to_server, self._status)
+        for service in services:
+            server.add(service, _LeaderServicer(self._servicers, service))
+
+    # -- what each kind of node implements --------------------------------------
+
+    @abstractmethod
+    async def _open(self, database: Database) -> NodeStore:
+        """Open a database that is not shared."""
+
+    @abstractmethod
+    async def _lead(self, term: Term, store: NodeStore, stop: asyncio.Event) -> None:
+        """Build the components, serve with `_serving` until ``stop`` is set, and shut down with `_stop_server`.
+
+        It is cancelled if the lease is lost.
+        """
+
+    async def _follow(self, follower: Follower) -> None:
+        """Do a follower's periodic work."""
+
+    def _describe(self, status: pb.GetStatusResponse) -> None:
+        """Fill in the status."""
+        if self._router is not None:
+            status.replica.CopyFrom(self._replica)
+        if self._term is not None and self._term.describe is not None:
+            status.warnings.extend(self._term.watch.errors)
+            self._term.describe(status)
+        elif self._router is not None and self._router.route is not None:
+            status.is_ready = True
+            status.warnings.extend(filter(None, [self._database_error]))
+        else:
+            waiting = "taking over" if self._term else "waiting for a leader"
+            status.not_ready_reason = self._database_error or waiting
+
+    # -- life cycle -------------------------------------------------------------
+
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set. Raises `ConfigError` if the node cannot start."""
+        database = database_at(self._location)
+        async with AsyncExitStack() as stack:
+            if self._monitoring:
+                await stack.enter_async_context(serve_monitoring(self._monitoring, self._status.status))
+            stack.push_async_callback(cancel_all, asyncio.create_task(run_or_die(self._server.watch.run())))
+            if database.is_shared:
+                await self._replicate(database, stop)
+            else:
+                await self._run_term(await self._open(database), stop)
+        self._log.info("stopped")
+
+    @asynccontextmanager
+    async def _serving(self, servicers: Mapping[AddToServer, object]) -> AsyncIterator[None]:
+        """Pass calls to the leader's ``servicers`` until the block ends."""
+        self._servicers.update(servicers)
+        if self._router is None:
+            await self._server.start()
+        try:
+            with self._router.use(Route()) if self._router else nullcontext():
+                yield
+        finally:
+            self._servicers.clear()
+
+    async def _stop_server(self) -> None:
+        """Refuse new calls, and let those in flight finish."""
+        self._forwarded.close_streams()
+        await self._server.stop(_SHUTDOWN_GRACE_S)
+
+    async def _run_term(self, store: NodeStore, stop: asyncio.Event) -> None:
+        """Lead until ``stop`` is set. Raises `LeaseLost`."""
+
+        async def raise_when_lost() -> None:
+            raise await term.lost
+
+        self._term = term = Term(self._log)
+        store.guard(term.watch)
+        term.spawn(store.keep_lease())
+        try:
+            await first_to_end(self._lead(term, store, stop), raise_when_lost())
+        finally:
+            self._term = None
+            await cancel_all(*term.tasks)
+            await store.close()
+
+    # -- leader election --------------------------------------------------------
+
+    async def _replicate(self, database: Database, stop: asyncio.Event) -> None:
+        self._router = router = Router(self._lease_duration_s + _TAKEOVER_S, self._server)
+        self._server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, self._forwarded)
+        await self._server.start(router)
+        self._link = _LeaderLink(self._server, router)
+        try:
+            while store := await _unless_stopped(self._wait_for_lease(database), stop):
+                self._replica.is_leader, self._replica.leader_address = True, self._address
+                self._replica.leases_taken += 1
+                self._log.info("lease_taken")
+                await self._link.close()
+                try:
+                    await self._run_term(store, stop)
+                except LeaseLost as error:
+                    self._replica.is_leader, self._replica.leader_address = False, ""
+                    self._log.warning("lease_lost", details=str(error))
+            if router.route is not None:
+                router.route.interrupt(only_streams=True)
+            await self._stop_server()
+        finally:
+            await self._link.close()
+
+    async def _wait_for_lease(self, database: Database) -> NodeStore:
+        """Follow, and reconnect whenever the database fails, until this replica holds the lease."""
+        while True:
+            try:
+                async with await database.follow(self._name) as follower:
+                    self._has_connected = True
+                    return await self._compete(follower)
+            except DatabaseError as error:
+                # Only at the start is a wrong setting likely to be this process's own.
+                if not self._has_connected and not isinstance(error, TransientError):
+                    raise
+                if str(error) != self._database_error:
+                    self._log.warning("database_unavailable", details=str(error))
+                self._database_error = str(error)
+            self._server.set_ready(self._link.is_connected)
+            await asyncio.sleep(_RECONNECT_INTERVAL_S)
+
+    async def _compete(self, follower: Follower) -> NodeStore:
+        assert self._router is not None
+        timer = LeaseTimer(int(self._lease_duration_s * 1000))
+        while True:
+            lease = await follower.read_lease()
+            if timer.may_take(lease, time.monotonic_ns() // 1_000_000):
+                store = await follower.take_lease(lease, self._address)
+                if store is not None:
+                    self._database_error = ""
+                    return cast(NodeStore, store)
+            self._database_error = ""
+            leader = lease.address if lease.holder and lease.address != self._address else ""
+            self._replica.leader_address = leader
+            await self._link.connect(leader, lease.holder)
+            self._server.set_ready(self._router.expects_leader)
+            await self._follow(follower)
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+class _LeaderLink:
+    """Keeps a follower connected to its leader."""
+
+    def __init__(self, server: NodeServer, router: Router) -> None:
+        self._server = server
+        self._router = router
+        self._target: tuple[object, ...] = ()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        return self._router.route is not None
+
+    async def connect(self, address: str, holder: str) -> None:
+        """Connect to ``address``, if there is one. Start anew if the holder or our certificate has changed."""
+        target = address, holder, self._server.tls
+        if target != self._target:
+            await self.close()
+            self._target = target
+            if address:
+                self._task = asyncio.create_task(run_or_die(forward_to(address, self._server.tls, self._router)))
+
+    async def close(self) -> None:
+        if self._task is not None:
+            await cancel_all(self._task)
+        self._target, self._task = (), None
+
+
+class _LeaderServicer:
+    """Stands in for the servicer of whichever term is current. The router lets no call through between terms."""
+
+    def __init__(self, servicers: Mapping[AddToServer, object], service: AddToServer) -> None:
+        self._servicers = servicers
+        self._service = service
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        def call(request: object, context: object) -> object:
+            return getattr(self._servicers[self._service], method)(request, context)
+
+        return call
+
+
+async def _unless_stopped(waiting: Awaitable[NodeStore], stop: asyncio.Event) -> NodeStore | None:
+    """Return the result of ``waiting``, or cancel it and return None once ``stop`` is set."""
+    task, stopped = asyncio.ensure_future(waiting), asyncio.create_task(stop.wait())
+    if not stop.is_set():
+        await asyncio.wait([task, stopped], return_when=asyncio.FIRST_COMPLETED)
+    await cancel_all(task, stopped)
+    with suppress(asyncio.CancelledError):
+        return task.result()
+    return None

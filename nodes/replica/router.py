@@ -1,0 +1,128 @@
+"""Routes each call of a replica: to its own services while it leads, and otherwise to the leader.
+
+While there is no leader, calls wait for one. A call whose route ends has an unknown outcome. It is repeated on the
+next route if its method declares an ``idempotency_level``, and otherwise fails.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+
+from google.protobuf.descriptor_pb2 import MethodOptions
+from google.protobuf.message import Message
+
+from interbank.names import PeerKind
+from nodes.rpc.errors import RpcError, Unavailable
+from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, find_method
+from nodes.rpc.server import NodeServer
+
+_LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/")
+_RETRY_AFTER_S = 0.5
+_REPEAT_INTERVAL_S = 0.05
+_UNKNOWN_OUTCOME = "the leader changed during the call; retry, with the same id if it is a payment"
+
+
+class RouteLost(Exception):
+    """The call may have reached the leader, but no response will come."""
+
+
+class Route:
+    """The way to one leader. ``forward`` is None if that is this replica, and may raise `RouteLost`."""
+
+    def __init__(self, forward: Proceed | None = None) -> None:
+        self.forward = forward
+        self._scopes: dict[Call, asyncio.Timeout] = {}
+
+    async def serve(self, call: Call, proceed: Proceed) -> Message | None:
+        """Handle a call. Raises `RouteLost` if it is interrupted."""
+        try:
+            # A timeout without a deadline is a cancel scope, which `interrupt` can expire.
+            async with asyncio.timeout(None) as self._scopes[call]:
+                return await (self.forward or proceed)(call)
+        except TimeoutError:
+            if self._scopes[call].expired():
+                raise RouteLost from None
+            raise
+        finally:
+            del self._scopes[call]
+
+    def interrupt(self, *, only_streams: bool = False) -> None:
+        """End the calls in flight."""
+        for call, scope in self._scopes.items():
+            if (call.is_streaming or not only_streams) and not scope.expired():
+                scope.reschedule(0)
+
+
+class Router(Interceptor):
+    """Holds a call for up to ``hold_s`` without a leader. ``server`` checks callers' certificates."""
+
+    def __init__(self, hold_s: float, server: NodeServer) -> None:
+        super().__init__()
+        self.route: Route | None = None
+        self._hold_s = hold_s
+        self._server = server
+        self._has_route = asyncio.Event()
+        self._lost_at_s = -math.inf
+
+    @property
+    def expects_leader(self) -> bool:
+        """Whether there is a route, or was one so recently that a call should wait for the next."""
+        return self.route is not None or time.monotonic() - self._lost_at_s < self._hold_s
+
+    @contextmanager
+    def use(self, route: Route) -> Iterator[None]:
+        """Send calls along ``route`` until the block ends, and then interrupt them."""
+        self.route = route
+        self._has_route.set()
+        try:
+            yield
+        finally:
+            self.route, self._lost_at_s = None, time.monotonic()
+            self._has_route.clear()
+            route.interrupt()
+
+    async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
+        """Serve or forward a call. Health, reflection and status always concern this replica."""
+        if call.method.startswith(_LOCAL_SERVICES):
+            return await proceed(call)
+        deadline_s, may_have_run = time.monotonic() + self._hold_s, False
+        while True:
+            try:
+                route = self.route or await self._wait_for_route(deadline_s)
+                if route.forward is not None:
+                    self._require_forwardable(call)
+                return await route.serve(call, proceed)
+            except RouteLost:
+                if not idempotency_of(call.method) or time.monotonic() > deadline_s:
+                    raise Unavailable(_UNKNOWN_OUTCOME) from None
+                may_have_run = idempotency_of(call.method) == MethodOptions.IDEMPOTENT
+                await asyncio.sleep(_REPEAT_INTERVAL_S)
+            except RpcError:
+                # The caller would conclude that nothing happened, because it knows of only one attempt.
+                if may_have_run:
+                    raise Unavailable(_UNKNOWN_OUTCOME) from None
+                raise
+
+    async def _wait_for_route(self, deadline_s: float) -> Route:
+        try:
+            async with asyncio.timeout(deadline_s - time.monotonic()):
+                while self.route is None:
+                    await self._has_route.wait()
+        except TimeoutError:
+            raise Unavailable("no replica leads at present; retry later", retry_after_s=_RETRY_AFTER_S) from None
+        return self.route
+
+    def _require_forwardable(self, call: Call) -> None:
+        """Allow a single hop. Two-phase commit takes none: the gateway dials the leader of each bank."""
+        caller = self._server.verify_certificate(call)
+        if caller.kind is PeerKind.GATEWAY or (call.proxy or call.peer).identity == self._server.tls.identity:
+            raise Unavailable("this replica is not the leader", retry_after_s=_RETRY_AFTER_S)
+
+
+@cache
+def idempotency_of(method: str) -> int:
+    """Return the ``idempotency_level`` that a method declares, or 0."""
+    return find_method(method).GetOptions().idempotency_level
