@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
 @click.option("--free-ports", is_flag=True, help="Always pick free ports; safe for tests that run in parallel.")
+@click.option("--replicated", is_flag=True, help="Two replicas of each node, on a PostgreSQL that `up` starts.")
 @output_option
-def init(*, folder: Path, free_ports: bool, output: str) -> None:
+def init(*, folder: Path, free_ports: bool, replicated: bool, output: str) -> None:
     """Write a commented cluster.yaml and a users.json into FOLDER, creating it if necessary.
 
     If a default port is in use, all nodes get free ports instead.
@@ -44,12 +45,16 @@ def init(*, folder: Path, free_ports: bool, output: str) -> None:
     Examples:
       cluster init shop
       cd shop && cluster up
+      cluster init --replicated shop
       cluster init --free-ports -o json /tmp/test-cluster
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.ports import assign_free_ports
+    from orchestrator.supervisor.postmaster import find_programs
 
-    written = [str(path) for path in init_folder(folder)]
+    if replicated:
+        find_programs()
+    written = [str(path) for path in init_folder(folder, is_replicated=replicated)]
     has_other_ports = assign_free_ports(folder / CONFIG_NAME, always=free_ports)
     addresses = load_config(folder / CONFIG_NAME).addresses
     lines = [f"Wrote {' and '.join(written)}."]

@@ -310,7 +310,7 @@ class ClusterConfig(_Section):
     def supervised_database(self, node: str) -> PostgresLocation:
         """Return the database that the supervised server has for a node. The cluster must have ``postgres``."""
         assert self.postgres is not None
-        name, certificate = role_name(node), quote(str(self.folder.postgres_certificate))
+        name, certificate = role_name(node), quote(str(self.folder.postgres_ca))
         url = f"postgresql://{name}@{self.postgres.address}/{name}?sslmode=verify-full&sslrootcert={certificate}"
         return PostgresLocation(url, self.folder.read_cluster_id(), self.folder.postgres_password(node))
 
@@ -468,8 +468,7 @@ def _check_names(document: YamlDocument) -> None:
 def _valid_nodes(document: YamlDocument) -> dict[KeyPath, _NodeConfig]:
     nodes: dict[KeyPath, _NodeConfig | None] = {(GATEWAY,): _valid_section(document, GatewayConfig, GATEWAY)}
     for name in document.section("banks"):
-        if isinstance(document.section("banks")[name], dict):
-            nodes["banks", name] = _valid_section(document, BankConfig, "banks", name)
+        nodes["banks", name] = _valid_section(document, BankConfig, "banks", name)
     return {key: node for key, node in nodes.items() if node}
 
 
@@ -487,8 +486,6 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> N
     processes = [POSTGRES] if POSTGRES in document.section() else []
     for key, node in nodes.items():
         processes += [f"{key[-1].lower()}-{number + 1}" for number in range(len(node.replicas))]
-        if not node.public_address:
-            document.report((*key, "address"), "is missing")
         for name in node.model_fields_set & ProcessConfig.model_fields.keys() if node.replicas else ():
             document.report((*key, name), "cannot be combined with replicas: each replica has its own")
         if node.replicas and not node.database:
@@ -499,7 +496,9 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> N
         for name in ("password_file", "require_standby") if node.database in ("", SUPERVISED) else ():
             if getattr(node, name):
                 document.report((*key, name), "applies only with `database: postgresql://...`")
-    for name in document.section("banks"):
+    for name, bank in document.section("banks").items():
+        if isinstance(bank, dict) and "address" not in bank and not bank.get("replicas"):
+            document.report(("banks", name, "address"), "is missing")
         if name.lower() in processes:
             document.report(("banks", name), f"{name!r} is also the name of another process; rename the bank")
 

@@ -131,9 +131,9 @@ class ClusterFolder:
         return self.postgres / "data"
 
     @property
-    def postgres_certificate(self) -> Path:
-        """Its self-signed certificate, which its clients trust."""
-        return self.postgres / "server.crt"
+    def postgres_ca(self) -> Path:
+        """The certificate of the CA that signed its certificate."""
+        return self.postgres / "ca.crt"
 
     def postgres_password(self, node: str) -> Path:
         """Return the file with a node's password for it."""
@@ -217,7 +217,7 @@ def find_config() -> Path:
     return here.config
 
 
-def init_folder(root: Path) -> list[Path]:
+def init_folder(root: Path, *, is_replicated: bool = False) -> list[Path]:
     """Write the default cluster.yaml and users.json into ``root``, and return their paths.
 
     Raises `CommandError`, and writes nothing, if either exists.
@@ -230,6 +230,8 @@ def init_folder(root: Path) -> list[Path]:
     templates = package / "templates" if (package / "templates").is_dir() else package.parent  # wheel or checkout
     root.mkdir(parents=True, exist_ok=True)
     for path in paths:
+        is_variant = is_replicated and path.name == CONFIG_NAME
+        template = package / "config" / "replicated.yaml" if is_variant else templates / path.name
         path.touch(mode=0o600, exist_ok=False)  # others could attack the password hashes offline
-        path.write_bytes((templates / path.name).read_bytes())
+        path.write_bytes(template.read_bytes())
     return paths

@@ -33,9 +33,11 @@ from contextlib import ExitStack, aclosing, suppress
 
 import click
 
+from interbank.names import match_name
 from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.platform import avoid_child_watcher_threads
 from nodes.common.tasks import cancel_all
+from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
 from orchestrator.supervisor.control import Message, program_fingerprint
@@ -43,7 +45,7 @@ from orchestrator.supervisor.control_server import Responses, serve_control_sock
 from orchestrator.supervisor.events import HISTORY_MAX, EventRecorder, RecordEvent, SupervisorEvent
 from orchestrator.supervisor.fault_leases import HEARTBEAT_S, FaultLeases
 from orchestrator.supervisor.lock import LockHeld, file_lock
-from orchestrator.supervisor.node import HealthMonitor, ManagedNode, RemoteNode
+from orchestrator.supervisor.node import HealthMonitor, ManagedNode, PostgresNode, RemoteNode
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import Lifeline, child_environment, trim_output
 
@@ -110,6 +112,7 @@ class Supervisor:
         await self._stop_nodes("gateway")
         failpoint("supervisor.down.gateway-stopped")
         await self._stop_nodes("bank")
+        await self._stop_nodes(POSTGRES)
         failpoint("supervisor.down.nodes-stopped")
 
     @property
@@ -118,9 +121,8 @@ class Supervisor:
 
     def _add_node(self, spec: NodeSpec) -> None:
         if spec.command:
-            self._nodes[spec.name] = ManagedNode(
-                spec, self._plan, self._monitor, self._record, self._lifeline.read_fd
-            )
+            kind = PostgresNode if spec.role == POSTGRES else ManagedNode
+            self._nodes[spec.name] = kind(spec, self._plan, self._monitor, self._record, self._lifeline.read_fd)
         else:
             self._nodes[spec.name] = RemoteNode(spec, self._monitor, self._record)
         self._nodes[spec.name].start()
@@ -223,7 +225,7 @@ class Supervisor:
         return _DONE
 
     def _require_node(self, request: Message) -> ManagedNode:
-        name = str(request.get("node"))
+        name = match_name(str(request.get("node")), self._nodes)
         node = self._nodes.get(name)
         if isinstance(node, RemoteNode):
             raise CommandError(f"{name} runs elsewhere, at {node.spec.address}: this can only be done there")

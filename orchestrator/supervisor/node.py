@@ -23,7 +23,8 @@ from orchestrator.output.formats import format_time
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import NodeSpec, Plan
-from orchestrator.supervisor.process import ChildProcess, HelperProcess, ProcessUsage, trim_output
+from orchestrator.supervisor.postmaster import read_state
+from orchestrator.supervisor.process import ChildProcess, HelperProcess, Postmaster, ProcessUsage, trim_output
 from orchestrator.supervisor.restart_policy import (
     CheckFailed,
     CheckPassed,
@@ -41,6 +42,7 @@ from orchestrator.supervisor.restart_policy import (
 )
 
 _LAST_LINES = 10
+_POSTGRES_CHECK_INTERVAL_S = 0.1
 _BUSY_CPU_SHARE = 0.05
 """A process that uses more of one core is busy. A hung one uses about 0.01, however often it is called."""
 
@@ -108,7 +110,7 @@ class HealthMonitor:
 
     def unwatch(self, name: str) -> None:
         """Stop checking a node."""
-        del self._watched[name]
+        self._watched.pop(name, None)
         self.checker.send({"node": name, "target": None})
 
     def _targets(self) -> Iterable[Message]:
@@ -147,11 +149,13 @@ class RemoteNode:
 class ManagedNode:
     """A node whose process the daemon starts, stops and restarts."""
 
+    _process_type = ChildProcess
+
     def __init__(
         self, spec: NodeSpec, plan: Plan, monitor: HealthMonitor, record: RecordEvent, lifeline_fd: int
     ) -> None:
         self.spec = spec
-        self._policy = plan.policy
+        self._plan = plan
         self._output = plan.folder.logs / f"{spec.name}.stderr"
         self._monitor = monitor
         self._record = record
@@ -288,7 +292,7 @@ class ManagedNode:
 
     def _apply(self, event: PolicyEvent) -> None:
         previous = self._node.state
-        self._node, action = step(self._node, event, self._policy, _now_s(), random.random())  # noqa: S311 - jitter
+        self._node, action = step(self._node, event, self._plan.policy, _now_s(), random.random())  # noqa: S311 - jitter
         # STARTING is recorded through its outcome: "started", or a backoff.
         if self._node.state not in (previous, ProcessState.STARTING):
             self._record_state()
@@ -322,7 +326,7 @@ class ManagedNode:
         command = [*self.spec.command, "--instance", self._instance, "--lifeline-fd", str(self._lifeline_fd)]
         try:
             failpoint("supervisor.spawn.before-exec")
-            self._process = ChildProcess(command, output=self._output, lifeline_fd=self._lifeline_fd)
+            self._process = self._process_type(command, output=self._output, lifeline_fd=self._lifeline_fd)
         except OSError as error:
             message = f"{error.strerror}: {error.filename or command[0]}"
             self._apply(Exited(None, message))
@@ -330,9 +334,12 @@ class ManagedNode:
         self._started_s = uptime_s()
         failpoint("supervisor.spawn.before-watch")
         self._process.watch(self._on_exit)
-        self._monitor.watch(self.spec, self._instance)
+        self._start_checks(self._process)
         self._record(self.spec.name, "started", f"process {self._process.pid}")
         failpoint("supervisor.spawn.started")
+
+    def _start_checks(self, _: ChildProcess) -> None:
+        self._monitor.watch(self.spec, self._instance)
 
     def _on_exit(self, code: int) -> None:
         self._monitor.unwatch(self.spec.name)
@@ -345,6 +352,21 @@ class ManagedNode:
         self._is_killed_by_chaos = False
         self._record(self.spec.name, "terminated", f"signal {-code}" if code < 0 else f"exit code {code}")
         self._apply(event)
+
+
+class PostgresNode(ManagedNode):
+    """The supervised PostgreSQL server. It is restarted when it exits, but never killed for being slow."""
+
+    _process_type = Postmaster
+
+    def _start_checks(self, process: ChildProcess) -> None:
+        if process is self._process:
+            pid, state = read_state(self._plan.folder.postgres_data)
+            if pid == process.pid:
+                is_ready = state == "ready"
+                health = {"is_ready": is_ready, "reason": "" if is_ready else state}
+                self.on_health_check({"instance": self._instance, "responder": self._instance, "health": health})
+            asyncio.get_running_loop().call_later(_POSTGRES_CHECK_INTERVAL_S, self._start_checks, process)
 
 
 def _record_readiness(record: RecordEvent, name: str, is_ready: bool, reason: str) -> None:

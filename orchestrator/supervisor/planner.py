@@ -5,7 +5,7 @@ from typing import Any
 from nodes.common.location import PostgresLocation
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
 from orchestrator.config.paths import POSTGRES, ClusterFolder
-from orchestrator.proxy.addresses import GATEWAY, Link
+from orchestrator.proxy.addresses import GATEWAY, Link, split_address
 from orchestrator.supervisor.control import Nodes
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import module_command
@@ -19,9 +19,12 @@ def make_plan(config: ClusterConfig) -> Plan:
     folder = config.folder
     expiry = expiry_times(folder)
     start_limit, window_s = config.restart.give_up_after
+    nodes = [_node_spec(config, member, expiry.get(member.node, "")) for member in config.members]
+    if server := config.postgres:
+        nodes.append(NodeSpec(POSTGRES, POSTGRES, server.address, postgres_command(config), listen=server.address))
     return Plan(
         root=str(folder.root),
-        nodes=[_node_spec(config, member, expiry.get(member.node, "")) for member in config.members],
+        nodes=nodes,
         policy=RestartPolicy(
             backoff_s=config.restart.backoff,
             max_backoff_s=config.restart.max_backoff,
@@ -73,6 +76,12 @@ def proxy_command(links: list[Link]) -> list[str]:
     for link in links:
         command += ["--link", link.caller, link.server, link.address, link.target]
     return command
+
+
+def postgres_command(config: ClusterConfig) -> list[str]:
+    """Return the command line of the supervised PostgreSQL server."""
+    data, (_, port) = config.folder.postgres_data, split_address(config.listen_addresses[POSTGRES])
+    return module_command("orchestrator.supervisor.postmaster", data=data, do="serve", port=port)
 
 
 def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -> list[str]:

@@ -169,6 +169,23 @@ class ChildProcess:
         on_exit(code)
 
 
+class Postmaster(ChildProcess):
+    """A PostgreSQL server. Each of its backends has a session of its own, and so is not in its process group."""
+
+    def terminate(self) -> None:
+        """Request a fast shutdown. After SIGTERM, the server would wait for its clients."""
+        super().send_signal(signal.SIGINT)
+        self.send_signal(signal.SIGCONT)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Signal the postmaster and its backends, unless it was reaped."""
+        backends = self._stats.children() if self._popen.returncode is None else []
+        super().send_signal(number)
+        for backend in backends:
+            with suppress(psutil.Error):
+                backend.send_signal(number)
+
+
 class HelperProcess:
     """A child that exchanges JSON lines with the daemon, and is restarted whenever it exits.
 

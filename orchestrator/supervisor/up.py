@@ -41,6 +41,8 @@ from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, bank_list, make_plan
+from orchestrator.supervisor.postgres import ensure_databases
+from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.preflight import require_current_schemas, require_no_removed_banks, restrict_access
 from orchestrator.supervisor.process import child_environment, module_command, open_output
 
@@ -122,6 +124,8 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     Raises `CommandError`, `ConfigError` and `SchemaVersionError`.
     """
     folder = config.folder
+    if config.postgres:
+        find_programs()
     require_current_schemas(config)
     require_no_removed_banks(config)
     for change in restrict_access(config):
@@ -141,6 +145,8 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
             notify(f"certificates: {renewed}")
     if is_first_start:
         notify(f"certificates: created in {folder.certs.name}, with a new certificate authority")
+    if ensure_databases(config):
+        notify(f"PostgreSQL: created in {folder.postgres.relative_to(folder.root)}, with a database for each node")
     return make_plan(config)
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.drift import check_drift
+from tests.unit.orchestrator.described import node
 
 UP = {"gateway": "localhost:1000", "HDFC": "localhost:1001", "SBI": "localhost:1002"}
 RESTART = "`cluster down`, then `cluster up` applies cluster.yaml"
@@ -36,7 +37,7 @@ ADD = "`cluster up` starts it while the others keep running"
 def test_each_node_that_differs_is_named_with_what_to_do(tmp_path, running, messages):
     banks = "".join(f"  {name}: {{address: '{UP[name]}'}}\n" for name in ("HDFC", "SBI"))
     (tmp_path / "cluster.yaml").write_text(f"gateway: {{address: '{UP['gateway']}'}}\nbanks:\n{banks}")
-    nodes = [{"name": name, "address": address, "state": "RUNNING"} for name, address in running.items()]
+    nodes = [node(name, address=address) for name, address in running.items()]
     assert list(check_drift(load_config(tmp_path / "cluster.yaml"), nodes)) == messages
 
 
@@ -44,7 +45,7 @@ def test_a_running_test_cluster_cannot_take_another_bank(tmp_path):
     """Its proxy routes are created when it starts."""
     (tmp_path / "cluster.yaml").write_text("profile: test\nbanks: {SBI: {address: localhost:1002}}")
     config = load_config(tmp_path / "cluster.yaml")
-    [line] = check_drift(config, [{"name": "gateway", "address": config.gateway.address, "state": "RUNNING"}])
+    [line] = check_drift(config, [node("gateway", address=config.gateway.address)])
     assert line == f"SBI is in cluster.yaml, but not in the running cluster: {RESTART}"
 
 

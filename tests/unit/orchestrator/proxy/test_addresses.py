@@ -47,7 +47,8 @@ def test_a_remote_bank_binds_its_listening_address_and_uses_the_public_ones(load
         "banks: {SBI: {address: sbi.example:443, listen: 0.0.0.0:5000, runs: elsewhere}}"
     )
     command = " ".join(node_command(config, config.folder, *config.members_of("SBI")))
-    assert "--listen 0.0.0.0:5000 --advertise sbi.example:443 --gateway 192.0.2.7:443" in command
+    assert "--advertise sbi.example:443 --gateway 192.0.2.7:443" in command
+    assert "--listen 0.0.0.0:5000" in command
     assert config.addresses["SBI"] == "sbi.example:443"
 
 

@@ -5,6 +5,7 @@ import pytest
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
+from tests.unit.orchestrator.described import node
 
 BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: localhost:1002}\n"
 
@@ -44,4 +45,4 @@ def test_each_node_of_a_test_cluster_has_its_own_failpoint_file(config):
     [(["HDFC"], "", ["SBI"]), (["HDFC", "RENAMED"], "", []), (["HDFC"], "profile: test", [])],
 )
 def test_a_bank_cannot_be_added_after_a_rename_or_to_a_test_cluster(config, running, extra, addable):
-    assert addable_banks(config(extra), [{"name": name} for name in ("gateway", *running)]) == addable
+    assert addable_banks(config(extra), [node(name) for name in ("gateway", *running)]) == addable

@@ -1,0 +1,135 @@
+"""The PostgreSQL server that the supervisor runs for ``postgres:`` in cluster.yaml: its files, and temporary runs.
+
+Each node has its own role, password and database, and can connect to nothing else. The superuser cannot log in at
+all, so roles are created in single-user mode while the server is stopped. The server's certificate has a CA of its
+own, which `certs rotate --ca` does not replace. Everything is in state/postgres.
+"""
+
+import os
+import pwd
+import secrets
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography.x509 import ExtendedKeyUsage
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from nodes.common.platform import fsync_directory
+from nodes.storage.provisioning import provisioning_script
+from orchestrator.config.cluster_yaml import ClusterConfig, role_name
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import POSTGRES, ClusterFolder
+from orchestrator.output.errors import CommandError
+from orchestrator.pki import x509
+from orchestrator.supervisor.control import is_responding
+from orchestrator.supervisor.lock import POLL_INTERVAL_S
+from orchestrator.supervisor.planner import postgres_command
+from orchestrator.supervisor.postmaster import find_programs, read_state
+from orchestrator.supervisor.process import module_command, open_output
+
+_CERTIFICATE_LIFETIME = timedelta(days=100 * 365)
+"""Nothing renews it, and its key never leaves the data directory."""
+
+
+def ensure_databases(config: ClusterConfig) -> bool:
+    """Create the stopped server's data directory, and a database for each node, where they are missing.
+
+    Returns whether the data directory is new. Does nothing without ``postgres``. Raises `CommandError`.
+    """
+    folder = config.folder
+    if config.postgres is None:
+        return False
+    find_programs()
+    if is_new := not folder.postgres_data.exists():
+        _create_server(folder)
+    # Every node gets one, so that `migrate` can move it there.
+    missing = [node for node in config.nodes if not folder.postgres_password(node).exists()]
+    if passwords := {node: secrets.token_hex(24) for node in missing}:
+        script = provisioning_script({role_name(node): password for node, password in passwords.items()})
+        _run(folder.postgres_data, "sql", script)
+    for node, password in passwords.items():
+        atomic_write(folder.postgres_password(node), password.encode())
+    return is_new
+
+
+@contextmanager
+def running(config: ClusterConfig) -> Iterator[None]:
+    """Keep the server running, for a command on a stopped cluster. Raises `CommandError`.
+
+    Does nothing without ``postgres``, or if the supervisor or an enclosing call runs the server.
+    """
+    folder = config.folder
+    if config.postgres is None or is_responding(folder.control_socket) or read_state(folder.postgres_data)[0]:
+        yield
+        return
+    ensure_databases(config)
+    log = folder.logs / f"{POSTGRES}.stderr"
+    with open_output(log) as output:
+        server = subprocess.Popen(  # noqa: S603 - a module of this program
+            postgres_command(config), stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
+        )
+    try:
+        while read_state(folder.postgres_data) != (server.pid, "ready"):
+            if server.poll() is not None:
+                raise CommandError(f"PostgreSQL could not be started: {_explain(log.read_text(errors='replace'))}")
+            time.sleep(POLL_INTERVAL_S)
+        yield
+    finally:
+        server.send_signal(signal.SIGINT)  # a fast shutdown, which does not wait for clients
+        server.wait()
+
+
+def _create_server(folder: ClusterFolder) -> None:
+    """Build the data directory under another name, so that an interrupted start leaves no half of one."""
+    data = folder.postgres_data.with_suffix(".new")
+    shutil.rmtree(folder.postgres, ignore_errors=True)
+    for directory in (folder.state, folder.postgres, data):
+        directory.mkdir(mode=0o700, exist_ok=True)
+    owner = _server_user()
+    os.chown(data, *owner)
+    _run(data, "init")
+    validity = x509.Validity(datetime.now(UTC) - timedelta(days=1), datetime.now(UTC) + _CERTIFICATE_LIFETIME)
+    ca = x509.create_ca(x509.distinguished_name("PostgreSQL CA"), validity)
+    names, usage = x509.alternative_names([], ["localhost"]), ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
+    server = x509.create_leaf(ca, x509.distinguished_name("localhost"), validity, names, usage)
+    files = {
+        "server.crt": x509.certificate_pem(server.certificate),
+        "server.key": x509.key_pem(server.key),
+        "pg_hba.conf": b"hostssl sameuser all samehost scram-sha-256\n",
+    }
+    for name, content in files.items():
+        atomic_write(data / name, content)
+        os.lchown(data / name, *owner)
+    atomic_write(folder.postgres_ca, x509.certificate_pem(ca.certificate))
+    data.rename(folder.postgres_data)
+    for directory in (folder.postgres, folder.state):
+        fsync_directory(directory)
+
+
+def _server_user() -> tuple[int, int]:
+    """Return the uid and gid that the server runs with; -1 for this process's own."""
+    if os.geteuid() != 0:
+        return -1, -1
+    for name in ("postgres", "nobody"):
+        with suppress(KeyError):
+            return pwd.getpwnam(name)[2:4]
+    raise CommandError("PostgreSQL does not run as root: create a user for it with `useradd --system postgres`")
+
+
+def _run(data: Path, task: str, script: str = "") -> None:
+    command = module_command("orchestrator.supervisor.postmaster", data=data, do=task)
+    done = subprocess.run(command, input=script, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode:
+        raise CommandError(f"PostgreSQL could not be set up in {data.parent}: {_explain(done.stderr)}")
+
+
+def _explain(output: str) -> str:
+    """Return the last error in the output of one of PostgreSQL's programs."""
+    lines = output.splitlines() or ["it printed nothing"]
+    return next((line for line in reversed(lines) if "FATAL" in line or "error:" in line), lines[-1])

@@ -1,0 +1,125 @@
+"""The launcher of PostgreSQL's programs: ``python -m orchestrator.supervisor.postmaster --data DIR --do serve``.
+
+It becomes the owner of the data directory, clears away what a killed server has left, and replaces itself with the
+program. So the process that the daemon started is the postmaster, and it ends with its parent.
+
+PostgreSQL refuses to run as root, and the user that runs it instead cannot enter state/ or the folders above. It
+therefore reaches its data directory through an inherited descriptor, as /proc/self/fd/N, and nothing else.
+"""
+
+import os
+import select
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import click
+import psutil
+
+from nodes.common.errors import print_error
+from nodes.common.platform import set_parent_death_signal
+from orchestrator.output.errors import CommandError
+
+_SETTINGS = (
+    "listen_addresses=localhost",
+    "unix_socket_directories=",
+    "ssl=on",
+    "dynamic_shared_memory_type=mmap",  # files in the data directory, so a killed server leaves none elsewhere
+)
+_ORPHAN_TIMEOUT_S = 2.0
+
+
+def find_programs() -> Path:
+    """Return the folder with initdb and postgres: from PATH, pg_config, or Debian's newest version.
+
+    Raises `CommandError`, which says what to install.
+    """
+    folders = [Path(initdb).resolve().parent] if (initdb := shutil.which("initdb")) else []
+    if not folders and (pg_config := shutil.which("pg_config")):
+        done = subprocess.run([pg_config, "--bindir"], capture_output=True, text=True, check=False)  # noqa: S603
+        folders += map(Path, done.stdout.splitlines())
+    folders += sorted(Path("/usr/lib/postgresql").glob("[1-9][0-9]/bin"), reverse=True)
+    for folder in folders:
+        if all((folder / name).exists() for name in ("initdb", "postgres")):
+            return folder
+    raise CommandError(
+        "PostgreSQL is not installed: install version 15 or newer, as with `apt install postgresql` or"
+        " `brew install postgresql@17`, and put its initdb on the PATH"
+    )
+
+
+def read_state(data: Path) -> tuple[int, str]:
+    """Return the pid of the server that uses ``data``, and its state, such as ``ready``; 0 if there is none.
+
+    Source: postgresql/src/include/utils/pidfile.h.
+    """
+    with suppress(OSError, ValueError, IndexError, psutil.Error):
+        lines = (data / "postmaster.pid").read_text().splitlines()
+        process = psutil.Process(abs(int(lines[0])))  # negative in single-user mode
+        if process.name() == "postgres" and process.status() != psutil.STATUS_ZOMBIE:
+            state = lines[7].strip() if len(lines) > 7 else "starting"
+            return process.pid, "suspended" if process.status() == psutil.STATUS_STOPPED else state
+    return 0, "not running"
+
+
+def _remove_leftovers(data: Path, path: Path) -> None:
+    """Kill the orphans of a killed postmaster, and delete its pid file. Either would keep a new one from starting.
+
+    ``data`` is the directory as this user reaches it, and ``path`` its real path.
+    """
+    servers = psutil.process_iter(["name", "cwd"])
+    users = [each for each in servers if each.info == {"name": "postgres", "cwd": str(path)}]
+    if read_state(data)[0] in (each.pid for each in users):
+        return  # PostgreSQL refuses to start a second server
+    for orphan in users:
+        with suppress(psutil.Error):
+            orphan.kill()
+    psutil.wait_procs(users, _ORPHAN_TIMEOUT_S)
+    (data / "postmaster.pid").unlink(missing_ok=True)
+
+
+def _become_owner(data: Path) -> Path:
+    """Give up root for the owner of ``data``, and return the path by which that user reaches it."""
+    if os.geteuid() != 0:
+        return data
+    descriptor, owner = os.open(data, os.O_RDONLY), data.stat()
+    os.set_inheritable(descriptor, True)
+    os.chdir("/")
+    os.setgroups([])
+    os.setgid(owner.st_gid)
+    os.setuid(owner.st_uid)
+    set_parent_death_signal()  # a change of user clears it
+    return Path(f"/proc/self/fd/{descriptor}")
+
+
+@click.command()
+@click.option("--data", type=Path, required=True, help="The data directory.")
+@click.option("--do", "task", type=click.Choice(["init", "sql", "serve"]), required=True, help="sql reads stdin.")
+@click.option("--port", type=int, help="Where to serve, on localhost.")
+@click.option("--instance", expose_value=False, help="Ignored. The daemon passes it to every process.")
+@click.option("--lifeline-fd", type=int, help="Do not start if this pipe is closed.")
+def main(data: Path, task: str, port: int | None, lifeline_fd: int | None) -> None:
+    """Run initdb, a single-user backend, or the server."""
+    set_parent_death_signal()
+    if lifeline_fd is not None and select.select([lifeline_fd], [], [], 0)[0]:
+        return
+    name, *arguments = {
+        "init": ["initdb", "--username=postgres", "--auth=reject", "--no-locale", "-EUTF8", "--data-checksums"],
+        "sql": ["postgres", "--single", "--log_min_error_statement=panic", "postgres"],
+        "serve": ["postgres", f"--port={port}", *(f"--{setting}" for setting in _SETTINGS)],
+    }[task]
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("PG")}
+    try:
+        program, path = find_programs() / name, data.resolve()
+        data = _become_owner(data)
+        _remove_leftovers(data, path)
+        os.execve(program, [program, *arguments], environment | {"PGDATA": str(data), "LC_ALL": "C"})  # noqa: S606
+    except (CommandError, OSError) as error:
+        print_error(f"error: {error}")
+        sys.exit(os.EX_CONFIG)
+
+
+if __name__ == "__main__":
+    main()

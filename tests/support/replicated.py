@@ -1,0 +1,38 @@
+"""The cluster of `cluster init --replicated` on free ports, with its supervised PostgreSQL server."""
+
+from pathlib import Path
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import init_folder
+from orchestrator.config.ports import assign_free_ports
+from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.postmaster import find_programs
+from tests.support.running_cluster import RunningCluster
+from tests.support.tools import skip_for_lack_of
+
+
+class ReplicatedCluster(RunningCluster):
+    """``run("up")`` starts it, and as a context manager it is stopped at the end. Skips without PostgreSQL."""
+
+    def __init__(self, folder: Path, *, is_test: bool = False, lease_duration: str = "1.5s") -> None:
+        try:
+            find_programs()
+        except CommandError:
+            skip_for_lack_of("PostgreSQL's initdb and postgres")
+        self.folder = folder
+        path, _ = init_folder(folder, is_replicated=True)
+        assign_free_ports(path, always=True)
+        lines = path.read_text().splitlines(keepends=True)
+        text = "".join(
+            line + line.replace("database: supervised", f"lease_duration: {lease_duration}")
+            if line.strip() == "database: supervised"
+            else line
+            for line in lines
+        )
+        path.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
+        self.config = load_config(path)
+
+    def leader(self, node: str) -> str | None:
+        """Return the replica that leads ``node``, such as ``HDFC-2``, as of the last health check."""
+        replicas = [each for each in self.nodes().values() if each["node"] == node and each["replica"]]
+        return next((each["name"] for each in replicas if each["replica"]["is_leader"]), None)
