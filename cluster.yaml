@@ -23,6 +23,14 @@ gateway:
   # Limits for each client. Over them it gets RESOURCE_EXHAUSTED with a retry delay, and `status` counts that. The
   # rate limit is in requests per second, and each payment of a batch counts as one.
   # limits: {max_concurrent_calls: 256, rate_limit: off}
+  # A PostgreSQL database in place of the SQLite file in state/, here or for any bank. docs/configuration.md has the
+  # other keys, and `cluster init --replicated` writes a complete example.
+  #   database: postgresql://gateway@db.example.org/gateway
+  #   password_file: gateway.password
+  # With PostgreSQL, a list in place of `address` runs several replicas, one of which leads.
+  #   replicas: [localhost:50052, localhost:50053]
+  # Where to serve metrics, liveness and readiness over HTTP. By default, nowhere.
+  #   monitoring: localhost:9464
 
 # Any number of banks, each with its own database in state/. A name has up to 32 letters and digits, with
 # single hyphens between them.

@@ -157,7 +157,8 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     from orchestrator.proxy.addresses import CLIENT, GATEWAY
     from orchestrator.supervisor.up import format_last_output, is_settled
 
-    code = exit_code(nodes)
+    # Replicas on other hosts may be started later.
+    code = exit_code([n for n in nodes if n["state"] != "REMOTE" or n["is_responding"] or n["name"] == n["node"]])
     if all_ready([node for node in nodes if node["state"] != "REMOTE"]):
         code &= ~BANK_DOWN
     print_status(nodes, output, code, client_address=config.address_for(CLIENT, GATEWAY))
@@ -165,7 +166,7 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
         if node["state"] == "FATAL":
             click.echo(f"\n{node['name']} could not be started: {node['reason']}", err=True)
             click.echo(format_last_output(node), err=True, nl=False)
-        elif node["state"] == "REMOTE" and not node["is_responding"]:
+        elif node["state"] == "REMOTE" and not node["is_responding"] and node["name"] == node["node"]:
             click.echo(f"{export_hint(node['name'])}, and start it there.", err=True)
     if has_program_changed(config.folder.control_socket):
         _warn(PROGRAM_CHANGED)
@@ -208,7 +209,7 @@ def _warn(message: str) -> None:
 @folder_option
 @click.pass_context
 def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: ClusterFolder) -> None:
-    """Stop the gateway, then the banks, then the supervisor, within ten seconds.
+    """Stop the gateway, then the banks, then the PostgreSQL that `up` started, then the supervisor.
 
     \b
     Examples:
@@ -224,9 +225,11 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     elif wipe:
         _confirm_wipe(folder)
     remote_banks: list[str] = []
+    outside: dict[str, object] = {}
     with suppress(ConfigError):  # a cluster with an invalid configuration can still be stopped
         config = load_config(folder.config)
         remote_banks = list(config.remote_banks)
+        outside = {name: config.database(name) for name, node in config.nodes.items() if "://" in node.database}
         enable_failpoints(folder.failpoint_file("down") if config.is_test else None)
     # Held until the files are gone, so that a cluster that is started meanwhile is not wiped.
     with cluster_lock(folder.state) if wipe else nullcontext():
@@ -237,6 +240,7 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     lines = ["The cluster is down." if was_up else "The cluster was not up."]
     if wipe:
         lines.append(f"All databases, certificates and logs in {folder.root} are deleted.")
+        lines += [f"{url} was left alone: drop it before {name} starts again." for name, url in outside.items()]
     advice = "delete its database there, since this cluster no longer exists" if wipe else "it was not stopped"
     lines += [f"{name} runs elsewhere: {advice}." for name in remote_banks]
     print_result(output, "\n".join(lines), was_up=was_up, is_wiped=wipe)
@@ -275,9 +279,12 @@ def _stop_with_progress(folder: ClusterFolder) -> bool:
 def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, folder: ClusterFolder) -> None:
     """Stop NODE gracefully, start it again, and wait until it is ready. This also starts a FATAL node.
 
+    The replicas of a node are restarted one at a time, followers first, so that no payment fails.
+
     \b
     Examples:
       cluster restart HDFC
+      cluster restart HDFC-2      only this replica
       cluster restart --rolling
     """
     from orchestrator.supervisor.up import restart_nodes

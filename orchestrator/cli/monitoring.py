@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import click
 
 from interbank.names import is_address, is_bank_name, match_name
+from nodes.common.errors import ConfigError
 from orchestrator.cli.options import (
     PAYMENT_ID,
     complete_node,
@@ -50,7 +51,8 @@ def status(*, watch: bool, output: str, folder: ClusterFolder) -> None:
 
     A bank's net position is what the other banks owe it (+) or what it owes them (-). The last
     line has the result of the gateway's latest check that the ledgers balance, which runs every
-    few seconds. A narrow terminal shows fewer columns; `-o wide` shows all.
+    few seconds. A narrow terminal shows fewer columns; `-o wide` shows all. Replicas are
+    marked leader or follower, and a node is down only if none of its replicas serves.
 
     \b
     Exit code: 0 if there is no problem, otherwise the sum of
@@ -139,7 +141,7 @@ def _describe_processes(root_pid: int, names: dict[int, str]) -> Iterator[dict[s
     for process in (root, *root.children(recursive=True)):
         with suppress(psutil.Error), process.oneshot():  # it may have just exited
             times, command = process.cpu_times(), process.cmdline()
-            module = next((name for flag, name in pairwise(command) if flag == "-m"), "-")
+            module = next((name for flag, name in pairwise(command) if flag == "-m"), process.name())
             yield {
                 "name": names.get(process.pid) or module.rpartition(".")[2],
                 "pid": process.pid,
@@ -186,7 +188,7 @@ def logs(
     \b
     Examples:
       cluster logs                        the last 50 lines of all nodes
-      cluster logs HDFC -f                one bank, and what it writes from now on
+      cluster logs HDFC -f                one bank or replica, and what it writes from now on
       cluster logs --since 5m --grep DECLINED
       cluster logs --payment 01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d -o json
     """
@@ -204,15 +206,27 @@ def logs(
 def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str, ...]:
     """Return the requested nodes, or by default all that have a log. Raises if there is nothing to read."""
     stems = sorted(path.stem for path in folder.logs.glob("*.log"))
-    known = tuple(name for name in stems if name == "gateway" or is_bank_name(name))
+    known = tuple(name for name in stems if re.fullmatch(r"gateway(-\d+)?", name) or is_bank_name(name))
     if not (requested or known):
         raise CommandError(f"there are no logs in {folder.logs} yet: `cluster up` starts the cluster")
     logged = {*stems, *(path.stem for path in folder.logs.glob("*.stderr"))}
-    requested = tuple(match_name(node, logged) for node in requested)
+    requested = tuple(
+        name for node in requested for name in _find_replicas(folder, node) or [match_name(node, logged)]
+    )
     for node in requested:
         if node not in logged:
             raise CommandError(f"{node!r} has no log in {folder.logs}; there are: {', '.join(stems) or 'none'}")
     return requested or known
+
+
+def _find_replicas(folder: ClusterFolder, node: str) -> list[str]:
+    """Return the local replicas of a node; none if cluster.yaml is invalid, when the logs must remain readable."""
+    from orchestrator.config.cluster_yaml import load_config
+
+    with suppress(ConfigError):
+        members = load_config(folder.config).members
+        return [each.name for each in members if each.is_local and each.node.lower() == node.lower()]
+    return []
 
 
 @click.command()

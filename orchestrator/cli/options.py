@@ -71,9 +71,10 @@ def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> li
 
     folder = ctx.params.get("folder")  # None if --file is invalid
     try:
-        names = load_config(folder.config).addresses if folder is not None else ()
+        config = folder and load_config(folder.config)
     except ConfigError:
         return []
+    names = config.addresses | config.listen_addresses if config else {}
     return [name for name in names if name.lower().startswith(incomplete.lower())]
 
 

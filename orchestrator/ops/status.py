@@ -15,7 +15,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
-from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, all_ready, fetch_nodes
+from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -66,12 +66,23 @@ def is_down(nodes: Nodes) -> bool:
     return all(node["state"] in ("STOPPED", "REMOTE") for node in nodes)
 
 
+def _leaders(nodes: Nodes) -> list[Node]:
+    """Return the process that speaks for each node. Followers have no counters, and a frozen leader old ones."""
+    ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node["counters"]), node["is_responding"]))
+    return list({node["node"]: node for node in ranked}.values())
+
+
+def _other_replicas(node: Node, nodes: Nodes) -> list[Node]:
+    return [each for each in nodes if each["node"] == node["node"] and each is not node]
+
+
 # Problems
 
 
 def exit_code(nodes: Nodes) -> int:
     """Return the sum of the codes of all problems, or 0 if there are none."""
-    down = {node["role"] for node in nodes if not node["is_ready"]}
+    serving = {node["node"] for node in nodes if node["is_ready"]}
+    down = {node["role"] for node in nodes if node["node"] not in serving}
     problems = {
         GATEWAY_DOWN: "gateway" in down,
         BANK_DOWN: "bank" in down,
@@ -89,13 +100,23 @@ def list_warnings(nodes: Nodes) -> list[str]:
 
 def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
     yield from node["warnings"]
-    if node["role"] == "gateway" and _is_balance_check_overdue(nodes):
-        error = node["counters"]["balance_check_error"]
+    yield from _replica_warnings(node, _other_replicas(node, nodes))
+    if (error := node["counters"].get("balance_check_error")) and _is_balance_check_overdue(nodes):
         yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
     for problem in _stale_exports(node, nodes):
         from orchestrator.config.cluster_yaml import export_hint
 
-        yield f"{problem}: {export_hint(node['name'])}"
+        yield f"{problem}: {export_hint(node['node'])}"
+
+
+def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
+    if not node["is_ready"] and any(each["is_ready"] for each in others):
+        yield f"is not serving, so {node['node']} has one replica fewer"
+    for leader in filter(is_leader, others) if node["is_responding"] else ():
+        if node["users_digest"] != leader["users_digest"]:
+            yield f"its users.json differs from that of {leader['name']}: copy the same file to every replica"
+        if node["certificate"].get("token_key") != leader["certificate"].get("token_key"):
+            yield f"its token.key differs from that of {leader['name']}: copy the same file to every replica"
 
 
 def _stale_exports(node: Node, nodes: Nodes) -> Iterator[str]:
@@ -128,10 +149,13 @@ def _is_balance_check_overdue(nodes: Nodes) -> bool:
 
 def _is_in_doubt_too_long(nodes: Nodes) -> bool:
     """After a restart of a bank or the gateway, old transactions get the same time again to be resolved."""
-    restarted = {node["name"] for node in nodes if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S}
+    leaders = _leaders(nodes)
+    restarted = {
+        node["node"] for node in leaders if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S
+    }
     return any(
-        _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node["name"], "gateway"))
-        for node in nodes
+        _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node["node"], "gateway"))
+        for node in leaders
     )
 
 
@@ -150,8 +174,9 @@ def _hints(nodes: Nodes) -> Iterator[str]:
         if node["state"] in ("FATAL", "STOPPED"):
             yield "up"
         if _is_revoked(node):
-            yield f"certs rotate {node['name']}"
-        if (node["state"] == "REMOTE" and not node["is_responding"]) or any(_stale_exports(node, nodes)):
+            yield f"certs rotate {node['node']}"
+        is_absent = node["state"] == "REMOTE" and not node["is_responding"]
+        if node["name"] == node["node"] and (is_absent or any(_stale_exports(node, nodes))):
             yield f"export {node['name']}"
     if any(days is not None and days <= _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
         yield "certs rotate"
@@ -211,7 +236,8 @@ def summarize(nodes: Nodes) -> str:
     parts = (
         f"{sum(node['is_ready'] for node in nodes)} of {len(nodes)} serving",
         _describe_balance_check(nodes),
-        f"{in_doubt} in doubt" + (f" (oldest {max(map(_oldest_in_doubt_s, nodes)):.0f} s)" if in_doubt else ""),
+        f"{in_doubt} in doubt"
+        + (f" (oldest {max(map(_oldest_in_doubt_s, _leaders(nodes))):.0f} s)" if in_doubt else ""),
         f"faults: {faults} active" if faults else "",
     )
     return " | ".join(filter(None, parts))
@@ -228,7 +254,12 @@ def _status_row(node: Node, in_doubt: int) -> dict[str, str]:
     validity = "-" if days is None else "expired" if days < 0 else f"{days}d"
     # Every route ends at the gateway, so its row would only repeat the banks' faults.
     faults = [fault for fault in node["faults"] if node["role"] == "bank" or "client" in fault.values()]
-    info = [_describe_node(node, in_doubt), *(f"{each['text']} ({each['left_s']:.0f} s left)" for each in faults)]
+    role = "" if node["replica"] is None or node["reason"] else "leader" if is_leader(node) else "follower"
+    info = [
+        role,
+        _describe_node(node, in_doubt),
+        *(f"{each['text']} ({each['left_s']:.0f} s left)" for each in faults),
+    ]
     return {
         "name": node["name"],
         "role": node["role"],
@@ -266,7 +297,7 @@ def _describe_balance_check(nodes: Nodes) -> str:
     result, error = counters.get("balance_check", ""), counters.get("balance_check_error", "")
     if is_down(nodes):
         return ""
-    if any(node["role"] == "gateway" and not node["is_responding"] for node in nodes):
+    if any(node["role"] == "gateway" and not node["is_responding"] for node in _leaders(nodes)):
         error = "the gateway does not respond"
     elif all_ready(nodes) and not _is_balance_check_overdue(nodes):
         error = ""  # it may name a bank that is back; the next check follows within seconds
@@ -296,11 +327,11 @@ def _is_revoked(node: Node) -> bool:
 
 
 def _gateway_counters(nodes: Nodes) -> Mapping[str, Any]:
-    return next((node["counters"] for node in nodes if node["role"] == "gateway"), {})
+    return next((node["counters"] for node in _leaders(nodes) if node["role"] == "gateway"), {})
 
 
 def _in_doubt_total(nodes: Nodes) -> int:
-    return sum(node["counters"].get("in_doubt", 0) for node in nodes)
+    return sum(node["counters"].get("in_doubt", 0) for node in _leaders(nodes))
 
 
 def _oldest_in_doubt_s(node: Node) -> float:

@@ -95,6 +95,11 @@ def all_ready(nodes: Nodes) -> bool:
     return all(node["is_ready"] for node in nodes)
 
 
+def is_leader(node: Node) -> bool:
+    """Return whether a process held the lease of its database at the last health check."""
+    return bool(node["replica"] and node["replica"]["is_leader"])
+
+
 def wait_for_nodes(
     path: Path,
     condition: Callable[[Nodes], bool],

@@ -18,6 +18,7 @@ from uuid import uuid4
 
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
+from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.control import Message
@@ -148,8 +149,6 @@ class RemoteNode:
 
 class ManagedNode:
     """A node whose process the daemon starts, stops and restarts."""
-
-    _process_type = ChildProcess
 
     def __init__(
         self, spec: NodeSpec, plan: Plan, monitor: HealthMonitor, record: RecordEvent, lifeline_fd: int
@@ -324,9 +323,10 @@ class ManagedNode:
         self._starts += 1
         self._health = Health()
         command = [*self.spec.command, "--instance", self._instance, "--lifeline-fd", str(self._lifeline_fd)]
+        kind = Postmaster if self.spec.role == POSTGRES else ChildProcess
         try:
             failpoint("supervisor.spawn.before-exec")
-            self._process = self._process_type(command, output=self._output, lifeline_fd=self._lifeline_fd)
+            self._process = kind(command, output=self._output, lifeline_fd=self._lifeline_fd)
         except OSError as error:
             message = f"{error.strerror}: {error.filename or command[0]}"
             self._apply(Exited(None, message))
@@ -356,8 +356,6 @@ class ManagedNode:
 
 class PostgresNode(ManagedNode):
     """The supervised PostgreSQL server. It is restarted when it exits, but never killed for being slow."""
-
-    _process_type = Postmaster
 
     def _start_checks(self, process: ChildProcess) -> None:
         if process is self._process:

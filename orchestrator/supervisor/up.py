@@ -13,10 +13,11 @@ from dataclasses import asdict
 
 import click
 
+from interbank.names import match_name
 from nodes.common.failpoints import failpoint
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import POSTGRES, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import ensure_accounts, read_users
 from orchestrator.output.console import Progress
@@ -32,6 +33,7 @@ from orchestrator.supervisor.control import (
     all_ready,
     fetch_nodes,
     has_program_changed,
+    is_leader,
     is_responding,
     require_nodes,
     send_command,
@@ -84,14 +86,15 @@ def run_in_foreground(
 def is_settled(nodes: Nodes) -> bool:
     """Return whether every local node is ready, or cannot become ready without an operator.
 
-    A bank never becomes ready if the gateway is FATAL or rejects it.
+    A bank never becomes ready if the gateway is FATAL or rejects it, and no node does without its database.
     """
-    is_gateway_fatal = any(node["role"] == "gateway" and node["state"] == "FATAL" for node in nodes)
+    roles = {node["role"] for node in nodes}
+    is_blocked = bool({"gateway", POSTGRES} & roles - {node["role"] for node in nodes if node["state"] != "FATAL"})
     rejected = {bank for node in nodes for bank in node["counters"].get("diverged_banks", ())}
     return all(
         node["is_ready"]
         or node["state"] in ("FATAL", "REMOTE")
-        or (node["state"] == "RUNNING" and (is_gateway_fatal or node["name"] in rejected))
+        or (node["state"] == "RUNNING" and (is_blocked or node["node"] in rejected))
         for node in nodes
     )
 
@@ -318,19 +321,23 @@ def _add_banks(config: ClusterConfig, banks: list[str]) -> None:
 
 
 def restart_nodes(folder: ClusterFolder, name: str | None, timeout_s: float) -> Iterator[Node]:
-    """Restart the node ``name``, or all local nodes one at a time, and yield each when it is ready again.
+    """Restart the process ``name``, the local replicas of the node ``name``, or all local nodes, one at a time.
+
+    Yields each process when it is ready again. Followers come first, so that the lease changes hands only once.
 
     Raises `CommandError` unless every node that was ready before is ready again within ``timeout_s``.
     """
     socket = folder.control_socket
     if has_program_changed(socket):
         raise CommandError(PROGRAM_CHANGED)
-    if name in (None, GATEWAY):
+    if name is None or name.lower().startswith(GATEWAY):
         read_users(load_config(folder.config))  # with an invalid file the gateway would not come back
     before = {node["name"]: node for node in fetch_nodes(socket)}
+    name = name and match_name(name, {*before, *(node["node"] for node in before.values())})
+    local = [node for node in reversed(before.values()) if node["state"] != "REMOTE" and node["role"] != POSTGRES]
     # The gateway last: without it every payment fails, without a bank only that bank's payments.
-    local = [each for each in reversed(before) if before[each]["state"] != "REMOTE"]
-    for each in local if name is None else [name]:
+    local.sort(key=lambda node: (node["role"] == "gateway", is_leader(node)))
+    for each in [node["name"] for node in local if name in (None, node["node"])] or [str(name)]:
         send_command(socket, {"do": "restart", "node": each})
         yield _wait_for_restart(folder, before[each], timeout_s)
     # After a restart of the gateway, the banks are ready only once they have reconnected.

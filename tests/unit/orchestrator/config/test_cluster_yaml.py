@@ -56,6 +56,54 @@ def _is_a_commented_key(line):
     return line.startswith("# ") and line[2:].lstrip().partition(":")[0].replace("_", "").isalpha() and ":" in line
 
 
+URL = "postgresql://u@db/one"
+PAIR = "replicas: [localhost:1, localhost:2]"
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (f"gateway: {{{PAIR}}}", "gateway.replicas: share one PostgreSQL database"),
+        (f"gateway: {{{PAIR}, database: {URL}, address: a:3}}", "gateway.address: cannot be combined with"),
+        (f"gateway: {{replicas: 2, database: {URL}}}", "gateway.replicas: must be a list, such as [localhost"),
+        (f"gateway: {{replicas: [a:1, a:1], database: {URL}}}", "port 1 is also the port of gateway.replicas.0"),
+        (f"gateway: {{replicas: [{{address: a:1, run: here}}], database: {URL}}}", "did you mean runs?"),
+        ("gateway: {monitoring: localhost:1001}", "port 1001 is also the port of gateway.monitoring"),
+        ("gateway: {database: supervised}", "gateway.database: needs the server"),
+        ("gateway: {require_standby: true}", "gateway.require_standby: applies only with `database"),
+        ("gateway: {database: postgresql://u:hunter2@db/one}", "must not contain the password"),
+        ("gateway: {address: postgresql://u:hunter2@db/one}", "gateway.address: a URL is not host:port"),
+        ("postgres: postgresql://u:hunter2@db/one", "postgres: must be a block of keys, not a URL"),
+        ("postgres: {address: localhost:1001}", "postgres.address: port 1001 is also the port of banks.HDFC"),
+        ("postgres: {adress: localhost:1}", "did you mean address?"),
+        (f"  A: {{database: {URL}}}", "banks.A.address: is missing"),
+        (
+            "  A: {address: a:1, runs: elsewhere, database: supervised}\npostgres: {}\ngateway: {address: g:2}",
+            "only for",
+        ),
+        (
+            f"  A: {{{PAIR}, database: {URL}}}\n  a-2: {{address: a:3}}",
+            "'a-2' is also the name of another process",
+        ),
+        (
+            f"  A: {{address: a:1, database: {URL}}}\ngateway: {{database: postgres://v@db/one}}",
+            "database of gateway",
+        ),
+    ],
+)
+def test_a_mistake_about_replicas_or_databases_is_one_error_without_the_password(read, text, error):
+    [line] = errors(read, MINIMAL + text)
+    assert error in line
+    assert "hunter2" not in line
+
+
+def test_replicas_are_numbered_and_only_local_ones_listen_here(read):
+    replicas = "[{address: a:1, listen: 0.0.0.0}, {address: b:1, runs: elsewhere}]"
+    config = read(f"{MINIMAL}gateway: {{replicas: {replicas}, database: {URL}}}")
+    assert config.addresses == {"gateway": "127.0.0.1:1,b:1", "HDFC": "localhost:1001"}
+    assert config.listen_addresses == {"gateway-1": "0.0.0.0:1", "HDFC": "localhost:1001"}
+
+
 def test_durations_are_read_in_their_units(read):
     config = read(MINIMAL + "restart: {backoff: 50ms, max_backoff: 1m, give_up_after: 3 starts in 2s}\n")
     assert (config.restart.backoff, config.restart.max_backoff) == (0.05, 60.0)

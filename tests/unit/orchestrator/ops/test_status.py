@@ -272,3 +272,28 @@ def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
 def test_the_hint_is_the_command_that_helps(fields, command):
     assert hint([node("gateway"), node(**fields)]) == command
     assert hint([stopped("HDFC")]) == "cluster up"
+
+
+def replica(number, *, leads=False, **fields):
+    place = {"is_leader": leads, "leader_address": ""}
+    return {**node("gateway", replica=place, **fields), "name": f"gateway-{number}"}
+
+
+def test_a_node_with_one_serving_replica_needs_attention_but_is_not_down():
+    assert exit_code([replica(1, is_ready=False), replica(2, leads=True)]) == 16
+    assert exit_code([replica(1, is_ready=False), replica(2, is_ready=False)]) == 1
+
+
+def test_the_counters_are_the_leaders_not_the_last_ones_of_a_frozen_leader():
+    frozen = replica(2, is_responding=False, is_ready=False, counters={"balance_check": "WRONG"})
+    leader = replica(1, leads=True, counters={"balance_check": "balanced"})
+    frozen["replica"] = None
+    assert "money balanced" in summarize([frozen, leader, replica(3)])
+
+
+@pytest.mark.parametrize(
+    ("fields", "file"), [({"users_digest": "1"}, "users.json"), ({"certificate": {"token_key": "1"}}, "token.key")]
+)
+def test_a_replica_whose_files_differ_from_the_leaders_is_named(fields, file):
+    [warning] = list_warnings([replica(1, **fields), replica(2, leads=True), replica(3)])
+    assert warning.startswith(f"gateway-1: its {file} differs from that of gateway-2")

@@ -1,0 +1,82 @@
+"""The cluster of `cluster init --replicated` under its supervisor. The tests share one, and the last wipes it."""
+
+import json
+import os
+import signal
+
+import psutil
+import pytest
+
+from tests.e2e.load import Customers
+from tests.support.replicated import ReplicatedCluster
+from tests.support.timing import wait_until
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ReplicatedCluster(tmp_path_factory.mktemp("replicated"), lease_duration="3s") as cluster:
+        cluster.run("up", "--wait", "55s")
+        yield cluster
+
+
+def pids(cluster):
+    return {name: node["pid"] for name, node in cluster.nodes().items()}
+
+
+def pay_once_all_are_ready(cluster):
+    wait_until(lambda: all(node["is_ready"] for node in cluster.nodes().values()), "all are ready")
+    assert cluster.shell_json("alice", "pay bob@ICICI 1 from HDFC")["payment"]["state"] == "committed"
+
+
+def test_status_shows_one_leader_of_each_node_and_the_database(cluster):
+    pay_once_all_are_ready(cluster)
+    *replicas, postgres = json.loads(cluster.run("status", "-o", "json").stdout)["nodes"]
+    leaders = [each["node"] for each in replicas if each["info"].startswith("leader")]
+    assert (
+        leaders == [each["node"] for each in replicas if each["info"] == "follower"] == list(cluster.config.nodes)
+    )
+    assert psutil.Process(postgres["pid"]).name() == "postgres"
+
+
+def test_logs_of_a_node_are_those_of_all_its_replicas(cluster):
+    for name, expected in ("gateway", {"gateway-1", "gateway-2"}), ("hdfc-2", {"HDFC-2"}):
+        lines = cluster.run("logs", name, "-n", "9999", "-o", "json").stdout.splitlines()
+        assert {json.loads(line)["node"] for line in lines} == expected
+
+
+def test_a_killed_leader_is_replaced_and_restarted(cluster):
+    leader = cluster.leader("gateway")
+    os.kill(pid := pids(cluster)[leader], signal.SIGKILL)
+    wait_until(lambda: pids(cluster)[leader] != pid and cluster.leader("gateway"), "another process leads")
+    pay_once_all_are_ready(cluster)
+
+
+@pytest.mark.parametrize("node", ["HDFC", "gateway"])
+def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
+    leader = cluster.leader(node)
+    with Customers(cluster.folder) as customers:
+        lines = cluster.run("restart", node, "-o", "json").stdout.splitlines()
+        customers.pay_more(20)
+    assert [json.loads(line)["node"] == leader for line in lines] == [False, True]
+    assert customers.failures == []
+
+
+def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):
+    before = pids(cluster)
+    cluster.run("chaos", "pause", "postgres", "--hold")
+    wait_until(lambda: not any(node["is_ready"] for node in cluster.nodes().values()), "none is ready")
+    assert all(node["is_responding"] and node["reason"] for node in list(cluster.nodes().values())[:-1])
+    # This leaves stopped backends behind, which keep a new server from starting.
+    os.kill(before["postgres"], signal.SIGKILL)
+    pay_once_all_are_ready(cluster)
+    assert [name for name, pid in pids(cluster).items() if pid != before[name]] == ["postgres"]
+
+
+def test_down_stops_the_database_last_and_wipe_deletes_it(cluster):
+    server = psutil.Process(pids(cluster)["postgres"])
+    cluster.run("down")
+    events = map(json.loads, cluster.run("events", "-o", "json").stdout.splitlines())
+    *_, last = (event for event in events if event["event"] == "terminated")
+    assert (last["node"], last["text"], server.is_running()) == ("postgres", "exit code 0", False)
+    cluster.run("down", "--wipe", "--yes")
+    assert not cluster.config.folder.state.exists()
