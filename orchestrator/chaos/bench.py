@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,8 @@ from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempC
 from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
-from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.config.paths import POSTGRES
+from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
@@ -69,6 +70,8 @@ class BenchLoad:
     payees: int = _PAYEES
     history: int = 0
     """The number of payments on record before the load starts."""
+    replicas: int = 0
+    """As in `ClusterSpec`."""
 
     @property
     def title(self) -> str:
@@ -89,7 +92,7 @@ class BenchLoad:
         """The temporary cluster for this load."""
         banks = [f"BANK{number:02}" for number in range(1, self.banks + 1)]
         balances = {f"payer-{number}": _OPENING_BALANCE for number in range(self.payers)}
-        return ClusterSpec(banks, balances, "liveness: {hung_after: 5m}", "bench.local")
+        return ClusterSpec(banks, balances, "liveness: {hung_after: 5m}", "bench.local", self.replicas, "10s")
 
     def generator_config(self, cluster: ClusterHandle, user: str = "") -> GeneratorConfig:
         """Configure the generator for a cluster of `cluster_spec`, or for ``user`` in any running cluster."""
@@ -139,6 +142,12 @@ def bench_cluster(load: BenchLoad, parent: Path, settings: str = "") -> Iterator
 
 def _preload(cluster: TempCluster, load: BenchLoad) -> None:
     folder = cluster.folder
+    if load.replicas:  # PostgreSQL is not running yet, so the banks open the payees' accounts themselves
+        for path in map(folder.accounts, cluster.config.banks):
+            content = json.loads(path.read_bytes())
+            content["accounts"] |= {f"payee-{number}": 0 for number in range(load.payees)}
+            path.write_text(json.dumps(content))
+        return
     command = module_command(
         "nodes.recovery.preload",
         payees=load.payees,
@@ -159,7 +168,7 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCost:
-    """The resources that one process has used; ``role`` is gateway, bank or generator."""
+    """The resources that one process has used; ``role`` is gateway, bank, postgres or generator."""
 
     name: str
     role: str
@@ -241,11 +250,11 @@ class _CostMeter:
 
     def __init__(self, cluster: ClusterHandle) -> None:
         config = cluster.config
-        self._pids: dict[str, int] = {
-            name: node["pid"] for name, node in cluster.nodes().items() if node.get("pid")
+        self._processes = {
+            name: (node["role"], node["pid"]) for name, node in cluster.nodes().items() if node.get("pid")
         }
         self._clients = {
-            name: connect_gateway(config) if name == GATEWAY else connect_bank(config, name) for name in self._pids
+            each.name: connect_member(config, each) for each in config.members if each.name in self._processes
         }
 
     def close(self) -> None:
@@ -258,14 +267,17 @@ class _CostMeter:
     def read_costs(self, generator_pid: int) -> list[ProcessCost]:
         """Return what each process has used since its start, without fsyncs. Raises `CommandError`."""
         costs = []
-        for name, pid in {**self._pids, "callers": generator_pid}.items():
-            role = {GATEWAY: "gateway", "callers": "generator"}.get(name, "bank")
+        for name, (role, pid) in {**self._processes, "callers": ("generator", generator_pid)}.items():
             try:
                 process = psutil.Process(pid)
                 cpu, memory, written = process.cpu_times(), process.memory_info(), written_bytes(pid)
+                cpu_s = cpu.user + cpu.system
+                for backend in process.children(recursive=True) if role == POSTGRES else ():
+                    with suppress(psutil.NoSuchProcess):
+                        cpu_s += sum(backend.cpu_times()[:2])
             except psutil.NoSuchProcess as error:
                 raise CommandError(f"{name} exited during the load; see its log") from error
-            costs.append(ProcessCost(name, role, cpu.user + cpu.system, memory.rss, 0, written))
+            costs.append(ProcessCost(name, role, cpu_s, memory.rss, 0, written))
         return costs
 
 
@@ -356,7 +368,7 @@ def _result_to_json(result: BenchResult) -> dict[str, Any]:
         "load": load.name,
         "title": load.title,
         "call": load.style,
-        **{name: getattr(load, name) for name in ("callers", "batch", "banks", "payees", "history")},
+        **{name: getattr(load, name) for name in ("callers", "batch", "banks", "payees", "history", "replicas")},
         "measured_s": round(window.duration_s, 3),
         "payments": window.payments,
         "payments_per_s": round(window.payments_per_s, 1),

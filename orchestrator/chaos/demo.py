@@ -2,15 +2,17 @@
 
 The demo needs no failpoint. It pauses the payee's bank, so that the decision has to wait. The payer's bank votes
 yes and is killed with SIGKILL. Then the payee's bank resumes and votes. Every step is verified.
+
+If the gateway has replicas, its leader is killed at that moment instead, and a follower takes over.
 """
 
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from interbank import Client, ClientError, PaymentRequest, Unauthenticated, new_payment_id
+from interbank import Client, ClientError, PaymentRequest, PaymentResult, Unauthenticated, new_payment_id
 from interbank.money import format_money
 from nodes.core.settlement import check_positions, sum_paid_in
 from nodes.security.users import Role
@@ -21,6 +23,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import stream_command
 
 _AMOUNT_MINOR = 10_000
@@ -62,23 +65,28 @@ class Demo:
         self._accounts = accounts
         self._log = log
         self._currency = cluster.config.currency
+        payer, payee = f"{accounts.payer}@{accounts.payer_bank}", f"{accounts.payee}@{accounts.payee_bank}"
+        self._request = PaymentRequest(new_payment_id(), payer, payee, _AMOUNT_MINOR, self._currency, "demo")
         self._started_s = time.monotonic()
 
     def run(self) -> None:
         """Run all steps. Raises `CommandError` or `interbank.ClientError` if one fails."""
         payer, payer_bank, *_ = self._accounts
-        with self._cluster.connect() as client:
+        is_replicated = len(self._cluster.config.gateway.replicas) > 1
+        with self._cluster.connect(retry=is_replicated) as client:
             self._log_in(client)
             before = client.balances(payer_bank).balances[0]
             available, amount = self._format(before.available_minor), self._format(_AMOUNT_MINOR)
             self._step(f"{payer} has {available} at {payer_bank}")
             if before.available_minor < _AMOUNT_MINOR:
                 raise CommandError(f"{payer} has only {available} at {payer_bank}, and needs {amount}")
-            outcome = self._pay_through_crash(client)
+            outcome = self._pay_through_failover(client) if is_replicated else self._pay_through_crash(client)
             posted_minor = before.posted_minor - (_AMOUNT_MINOR if outcome == COMMITTED else 0)
             self._await(
                 lambda: self._has_posted(client, posted_minor),
-                f"{payer_bank} is back, and has applied the decision",
+                f"{payer_bank} has debited {amount} once, and holds nothing"
+                if is_replicated
+                else f"{payer_bank} is back, and has applied the decision",
             )
         positions = snapshot_positions(self._cluster)
         if findings := check_positions(positions):
@@ -86,7 +94,8 @@ class Demo:
         self._step("all banks agree on what they owe each other")
         total = self._format(sum_paid_in(positions)[self._currency])
         self._step(f"all ledgers add up: customers own {total}, exactly what was paid in")
-        self._log(draw_diagram(self._accounts, outcome))
+        if not is_replicated:
+            self._log(draw_diagram(self._accounts, outcome))
 
     def _log_in(self, client: Client) -> None:
         """Try the demo password, then the one of the cluster handle."""
@@ -99,29 +108,68 @@ class Demo:
             client.login(payer, self._cluster.password)
 
     def _pay_through_crash(self, client: Client) -> str:
-        payer, payer_bank, payee, payee_bank = self._accounts
-        key, payee_account = new_payment_id(), f"{payee}@{payee_bank}"
-        request = PaymentRequest(
-            key, f"{payer}@{payer_bank}", payee_account, _AMOUNT_MINOR, self._currency, "demo"
-        )
-        pause = {"do": "pause", "node": payee_bank, "for_s": _STEP_TIMEOUT_S}
-        # The bank resumes when this connection closes, even if this process is killed.
-        with (
-            ThreadPoolExecutor(1) as pool,
-            closing(stream_command(self._cluster.folder.control_socket, pause)) as paused,
-        ):
-            next(paused, None)
-            self._step(f"{payee_bank} is paused: its vote has to wait")
-            response = pool.submit(client.send, request)
-            self._step(f"{payer} pays {payee_account} {self._format(_AMOUNT_MINOR)} from {payer_bank}: {key}")
-            with connect_bank(self._cluster.config, payer_bank) as bank:
-                self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")
+        _, payer_bank, _, payee_bank = self._accounts
+        with self._undecided_payment(client.send) as response:
             self._cluster.control("kill", payer_bank)
             self._step(f"{payer_bank} is killed with -9: it holds the money, but does not know the decision")
             self._step(f"{payee_bank} resumes, and votes")
         result = response.result()
         self._step(f"the gateway has decided: {result.outcome} {result.reason}".rstrip())
         return result.outcome
+
+    def _pay_through_failover(self, client: Client) -> str:
+        def pay(request: PaymentRequest) -> PaymentResult:
+            [answer] = client.pay_many([request])
+            if isinstance(answer, ClientError):
+                raise answer
+            return answer
+
+        def has_new_leader() -> bool:
+            with suppress(ClientError):
+                return self._cluster.leader_status(GATEWAY).gateway.epoch > epoch
+            return False
+
+        leader, epoch = self._cluster.leader(GATEWAY), self._cluster.leader_status(GATEWAY).gateway.epoch
+        self._step(f"{leader} leads, in epoch {epoch}")
+        with self._undecided_payment(pay) as response:
+            self._cluster.control("kill", leader)
+            if response.done():
+                raise CommandError(f"the payment was decided before {leader} could be killed: run the demo again")
+            self._step(f"{leader} is killed with -9: the money is held, and nothing is decided")
+            self._step(f"{self._accounts.payee_bank} resumes")
+        self._await(has_new_leader, f"the lease of {leader} has expired")
+        status = self._cluster.leader_status(GATEWAY)
+        self._step(f"{self._cluster.leader(GATEWAY)} has taken over, in epoch {status.gateway.epoch}")
+        if (result := response.result()).outcome != COMMITTED:
+            raise CommandError(f"the payment was {result.outcome}: {result.reason}")
+        self._step("the client has repeated the payment with the same id: committed")
+        if not pay(self._request).replayed:
+            raise CommandError("a further repeat of the payment was not recognized")
+        self._step("a further repeat gets the recorded outcome")
+        return result.outcome
+
+    @contextmanager
+    def _undecided_payment(
+        self, pay: Callable[[PaymentRequest], PaymentResult]
+    ) -> Iterator[Future[PaymentResult]]:
+        """Start the payment. During the block, the payer's bank holds the money and the payee's is paused."""
+        payer, payer_bank, _, payee_bank = self._accounts
+        key, paused_process = self._request.payment_id, self._cluster.leader(payee_bank)
+        pause = {"do": "pause", "node": paused_process, "for_s": _STEP_TIMEOUT_S}
+        # The bank resumes when this connection closes, even if this process is killed.
+        with (
+            closing(stream_command(self._cluster.folder.control_socket, pause)) as paused,
+            connect_bank(self._cluster.config, payer_bank) as bank,
+        ):
+            next(paused, None)
+            self._step(f"{paused_process} is paused: its vote has to wait")
+            pool = ThreadPoolExecutor(1)
+            response = pool.submit(pay, self._request)
+            pool.shutdown(wait=False)
+            amount = self._format(_AMOUNT_MINOR)
+            self._step(f"{payer} pays {self._request.payee_account} {amount} from {payer_bank}: {key}")
+            self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")
+            yield response
 
     def _has_posted(self, client: Client, posted_minor: int) -> bool:
         try:

@@ -23,7 +23,7 @@ from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes, fetch_supervisor
+from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
 
 SHELL = "shell"
 _RECOVERY_TIMEOUT_S = 10.0
@@ -274,6 +274,10 @@ def validate_crash(config: ClusterConfig, crash: Crash) -> None:
     """Raise `CommandError` unless the cluster has failpoints enabled and the crash is possible."""
     require_test_profile(config, "failpoints")
     name, processes, actions = crash.point.name, crash.point.processes(config), crash.point.actions
+    if nodes := [member.node for member in config.members if member.node != crash.process == member.name]:
+        raise CommandError(f"name {nodes[0]}, not a replica: a failpoint fires in the first that reaches it")
+    if crash.process in config.nodes and config.nodes[crash.process].database:
+        actions = tuple(each for each in actions if each not in _DISK_ERRORS[crash.point.phase])  # SQLite's errors
     if crash.process not in processes:
         raise CommandError(f"{crash.process} never reaches {name}; these do: {', '.join(processes)}")
     if crash.action not in actions:
@@ -328,15 +332,18 @@ def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> Cras
         if crash.action == "raise":
             return CrashResult(True, True, f"{reached} ended a call, and the process continues")
         return CrashResult(True, False, f"{reached}; it was not restarted within {timeout_s:g} s")
-    if not poll(lambda: cluster.nodes()[process]["is_ready"], timeout_s):
-        reason = cluster.nodes()[process]["reason"]
+    if not all_ready(nodes := poll(lambda: _processes(cluster, process), timeout_s, until=all_ready)):
+        reason = next(node["reason"] for node in nodes if not node["is_ready"])
         return CrashResult(True, False, f"{reached}; it does not serve within {timeout_s:g} s: {reason}")
     after_s = time.time() - crashed_at_s
     return CrashResult(True, True, f"{reached}; it serves again after {after_s:.2f} s", after_s)
 
 
 def _count_starts(cluster: ClusterHandle, name: str) -> int:
-    for node in fetch_nodes(cluster.folder.control_socket):
-        if node["name"] == name:
-            return int(node["starts"])
+    return sum(node["starts"] for node in _processes(cluster, name))
+
+
+def _processes(cluster: ClusterHandle, name: str) -> Nodes:
+    if nodes := [node for node in fetch_nodes(cluster.folder.control_socket) if node["node"] == name]:
+        return nodes
     raise CommandError(f"{name} is in cluster.yaml, but not in the running cluster; run `cluster down`, then `up`")

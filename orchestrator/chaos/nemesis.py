@@ -13,6 +13,8 @@
     kill-supervisor   SIGKILL to the supervisor, which ends all nodes; then `up`
     ================  =====================================================================
 
+With replicas, the name of a node means its leader at that time. A target may also be one replica, or the database.
+
 A schedule is plain data, so a report can store it for a replay. A fault with a duration is leased over the
 control connection, so it heals even if this process is killed. A step that is impossible at its time, for example
 while the supervisor is down, is recorded with its error and does not count.
@@ -30,6 +32,7 @@ import psutil
 
 from nodes.common.platform import IS_LINUX, limit_file_size
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.supervisor.control import (
@@ -88,9 +91,20 @@ class Schedule:
     banks: tuple[str, ...]
     steps: tuple[FaultStep, ...]
     awaits_recovery: bool = False
+    is_replicated: bool = False
+    """Whether it is for a cluster with two replicas of each node, on a supervised PostgreSQL server."""
 
     @classmethod
-    def draw(cls, seed: int, for_s: float, banks: Sequence[str], kinds: Sequence[str], every_s: float) -> Self:
+    def draw(
+        cls,
+        seed: int,
+        for_s: float,
+        banks: Sequence[str],
+        kinds: Sequence[str],
+        every_s: float,
+        *,
+        is_replicated: bool = False,
+    ) -> Self:
         """Draw a step about every ``every_s``. Each of the ``kinds`` occurs once before any is repeated."""
         random = Random(f"{seed}/{for_s}/{','.join(banks)}/{','.join(kinds)}/{every_s}")
         steps: list[FaultStep] = []
@@ -100,9 +114,10 @@ class Schedule:
             deck = deck or random.sample(kinds, len(kinds))
             kind = deck.pop()
             lasts_s = min(random.uniform(*_DURATIONS_S.get(kind, (0.0, 0.0))), for_s - at_s)
-            steps.append(FaultStep(round(at_s, 2), kind, random.choice(_targets(kind, banks)), round(lasts_s, 2)))
+            target = random.choice(_targets(kind, banks, is_replicated=is_replicated))
+            steps.append(FaultStep(round(at_s, 2), kind, target, round(lasts_s, 2)))
             at_s += every_s * random.uniform(0.5, 1.5)
-        return cls(seed, for_s, tuple(banks), tuple(steps))
+        return cls(seed, for_s, tuple(banks), tuple(steps), is_replicated=is_replicated)
 
     def to_json(self) -> str:
         """Return the schedule as readable JSON."""
@@ -114,12 +129,11 @@ class Schedule:
         try:
             fields = json.loads(text)
             steps = tuple(sorted((FaultStep(**step) for step in fields["steps"]), key=lambda step: step.at_s))
-            banks = tuple(fields["banks"])
+            banks, is_replicated = tuple(fields["banks"]), bool(fields.get("is_replicated"))
             for step in steps:
-                _validate_step(step, banks)
-            return cls(
-                int(fields["seed"]), float(fields["for_s"]), banks, steps, bool(fields.get("awaits_recovery"))
-            )
+                _validate_step(step, banks, is_replicated=is_replicated)
+            awaits_recovery = bool(fields.get("awaits_recovery"))
+            return cls(int(fields["seed"]), float(fields["for_s"]), banks, steps, awaits_recovery, is_replicated)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise CommandError(f"this is not a schedule of faults: {error}") from error
 
@@ -132,17 +146,23 @@ def validate_kind(kind: str) -> None:
         raise CommandError(f"the fault {kind} needs Linux: leave it out, or run this in a Linux container")
 
 
-def _targets(kind: str, banks: Sequence[str]) -> list[str]:
+def _targets(kind: str, banks: Sequence[str], *, is_replicated: bool) -> list[str]:
     if kind in LINK_KINDS:
         pairs = [(CLIENT, GATEWAY), *((GATEWAY, bank) for bank in banks)]
         return [*(f"{a}->{b}" for a, b in pairs), *(f"{b}->{a}" for a, b in pairs)]
-    return [GATEWAY, *banks] if kind in NODE_KINDS else [""]
+    nodes = [GATEWAY, *banks]
+    if is_replicated and kind in NODE_KINDS:
+        if kind == "disk-full":
+            raise CommandError("the fault disk-full needs nodes on SQLite: leave it out")
+        # Repetitions are weights: the leaders and the database matter most.
+        return [*nodes * 3, *[POSTGRES] * 4, *(f"{node}-{number}" for node in nodes for number in (1, 2))]
+    return nodes if kind in NODE_KINDS else [""]
 
 
-def _validate_step(step: FaultStep, banks: Sequence[str]) -> None:
+def _validate_step(step: FaultStep, banks: Sequence[str], *, is_replicated: bool) -> None:
     validate_kind(step.kind)
-    if step.target not in (targets := _targets(step.kind, banks)):
-        raise CommandError(f"step {step}: the target must be one of {targets}")
+    if step.target not in (targets := _targets(step.kind, banks, is_replicated=is_replicated)):
+        raise CommandError(f"step {step}: the target must be one of {[*dict.fromkeys(targets)]}")
     if not (step.at_s >= 0 and step.lasts_s >= 0):
         raise CommandError(f"step {step}: times must not be negative")
 
@@ -213,7 +233,11 @@ class Nemesis:
             case "kill" | "kill-all":
                 for node in [step.target] if step.target else self._running_nodes():
                     self._cluster.control("kill", node)
-                event.killed_s = self._now_s()
+                # A replica that is chosen by its number may be a follower, whose loss needs no recovery.
+                is_replica = any(
+                    each.is_replica and each.name == step.target for each in self._cluster.config.members
+                )
+                event.killed_s = None if is_replica else self._now_s()
             case "kill-supervisor":
                 self._kill_supervisor()
                 event.killed_s = self._now_s()
@@ -223,7 +247,7 @@ class Nemesis:
             case "restart":
                 self._cluster.control("restart", step.target)
             case "pause":
-                self._lease(do="pause", node=step.target, for_s=step.lasts_s)
+                self._lease(do="pause", node=self._cluster.leader(step.target), for_s=step.lasts_s)
             case "disk-full":
                 self._fill_disk(step)
             case kind:

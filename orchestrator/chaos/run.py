@@ -3,7 +3,7 @@
 1. The workload pays and reads, and records a history. Two more clients pay from outboxes in their own processes.
 2. The nemesis injects the faults at their scheduled times.
 3. After all faults have healed, new payments must commit at every bank, and pending ones must get their outcomes.
-4. The cluster is stopped, and the checker compares the history with the database files.
+4. The cluster is stopped, and the checker compares the history with the databases.
 
 A run without a committed payment or without an injected fault fails, because it proves nothing.
 
@@ -25,7 +25,7 @@ from random import Random
 from interbank import PaymentRequest
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec
+from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
 from orchestrator.chaos.harness.outbox_client import OutboxClients
 from orchestrator.chaos.harness.report import percentile, render_junit, render_page
 from orchestrator.chaos.harness.workload import (
@@ -45,6 +45,7 @@ from orchestrator.chaos.harness.workload import (
 )
 from orchestrator.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.config.cluster_yaml import require_test_profile
+from orchestrator.config.paths import POSTGRES
 from orchestrator.ops.audit import audit_running, bank_databases
 from orchestrator.ops.logs import LogFilter, parse_since, read_last
 from orchestrator.output.errors import CommandError
@@ -165,7 +166,7 @@ def _recovery_times(commits: Sequence[Attempt], events: Sequence[FaultEvent]) ->
             continue
         target = event.step.target
         later = commits[bisect_left(commits, event.killed_s, key=lambda each: each.sent_s) :]
-        ends_s = [each.ended_s for each in later if target in ("", GATEWAY, *each.banks)]
+        ends_s = [each.ended_s for each in later if target in ("", GATEWAY, POSTGRES, *each.banks)]
         recovered_s = min(ends_s, default=event.killed_s)
         is_isolated = not any(
             other is not event and other.step.kind != "kill-client"
@@ -244,15 +245,14 @@ class RunResult:
             shutil.copy(self.config, folder)
 
 
-def cluster_spec(banks: Sequence[str]) -> ClusterSpec:
+def cluster_spec(banks: Sequence[str], *, is_replicated: bool = False) -> ClusterSpec:
     """Return the temporary cluster for a run, which has a user for each kind of worker."""
     users = (*_TRANSFER_USERS, *_READER_USERS, *_OUTBOX_USERS, _DUPLICATE_USER)
     balances = {**dict.fromkeys(users, _OPENING_MINOR), _HOT_USER: _HOT_OPENING_MINOR}
     # Not even a slow machine leaves a node silent for so long, so a node that counts as hung has a bug.
     settings = "profile: test\nliveness: {hung_after: 30s}"
-    return ClusterSpec(
-        banks, {user: f"{minor / 100:.2f}" for user, minor in balances.items()}, settings, "chaos.local"
-    )
+    opening = {user: f"{minor / 100:.2f}" for user, minor in balances.items()}
+    return ClusterSpec(banks, opening, settings, "chaos.local", replicas=2 if is_replicated else 0)
 
 
 def validate_existing(cluster: ClusterHandle, user: str) -> None:
@@ -294,12 +294,16 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
             errors.append(f"after all faults had ended: {error}")
         errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
         errors += checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S)
+        replicas = cluster.config.members_of(GATEWAY) if schedule.is_replicated else []
+        logs = [cluster.folder.transaction_log(replica.name) for replica in replicas]
+        # A follower writes its file a moment after the leader.
+        poll(lambda: len({path.exists() and path.stat().st_size for path in logs}) < 2, _IN_DOUBT_TIMEOUT_S)
 
     log("stopped; checking the databases")
     folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]
-    databases = folder.database(GATEWAY), bank_databases(cluster.config, {})
+    databases = cluster.config.database(GATEWAY), bank_databases(cluster.config, {})
     verdicts = [
-        *checker.check_databases(*databases, attempts, is_complete=not user),
+        *checker.check_databases(*databases, attempts, is_complete=not user, transaction_logs=logs),
         *checker.check_history(attempts, history.reads, may_lack_funds=user or _HOT_USER, errors=errors),
         checker.check_exits([line.fields for line in read_last(folder.logs, ["supervisor"], since, _MAX_EVENTS)]),
         checker.check_injections(len(events), [f"{each.step}: {each.error}" for each in events if each.error]),

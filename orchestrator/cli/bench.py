@@ -4,6 +4,7 @@ import json
 import os
 import sys
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -25,7 +26,8 @@ from orchestrator.output.errors import FAILED, OK, CommandError
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
-_LOADS = (*_LOADS_HERE, "hot-accounts", "many-banks", "many-accounts", "history")
+_LOADS_ON_POSTGRES = (*_LOADS_HERE, "hot-accounts")
+_LOADS = (*_LOADS_ON_POSTGRES, "many-banks", "many-accounts", "history")
 _UP_TIMEOUT_S = 30.0
 
 
@@ -51,6 +53,8 @@ _UP_TIMEOUT_S = 30.0
     default=(1_000_000,),
     help="Number of earlier payments in history; may be repeated.",
 )
+@click.option("--postgres", "replicas", flag_value=1, type=int, help="Run each node on PostgreSQL.")
+@click.option("--replicated", "replicas", flag_value=2, type=int, help="The same, with two replicas of each node.")
 @click.option("--here", is_flag=True, help="Load the running cluster instead, between the accounts of one user.")
 @click.option("-u", "--user", type=fold_user, default="alice", help="With --here: the user who pays.")
 @scratch_option
@@ -66,6 +70,7 @@ def bench(
     banks: int,
     accounts: int,
     histories: tuple[int, ...],
+    replicas: int | None,
     here: bool,
     user: str,
     scratch: Path,
@@ -90,21 +95,29 @@ def bench(
       many-accounts the same, to --accounts payees
       history       the same, with --history earlier payments on record
     \b
+    The last three loads need SQLite. `-o wide` shows each replica, and the CPU time of PostgreSQL.
     With --here the user's password comes from CLUSTER_PASSWORD.
     \b
     Examples:
       cluster bench
       cluster bench --load unary --callers 16 --for 30s
       cluster bench --load batch --batch 1024 -o json
+      cluster bench --replicated --load unary -o wide
       cluster bench --report bench
       CLUSTER_PASSWORD=alice123 cluster bench --here --load one
     """
     from orchestrator.chaos import bench as benchmark
     from orchestrator.chaos.harness.cluster import ClusterHandle
 
-    names = names or (_LOADS_HERE if here else _LOADS)
+    names = names or (_LOADS_HERE if here else _LOADS_ON_POSTGRES if replicas else _LOADS)
+    if replicas and (here or set(names) - set(_LOADS_ON_POSTGRES)):
+        raise click.UsageError(
+            f"--postgres and --replicated exclude --here, and all loads but {', '.join(_LOADS_ON_POSTGRES)}"
+        )
     loads = [
-        load for load in benchmark.make_loads(callers, batches, banks, accounts, histories) if load.name in names
+        replace(load, replicas=replicas or 0)
+        for load in benchmark.make_loads(callers, batches, banks, accounts, histories)
+        if load.name in names
     ]
     existing, disk = None, scratch
     if here:
@@ -152,6 +165,9 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     second. The first bank votes yes and is killed with -9 before the decision; it restarts, asks the gateway,
     and posts the payment. At the end the ledgers of all banks are added up. Takes some seconds; exits with 1 if
     any step fails. If the payer does not have the demo password, theirs is taken from CLUSTER_PASSWORD.
+
+    If the gateway has replicas, its leader is killed instead, while the first bank holds the money. A follower
+    takes over, and the payment completes exactly once.
 
     \b
     Examples:

@@ -34,7 +34,13 @@ from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import FAILED, OK
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.faults import ANY, FaultKind
-from orchestrator.supervisor.control import SupervisorNotRunning, fetch_nodes, send_command, stream_command
+from orchestrator.supervisor.control import (
+    SupervisorNotRunning,
+    fetch_nodes,
+    find_process,
+    send_command,
+    stream_command,
+)
 
 if TYPE_CHECKING:
     from orchestrator.chaos.nemesis import Schedule
@@ -70,10 +76,14 @@ def chaos() -> None:
 def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
     """Kill NODE with SIGKILL; the supervisor restarts it.
 
+    NODE may also be one replica, or postgres for the supervised database. A node with replicas means its leader.
+
     \b
     Examples:
       cluster chaos kill HDFC
+      cluster chaos kill gateway-2
     """
+    node = find_process(folder.control_socket, node)
     send_command(folder.control_socket, {"do": "kill", "node": node})
     print_result(output, f"{node} was killed; see it come back with `cluster status -w`", node=node, done="killed")
 
@@ -87,6 +97,8 @@ def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
 def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: ClusterFolder) -> None:
     """Pause NODE, like a machine that is swapping or a virtual machine that is being moved.
 
+    NODE is named as in `chaos kill`.
+
     \b
     Examples:
       cluster chaos pause gateway
@@ -95,6 +107,7 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
     """
     if hold and for_s is not None:
         raise click.UsageError("give --hold or --for, not both")
+    node = find_process(folder.control_socket, node)
     if for_s is None:
         send_command(folder.control_socket, {"do": "pause", "node": node, "hold": hold})
         end = f"`cluster chaos resume {node}` resumes it" if hold else "it will count as hung, and be restarted"
@@ -111,13 +124,16 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
 @output_option
 @folder_option
 def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
-    """Resume NODE after a pause.
+    """Resume NODE after a pause. A node with replicas means all of them.
 
     \b
     Examples:
       cluster chaos resume SBI
     """
-    if send_command(folder.control_socket, {"do": "resume", "node": node})["done"]:
+    socket = folder.control_socket
+    names = [each["name"] for each in fetch_nodes(socket) if each["node"] == node]
+    names = names or [node := find_process(socket, node)]
+    if sum(send_command(socket, {"do": "resume", "node": name})["done"] for name in names):
         print_result(output, f"{node} continues", node=node, done="resumed")
     else:
         print_result(output, f"{node} was not paused", node=node, done="nothing")
@@ -322,7 +338,8 @@ def crash(
     """Crash NODE when it reaches a failpoint, and report how long it takes to serve again.
 
     NODE is the program to crash: the gateway, a bank, supervisor, shell, up or down. The cluster must have
-    `profile: test` in cluster.yaml. The failpoint fires once; if it has not fired within --wait, it is disarmed.
+    `profile: test` in cluster.yaml. The failpoint fires once, in the first replica that reaches it; if it has not
+    fired within --wait, it is disarmed.
     Exits with 1 if the failpoint did not fire or the node does not serve again.
 
     \b
@@ -335,7 +352,7 @@ def crash(
     from orchestrator.chaos.harness.cluster import ClusterHandle
 
     cluster, point = ClusterHandle(folder), get_failpoint(name)
-    node = match_name(node, point.processes(cluster.config))
+    node = match_name(node, {*point.processes(cluster.config), *cluster.config.listen_addresses})
     requested = Crash(node, point, action, hit, sleep_s)
     validate_crash(cluster.config, requested)
     click.echo(
@@ -413,6 +430,7 @@ def matrix(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: st
     help="Mean time between faults.",
 )
 @click.option("--only", "kinds", multiple=True, metavar="KIND", help="Only this kind of fault; may be repeated.")
+@click.option("--replicated", is_flag=True, help="Run two replicas of each node, on PostgreSQL.")
 @report_option
 @click.option("--here", is_flag=True, help="Use the running test cluster instead, while one user pays.")
 @click.option(
@@ -428,6 +446,7 @@ def run(
     seed: int | None,
     every_s: float,
     kinds: tuple[str, ...],
+    replicated: bool,
     report: Path | None,
     here: bool,
     user: str,
@@ -441,6 +460,8 @@ def run(
     idempotency keys, read their own writes, and pay from outboxes. Nodes, clients and the supervisor are killed,
     paused, restarted or run out of disk space; links are cut, slowed or reset. After all faults have healed, every
     acknowledged outcome must be in the databases. FILE, the schedule of an earlier report, replays its faults.
+
+    With --replicated, leaders, followers and the database are killed and paused. No disk fills up.
 
     --report writes a page with charts, JUnit XML, the history, and the schedule.
 
@@ -457,6 +478,7 @@ def run(
     Examples:
       cluster chaos run --for 60s --report chaos-report
       cluster chaos run --seed 7 --for 2m --only kill --only partition
+      cluster chaos run --replicated
       cluster chaos run chaos-report/schedule.json
       CLUSTER_PASSWORD=alice123 cluster chaos run --here --for 30s
     """
@@ -467,6 +489,8 @@ def run(
     from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
+    if here and replicated:
+        raise click.UsageError("give --here or --replicated, not both")
     existing = ClusterHandle(require_folder(file), require_password(user)) if here else None
     banks = tuple(existing.config.banks) if existing else BANKS
     for kind in kinds:
@@ -476,9 +500,11 @@ def run(
     else:
         if not kinds and UNSUPPORTED_KINDS:
             click.echo(f"skipping {', '.join(UNSUPPORTED_KINDS)}, which needs Linux", err=True)
-        skipped = (*UNSUPPORTED_KINDS, *(["kill-client"] if here else []))
+        is_on_postgres = replicated or (existing and any(each.database for each in existing.config.nodes.values()))
+        skipped = (*UNSUPPORTED_KINDS, "kill-client" if here else "", "disk-full" if is_on_postgres else "")
         kinds = kinds or tuple(kind for kind in KINDS if kind not in skipped)
-        schedule = Schedule.draw(secrets.randbelow(10**6) if seed is None else seed, for_s, banks, kinds, every_s)
+        seed = secrets.randbelow(10**6) if seed is None else seed
+        schedule = Schedule.draw(seed, for_s, banks, kinds, every_s, is_replicated=replicated)
     if existing:
         _validate_schedule_here(schedule, banks)
         validate_existing(existing, user)
@@ -497,7 +523,7 @@ def run(
             report = Path(mkdtemp(prefix="chaos-report-", dir=scratch))
         _print_run(result, output, report)
     else:
-        with TempCluster(cluster_spec(schedule.banks), scratch) as cluster:
+        with TempCluster(cluster_spec(schedule.banks, is_replicated=schedule.is_replicated), scratch) as cluster:
             result = run_chaos(cluster, schedule, log)
             _print_run(result, output, report)
             if not result.is_passed:
@@ -510,6 +536,8 @@ def run(
 def _validate_schedule_here(schedule: "Schedule", banks: tuple[str, ...]) -> None:
     if set(schedule.banks) != set(banks):
         raise click.BadParameter(f"the schedule is for the banks {', '.join(schedule.banks)}: omit --here")
+    if schedule.is_replicated:
+        raise click.BadParameter("the schedule is for a temporary cluster with replicas: omit --here")
     if any(step.kind == "kill-client" for step in schedule.steps):
         raise click.BadParameter("kill-client needs the clients of a temporary cluster: omit --here")
 

@@ -337,25 +337,34 @@ class ClusterConfig(_Section):
         return members | ({POSTGRES: self.postgres.address} if self.postgres else {})
 
     @property
+    def routes(self) -> dict[str, tuple[str, Member]]:
+        """The caller and the server's process of each link that a test cluster needs, by the link's name."""
+        return {
+            f"{caller}->{member.name}": (caller, member)
+            for caller, server in list_routes(list(self.banks))
+            for member in self.members_of(server)
+        }
+
+    @property
     def links(self) -> tuple[Link, ...]:
         """The connections that pass through the fault proxy; only a test cluster that has been up has any."""
         try:
             proxies = json.loads(self.folder.links.read_bytes()) if self.is_test else {}
         except (FileNotFoundError, ValueError):  # `up` writes it
             return ()
-        targets = self.addresses
         return tuple(
-            Link(caller, server, address, targets[server])
-            for caller, server in list_routes(list(self.banks))
-            if (address := proxies.get(f"{caller}->{server}"))
+            Link(caller, member.node, address, member.address, member.name if member.is_replica else "")
+            for name, (caller, member) in self.routes.items()
+            if (address := proxies.get(name))
         )
 
     def address_for(self, caller: str, server: str) -> str:
-        """Return the address at which ``caller`` reaches ``server``: in a test cluster, that of the proxy."""
+        """Return where ``caller`` reaches ``server``, a node or one replica: in a test cluster, at the proxy."""
         if caller in self.remote_banks:
             return self.gateway.public_address
-        proxied = {(link.caller, link.server): link.address for link in self.links}
-        return proxied.get((caller, server), self.addresses[server])
+        proxied = {link.name: link.address for link in self.links}
+        members = [member for member in self.members if server in (member.node, member.name)]
+        return ",".join(proxied.get(f"{caller}->{member.name}", member.address) for member in members)
 
 
 def role_name(node: str) -> str:

@@ -13,7 +13,7 @@ from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
 from nodes.wire.validation import validate_holds, validate_transactions
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import ClusterFolder, require_certificates
 
 Result = TypeVar("Result")
@@ -134,6 +134,12 @@ def connect_gateway(config: ClusterConfig) -> AdminClient:
 def connect_bank(config: ClusterConfig, name: str) -> AdminClient:
     """Return a client of a bank. Raises if the operator's certificate is missing or unusable."""
     return AdminClient(config.addresses[name], _load_operator_tls(config.folder), name)
+
+
+def connect_member(config: ClusterConfig, member: Member) -> AdminClient:
+    """Return a client of one process, for its own status. Raises like `connect_gateway`."""
+    bank = member.node if member.node in config.banks else None
+    return AdminClient(member.address, _load_operator_tls(config.folder), bank)
 
 
 def query_banks(

@@ -15,17 +15,21 @@ def split_address(address: str) -> tuple[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """The network link from ``caller`` to ``server``: the proxy listens at ``address``, the node at ``target``."""
+    """The network link from ``caller`` to ``server``: the proxy listens at ``address``, the node at ``target``.
+
+    A server with replicas has a link to each ``replica``. Faults are between nodes, and affect all of those links.
+    """
 
     caller: str
     server: str
     address: str
     target: str
+    replica: str = ""
 
     @property
     def name(self) -> str:
         """The display name, such as ``HDFC->gateway``."""
-        return f"{self.caller}->{self.server}"
+        return f"{self.caller}->{self.replica or self.server}"
 
 
 def list_routes(banks: Sequence[str]) -> list[tuple[str, str]]:

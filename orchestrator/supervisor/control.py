@@ -15,6 +15,7 @@ from typing import Any
 
 import nodes as nodes_package
 import orchestrator
+from interbank.names import match_name
 from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.output.errors import CommandError
 
@@ -27,6 +28,7 @@ PROGRAM_CHANGED = (
     "the program has changed since the cluster was started: `cluster down`, then `cluster up` runs the new version"
 )
 _RESPONSE_TIMEOUT_S = 5.0
+_TAKEOVER_S = 10.0
 
 
 class SupervisorNotRunning(Exception):
@@ -127,6 +129,24 @@ def require_nodes(path: Path, condition: Callable[[Nodes], bool], *, timeout_s: 
         late = ", ".join(f"{node['name']} ({node['reason']})" for node in nodes if not node["is_ready"])
         raise CommandError(f"not serving within {timeout_s:g} s: {late}")
     return nodes
+
+
+def find_process(path: Path, name: str) -> str:
+    """Return the process that ``name`` means, in any case. The name of a node with replicas means its leader.
+
+    Raises `CommandError` if that node stays without a leader, and what `stream_command` does.
+    """
+
+    def candidates(nodes: Nodes) -> list[str]:
+        replicas = [node for node in nodes if node["node"] == name != node["name"]]
+        leaders = [each for each in replicas if each["is_responding"] and (each["replica"] or {}).get("is_leader")]
+        return [each["name"] for each in leaders] if replicas else [match_name(name, (n["name"] for n in nodes))]
+
+    # During a takeover, the last health checks may show no leader, or two.
+    found = candidates(wait_for_nodes(path, lambda nodes: len(candidates(nodes)) == 1, timeout_s=_TAKEOVER_S))
+    if len(found) != 1:
+        raise CommandError(f"{name} has no leader at present: name one of its replicas, such as {name}-1")
+    return found[0]
 
 
 def program_fingerprint() -> str:

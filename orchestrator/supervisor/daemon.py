@@ -238,7 +238,7 @@ class Supervisor:
         faults = self._faults.describe()
         nodes = [node.describe() for node in self._nodes.values()]
         for node in nodes:
-            node["faults"] = [each for each in faults if {each["source"], each["target"]} & {node["name"], ANY}]
+            node["faults"] = [each for each in faults if {each["source"], each["target"]} & {node["node"], ANY}]
         supervisor = {
             "pid": os.getpid(),
             "is_stopping": self._stopping.is_set(),

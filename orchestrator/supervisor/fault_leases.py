@@ -97,4 +97,5 @@ class FaultLeases:
         pairs |= {(server, client) for client, server in pairs}
         if not any(source in (ANY, one) and target in (ANY, other) for one, other in pairs):
             peers = ", ".join(sorted({one for one, _ in pairs} - {"gateway"}))
-            raise ValueError(f"there is no connection {source}->{target}; the gateway's peers are: {peers}")
+            note = " (name a node, not one of its replicas)" if any(link.replica for link in self._links) else ""
+            raise ValueError(f"there is no connection {source}->{target}{note}; the gateway's peers are: {peers}")

@@ -96,7 +96,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         "revoked": folder.revoked,
         "log": folder.logs / f"{member.name}.log",
         "audit": folder.audit_log(member.name),
-        **({"failpoints": folder.failpoint_file(member.name)} if config.is_test else {}),
+        **({"failpoints": folder.failpoint_file(member.node)} if config.is_test else {}),
     }
     if member.node == GATEWAY:
         return module_command(
@@ -133,9 +133,8 @@ def bank_list(config: ClusterConfig) -> dict[str, str | None]:
 
 def _advertised_address(config: ClusterConfig, member: Member) -> str:
     """Return where the gateway, and the other replicas of a bank, reach one of its processes."""
-    if member.is_replica or not all(gateway.is_local for gateway in config.members_of(GATEWAY)):
-        return member.config.address
-    return config.address_for(GATEWAY, member.node)
+    is_shared = member.is_replica or not all(gateway.is_local for gateway in config.members_of(GATEWAY))
+    return member.config.address if is_shared and not config.is_test else config.address_for(GATEWAY, member.name)
 
 
 def _database_flags(config: ClusterConfig, folder: ClusterFolder, node: str) -> dict[str, object]:

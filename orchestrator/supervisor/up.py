@@ -25,7 +25,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves
-from orchestrator.proxy.addresses import GATEWAY, list_routes, split_address
+from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
     Node,
@@ -183,8 +183,7 @@ def _write_links(config: ClusterConfig) -> None:
     }
     taken.update(split_address(address)[1] for address in kept.values())
     free = (f"127.0.0.1:{port}" for port in iter(reserve_port, None) if port not in taken)
-    names = [f"{caller}->{server}" for caller, server in list_routes(list(config.banks))]
-    links = {name: kept.get(name) or next(free) for name in names}
+    links = {name: kept.get(name) or next(free) for name in config.routes}
     atomic_write(config.folder.links, json.dumps(links).encode())
 
 

@@ -44,9 +44,9 @@ from interbank.errors import (
     DeadlineExceeded,
     NotStarted,
     OutcomeUnknown,
-    ResourceExhausted,
     TlsError,
     Unauthenticated,
+    Unavailable,
     from_rpc_error,
 )
 from interbank.models import (
@@ -64,7 +64,7 @@ from interbank.models import (
 )
 from interbank.names import Identity, PeerKind, fold_user
 from interbank.resolver import resolve
-from interbank.retry import Answer, Attempts, policy, split_batches
+from interbank.retry import Answer, Attempts, login_errors, policy, seconds, split_batches
 from interbank.tls import PathLike, Pem, Tls, dial, load_client_tls, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
@@ -185,7 +185,7 @@ class AsyncClient:
         # Payments requested from now on must not use the previous session. They wait for this one.
         self._credentials, self._metadata = (fold_user(user), password if renew else ""), []
         request = pb.LoginRequest(user=user, password=password)
-        return await self._retrying(ResourceExhausted)(self._authenticate, request, self._credentials)
+        return await self._retrying(login_errors(self._address))(self._authenticate, request, self._credentials)
 
     async def logout(self, *, everywhere: bool = False) -> None:
         """End this session or all of the user's, like `Client.logout`."""
@@ -223,19 +223,19 @@ class AsyncClient:
         amount_minor: int | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
-        timeout: float = PAY_TIMEOUT_S,
+        timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment and return its outcome, like `Client.pay`."""
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
         )
-        answer = await self._settle(request, timeout, self._credentials[0])
+        answer = await self._settle(request, seconds(timeout), self._credentials[0])
         if isinstance(answer, ClientError):
             raise answer
         return answer
 
     async def pay_many(
-        self, requests: Iterable[PaymentRequest], *, timeout: float = PAY_TIMEOUT_S
+        self, requests: Iterable[PaymentRequest], *, timeout: float | None = PAY_TIMEOUT_S
     ) -> list[PaymentResult | ClientError]:
         """Make payments, and return the result or the error of each in order, like `Client.pay_many`."""
         user = self._credentials[0]
@@ -244,18 +244,18 @@ class AsyncClient:
             if isinstance(batch, ClientError):
                 answers.append(batch)
             else:
-                answers += await asyncio.gather(*(self._settle(each, timeout, user) for each in batch))
+                answers += await asyncio.gather(*(self._settle(each, seconds(timeout), user) for each in batch))
         return answers
 
     async def send(
-        self, request: PaymentRequest, timeout: float = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
+        self, request: PaymentRequest, timeout: float | None = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
     ) -> PaymentResult:
         """Make one attempt at a payment, like `Client.send`."""
         try:
             loop = self._bind_loop()
             if as_user not in ("", self._credentials[0]):
                 raise Unauthenticated(f"{as_user} is not logged in on this client")
-            deadline = loop.time() + timeout  # may raise TypeError, so it precedes queuing
+            deadline = loop.time() + seconds(timeout)  # may raise TypeError, so it precedes queuing
             pending = self._pending.get(request.payment_id)
             if pending is None:
                 pending = self._enqueue(request)
@@ -386,6 +386,7 @@ class AsyncClient:
             # A channel closes with its last reference, and other tasks may switch to a new one.
             tls, metadata, channel = self._tls, self._metadata, self._channel
             stream = self._stream = self._stub.PayMany(metadata=metadata)
+            self._is_stream_suspect = False
             sender = asyncio.create_task(self._send(stream, channel))
             try:
                 await self._receive(stream)
@@ -417,7 +418,7 @@ class AsyncClient:
         # gRPC reports a write to a rejected stream as an internal error, which would hide the rejection.
         if not any(key == REQUEST_ID_KEY for key, _ in await stream.initial_metadata()):
             return
-        while await self._wait_for_queue() and self._channel is channel:
+        while await self._wait_for_queue() and self._channel is channel and not self._is_stream_suspect:
             sizes = list(accumulate(pending.size for pending in self._queue[:BATCH_MAX]))
             count = bisect_right(sizes, REQUEST_BYTES_MAX)
             batch = [pending for pending in self._queue[:count] if pending.callers]
@@ -446,7 +447,10 @@ class AsyncClient:
             self._is_session_untried = False
             for result in response.results:
                 if (pending := self._pending.pop(result.payment_id, None)) is not None:
-                    pending.resolve(answer_from_proto(result, pending.request))
+                    pending.resolve(answer := answer_from_proto(result, pending.request))
+                    # Its replica may have lost the leader. A new stream goes to one that is ready.
+                    if isinstance(answer, Unavailable) and self._target.is_replicated:
+                        self._is_stream_suspect = True
 
     async def _close_stream(self) -> None:
         # A stream that is opened during the wait would still use the old session, hence the loop.

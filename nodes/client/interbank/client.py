@@ -23,7 +23,6 @@ from interbank.errors import (
     STREAM_REJECTIONS,
     ClientError,
     OutcomeUnknown,
-    ResourceExhausted,
     Unauthenticated,
     from_rpc_error,
     invalid_field,
@@ -42,7 +41,7 @@ from interbank.models import (
     parse_key,
 )
 from interbank.names import fold_user
-from interbank.retry import Answer, Attempts, policy, split_batches
+from interbank.retry import Answer, Attempts, login_errors, policy, seconds, split_batches
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
@@ -114,7 +113,7 @@ class Client(Connection):
         if not password or (previous.user, previous.password) != (fold_user(user), password):
             self._session = previous = _Session()  # the previous user is logged out even if this call fails
         request = pb.LoginRequest(user=user, password=password)
-        return self._retrying(ResourceExhausted)(self._login, request, previous, renew=renew)
+        return self._retrying(login_errors(self._address))(self._login, request, previous, renew=renew)
 
     def logout(self, *, everywhere: bool = False) -> None:
         """End this session, or with ``everywhere`` all sessions of the user. After an error, call it again."""
@@ -154,24 +153,24 @@ class Client(Connection):
         amount_minor: int | None = None,
         idempotency_key: UUID | str | None = None,
         memo: str = "",
-        timeout: float = PAY_TIMEOUT_S,
+        timeout: float | None = PAY_TIMEOUT_S,
     ) -> PaymentResult:
         """Make a payment, and return its outcome: committed, or declined with a reason.
 
         The arguments are those of `PaymentRequest.create`. An unknown outcome, an unavailable bank and a rate
-        limit are retried under the same id for ``timeout`` seconds. If the error then has ``may_have_moved``, call
-        again with the same ``idempotency_key``, or with the error's ``payment_id`` as the key.
+        limit are retried under the same id for ``timeout`` seconds (None: without limit). If the error then has
+        ``may_have_moved``, call again with the same ``idempotency_key``, or the error's ``payment_id`` as the key.
         """
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
         )
-        [answer] = self._settle([request], timeout, self._session.user)
+        [answer] = self._settle([request], seconds(timeout), self._session.user)
         if isinstance(answer, ClientError):
             raise answer
         return answer
 
     def pay_many(
-        self, requests: Iterable[PaymentRequest], *, timeout: float = PAY_TIMEOUT_S
+        self, requests: Iterable[PaymentRequest], *, timeout: float | None = PAY_TIMEOUT_S
     ) -> list[PaymentResult | ClientError]:
         """Make payments in batches, and return the result or the error of each, in the order of ``requests``.
 
@@ -181,11 +180,11 @@ class Client(Connection):
         user = self._session.user
         answers: list[Answer] = []
         for batch in split_batches(requests):
-            answers += [batch] if isinstance(batch, ClientError) else self._settle(batch, timeout, user)
+            answers += [batch] if isinstance(batch, ClientError) else self._settle(batch, seconds(timeout), user)
         return answers
 
     def send(
-        self, request: PaymentRequest, timeout: float = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
+        self, request: PaymentRequest, timeout: float | None = ATTEMPT_TIMEOUT_S, *, as_user: str = ""
     ) -> PaymentResult:
         """Make one attempt at a payment, for callers that retry by themselves. An error is about this attempt.
 
@@ -193,7 +192,7 @@ class Client(Connection):
         """
         try:
             response = self._authorized(
-                self._pay_method, request.to_proto(), as_user, at_most_once=True, timeout=timeout
+                self._pay_method, request.to_proto(), as_user, at_most_once=True, timeout=seconds(timeout)
             )
         except ClientError as error:
             error.payment_id = request.payment_id

@@ -212,7 +212,7 @@ class Connection:
         raise ClientClosed("this client was closed: create a new one")
 
     def _connect(self) -> None:
-        """Open a channel if this process has none, if DNS has changed, or if the peer's certificate was revoked."""
+        """Open a channel if this process has none, or after a change of DNS or of the peer's certificate."""
         require_unforked()
         if self._is_closed or (self._is_connected() and refresh_for_peer(self._tls, self._peer) is self._tls):
             return

@@ -1,5 +1,6 @@
 """When both clients retry a call, and what they report about a payment after several attempts."""
 
+import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -17,6 +18,7 @@ from interbank.errors import (
     Unavailable,
 )
 from interbank.models import PaymentRequest, PaymentResult, batched_size
+from interbank.resolver import resolve
 
 Answer = PaymentResult | ClientError
 
@@ -35,6 +37,16 @@ def is_transient(error: object) -> bool:
 def wait_for_retry_info(state: RetryCallState) -> float:
     """Return the seconds that the gateway asked to wait after the last attempt, as a wait strategy."""
     return getattr(state.outcome and state.outcome.exception(), "retry_after_s", None) or 0.0
+
+
+def seconds(timeout: float | None) -> float:
+    """Return a caller's timeout as a number: None means no limit."""
+    return math.inf if timeout is None else timeout
+
+
+def login_errors(address: str) -> type[ClientError]:
+    """Return the errors after which a login is retried. An outage of a single gateway is reported at once."""
+    return ClientError if resolve(address).is_replicated else ResourceExhausted
 
 
 def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, Any]:

@@ -5,16 +5,19 @@ for each invariant, with the number of things examined, since a check that exami
 Checks of a running cluster are for use between two faults. They return a line for each violation.
 """
 
+import json
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
+from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 from uuid import UUID
 
 from interbank import ClientError, OutboxItem, OutboxState, PaymentView
 from nodes.audit.checks import AuditReport, audit
+from nodes.common.location import Location
 from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
@@ -30,9 +33,10 @@ from orchestrator.chaos.harness.workload import (
     ReadOp,
     Worker,
 )
-from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.audit import make_receipt, read_stopped
 from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
 
 _MAX_FINDINGS = 20
 _SNAPSHOT_TIMEOUT_S = 15.0
@@ -90,26 +94,35 @@ def check_audit(report: AuditReport, receipts: int = 0) -> list[Verdict]:
 
 
 def check_databases(
-    gateway_path: Path, bank_paths: Mapping[str, Path], attempts: Sequence[Attempt], *, is_complete: bool
+    gateway_at: Location,
+    banks_at: Mapping[str, Location],
+    attempts: Sequence[Attempt],
+    *,
+    is_complete: bool,
+    transaction_logs: Sequence[Path] = (),
 ) -> list[Verdict]:
     """Compare the databases of a stopped cluster with each other and with the acknowledged outcomes.
 
     ``is_complete`` states that ``attempts`` has every payment that was ever requested in this cluster.
+    Each of the ``transaction_logs`` must list exactly the gateway's decisions.
     Raises `nodes.storage.interface.DatabaseError`.
     """
     acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
     receipts = [make_receipt(a.payer, a.request, Outcome[a.outcome.upper()]) for a in acknowledged.values()]
-    with read_stopped(gateway_path, bank_paths) as (gateway, banks):
+    with read_stopped(gateway_at, banks_at) as (gateway, banks):
         report = audit(gateway, banks, receipts)
         overdrafts = [line for bank in banks for line in _overdrafts(bank)]
         holds = [f"still held: {h.amount_minor} of {h.debit_account} at {b.name}" for b in banks for h in b.holds]
         unrequested = list(_unrequested(gateway, attempts)) if is_complete else []
+        differences = [line for path in transaction_logs for line in _log_differences(gateway, path)]
+    logged = len(transaction_logs) * report.decisions
     traced = report.decisions if is_complete else 0
     return [
         *check_audit(report, len(receipts)),
         verdict("overdraft", "no account was below zero after any entry", report.entries, overdrafts),
         verdict("holds", "nothing is held or in doubt", report.entries, holds),
         verdict("requested", "every recorded payment was requested by a client", traced, unrequested),
+        *[verdict("logs", "every replica's transactions.json is complete", logged, differences)] * bool(logged),
     ]
 
 
@@ -135,6 +148,21 @@ def _unrequested(gateway: GatewayRecords, attempts: Iterable[Attempt]) -> Iterat
     for payment in (each.payment for page in gateway.decisions() for each in page):
         if payment.key not in requested:
             yield f"payment {UUID(bytes=payment.payment_id)} of {payment.payer}"
+
+
+def _log_differences(gateway: GatewayRecords, path: Path) -> Iterator[str]:
+    """Yield the first line of a transactions.json that is missing, surplus, or not the decision of that number."""
+    lines = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
+    logged = ((line["sequence"], line["payment_id"], line["outcome"]) for line in lines)
+    decided = (
+        (each.sequence, str(UUID(bytes=each.payment.payment_id)), each.outcome.name.lower())
+        for page in gateway.decisions()
+        for each in page
+    )
+    for line, decision in zip_longest(logged, decided):
+        if line != decision:
+            yield f"{path} has {line} where the database has {decision}"
+            return
 
 
 def check_history(
@@ -213,23 +241,23 @@ def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
 
     def check_banks() -> list[str]:
         findings = []
-        for name, bank in banks.items():
+        for name in cluster.config.banks:
             try:
-                if in_doubt := bank.status().bank.in_doubt:
+                status = cluster.leader_status(name)
+                if not status.HasField("bank"):
+                    findings.append(f"{name} has no leader")
+                elif in_doubt := status.bank.in_doubt:
                     findings.append(f"{name} still holds {in_doubt} in doubt after {timeout_s:g} s")
-            except ClientError as error:
+            except (ClientError, CommandError) as error:
                 findings.append(f"{name} does not report its status: {error}")
         return findings
 
-    with ExitStack() as stack:
-        banks = {name: stack.enter_context(connect_bank(cluster.config, name)) for name in cluster.config.banks}
-        return poll(check_banks, timeout_s, until=lambda findings: not findings)
+    return poll(check_banks, timeout_s, until=lambda findings: not findings)
 
 
 def count_committed(cluster: ClusterHandle) -> int:
     """Return how many payments the gateway has recorded as committed."""
-    with connect_gateway(cluster.config) as gateway:
-        return gateway.status().gateway.committed
+    return cluster.leader_status(GATEWAY).gateway.committed
 
 
 def check_recorded(acknowledged: int, recorded: int) -> list[str]:

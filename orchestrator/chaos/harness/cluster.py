@@ -23,15 +23,25 @@ from typing import Any, Self, TypeVar
 from interbank import Client
 from interbank.names import PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.security.passwords import hash_password
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import read_users
+from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.status import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
-from orchestrator.supervisor.control import Node, Nodes, all_ready, is_responding, require_nodes, send_command
+from orchestrator.supervisor.control import (
+    Node,
+    Nodes,
+    all_ready,
+    find_process,
+    is_responding,
+    require_nodes,
+    send_command,
+)
 from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
@@ -63,6 +73,9 @@ class ClusterSpec:
     settings: str = ""
     """Additional lines of cluster.yaml. ``profile: test`` enables failpoints and network faults."""
     name: str = "test.local"
+    replicas: int = 0
+    """How many processes each node has on a supervised PostgreSQL server; 0 for a single one on SQLite."""
+    lease_duration: str = "1500ms"
 
 
 class ClusterHandle:
@@ -121,9 +134,20 @@ class ClusterHandle:
         """Return the status of every node by name, whether or not the cluster is running."""
         return {node["name"]: node for node in describe_nodes(self.folder)}
 
+    def leader(self, node: str) -> str:
+        """Return the name of a node's leading replica, or of its only process. Raises `CommandError`."""
+        return find_process(self.folder.control_socket, node)
+
+    def leader_status(self, node: str) -> GetStatusResponse:
+        """Return the status of `leader`, which alone has the node's counters. Also raises `ClientError`."""
+        name = self.leader(node) if self.config.nodes[node].replicas else node
+        [member] = (member for member in self.config.members if member.name == name)
+        with connect_member(self.config, member) as client:
+            return client.status()
+
     def control(self, action: str, node: str, **options: object) -> None:
-        """Have the supervisor ``kill``, ``restart``, ``pause`` or ``resume`` a node."""
-        send_command(self.folder.control_socket, {"do": action, "node": node, **options})
+        """Have the supervisor ``kill``, ``restart``, ``pause`` or ``resume`` a process, or a node's leader."""
+        send_command(self.folder.control_socket, {"do": action, "node": self.leader(node), **options})
 
     # -- the `cluster` command ------------------------------------------------------
 
@@ -182,10 +206,10 @@ class ClusterHandle:
         """Load `tls_files`, for programs that create their own clients."""
         return load_tls(self.tls_files, kind=PeerKind.CLIENT, name="shell")
 
-    def connect(self, user: str | None = None) -> Client:
-        """Return a client that never retries, logged in as ``user`` if one is given. Raises `ClientError`."""
+    def connect(self, user: str | None = None, *, retry: bool = False) -> Client:
+        """Return a client, logged in as ``user`` if one is given. Raises `ClientError`."""
         with ExitStack() as on_error:
-            client = on_error.enter_context(Client(self.address, self.load_tls(), retry=False))
+            client = on_error.enter_context(Client(self.address, self.load_tls(), retry=retry))
             if user is not None:
                 client.login(user, self.password, renew=False)
             on_error.pop_all()
@@ -246,11 +270,18 @@ class TempCluster(ClusterHandle):
 
 
 def _format_config(spec: ClusterSpec) -> str:
+    def node() -> str:
+        addresses = ", ".join(f"localhost:{reserve_port()}" for _ in range(spec.replicas or 1))
+        keys = [f"replicas: [{addresses}]" if spec.replicas > 1 else f"address: {addresses}"]
+        keys += [f"database: {SUPERVISED}", f"lease_duration: {spec.lease_duration}"] if spec.replicas else []
+        return f"{{{', '.join(keys)}}}"
+
     lines = [
         f"name: {spec.name}",
-        f"gateway: {{address: localhost:{reserve_port()}}}",
+        f"gateway: {node()}",
         "banks:",
-        *(f"  {bank}: {{address: localhost:{reserve_port()}}}" for bank in spec.banks),
+        *(f"  {bank}: {node()}" for bank in spec.banks),
+        *([f"postgres: {{address: localhost:{reserve_port()}}}"] if spec.replicas else []),
         spec.settings,
     ]
     return "\n".join(lines) + "\n"

@@ -294,7 +294,7 @@ async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_reque
 async def test_a_payment_with_an_invalid_timeout_is_never_sent(client, gateway):
     """It used to be committed, although its caller got a TypeError."""
     with pytest.raises(TypeError):
-        await client.send(request(1), None)
+        await client.send(request(1), "soon")
     later = begin(client, request(2))
     (await has_sent(gateway, 2)).answer()
     await later

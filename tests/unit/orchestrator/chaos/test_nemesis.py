@@ -76,6 +76,7 @@ class FakeCluster:
     """Records the requests to its supervisor. SBI is down, and a lease lasts until the nemesis drops it."""
 
     folder = SimpleNamespace(control_socket=None)
+    config = SimpleNamespace(members=[])
 
     def __init__(self):
         self.requests = []
@@ -85,6 +86,9 @@ class FakeCluster:
 
     def nodes(self):
         return {"gateway": {"pid": self.pid}, "HDFC": {"pid": self.pid}, "SBI": {"pid": None}}
+
+    def leader(self, node):
+        return node
 
     def control(self, action, node):
         if self.error:

@@ -9,6 +9,7 @@ import pytest
 
 from interbank import NotFound, OutboxItem, OutboxState, PaymentRequest, PaymentResult, Unavailable
 from interbank.v1.bank_pb2 import CurrencyTotals, GetTotalsResponse
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
 from orchestrator.chaos.harness import checker
@@ -208,7 +209,7 @@ def respond(*responses):
 
 
 def status(in_doubt):
-    return SimpleNamespace(bank=SimpleNamespace(in_doubt=in_doubt))
+    return GetStatusResponse(bank={"in_doubt": in_doubt})
 
 
 @pytest.mark.parametrize(
@@ -216,14 +217,13 @@ def status(in_doubt):
     [
         ([Unavailable("down"), status(2), status(0)], 60, []),
         ([status(2)], 0, ["HDFC still holds 2 in doubt after 0 s"]),
+        ([GetStatusResponse()], 0, ["HDFC has no leader"]),
         ([Unavailable("down")], 0, ["HDFC does not report its status: down"]),
     ],
 )
-def test_only_lasting_doubt_is_a_finding(monkeypatch, statuses, timeout_s, findings):
-    monkeypatch.setattr(
-        checker, "connect_bank", lambda *_: nullcontext(SimpleNamespace(status=respond(*statuses)))
-    )
-    assert checker.check_in_doubt(CLUSTER, timeout_s) == findings
+def test_only_lasting_doubt_is_a_finding(statuses, timeout_s, findings):
+    cluster = SimpleNamespace(config=CLUSTER.config, leader_status=respond(*statuses))
+    assert checker.check_in_doubt(cluster, timeout_s) == findings
 
 
 @pytest.mark.parametrize(
