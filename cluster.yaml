@@ -52,9 +52,9 @@ banks:
 # removing it here is not enough.
 # clients: []
 
-# The proxy that `cluster export envoy` configures. Clients connect to `address`; `listen` and `monitoring` are as for
-# a node. The rate limit is in calls per second for each client, and a stream of payments counts as one call.
-# envoy: {address: localhost:50443, rate_limit: 200}
+# The proxy that `cluster export envoy` configures. `address` (default: port 50443 of localhost), `listen` and
+# `monitoring` are as for a node. Each client may make this many calls per second; a stream counts as one call.
+# envoy: {rate_limit: 200}
 
 # The file with the users, their accounts and the opening balances.
 # users: users.json

@@ -90,6 +90,26 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
     _deploy(write, folder, target or Path("kubernetes"), output, advice)
 
 
+@export.command()
+@_target_argument
+@output_option
+@folder_option
+def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
+    """Write the configuration and certificate of an Envoy in front of the gateway into DIR (default: ./envoy).
+
+    \b
+    Examples:
+      cluster export envoy && cd envoy && envoy -c envoy.yaml
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.deploy.envoy import export_envoy
+
+    target = target or Path("envoy")
+    export_envoy(load_config(folder.config), target)
+    message = f"Wrote {target}, which has a private key. Run `envoy -c envoy.yaml` there, or restart Envoy."
+    print_result(output, message, written=str(target))
+
+
 def _deploy(
     write: "Callable[[ClusterConfig, Path], None]", folder: ClusterFolder, target: Path, output: str, advice: str
 ) -> None:
