@@ -53,7 +53,7 @@ class RunningCluster:
         init_folder(folder)
         self.ports = {default: str(reserve_port()) for default in ("50052", "60051", "60052", "60053")}
         config = folder / "cluster.yaml"
-        text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports[port[0]], config.read_text())
+        text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), config.read_text())
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         self.gateway_port = int(self.ports["50052"])
 
