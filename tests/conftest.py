@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from tests.support.postgres import postgres  # noqa: F401 - a fixture
 from tests.support.timing import Clock
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

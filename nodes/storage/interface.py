@@ -40,6 +40,23 @@ class SchemaVersionError(DatabaseError):
     """The database was written by a version of this program whose schema cannot be migrated to this one's."""
 
 
+class CorruptDatabase(DatabaseError):
+    """The file exists, but its contents cannot be trusted."""
+
+    hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
+
+
+class TamperDetected(CorruptDatabase):
+    """Something other than the node has modified the database."""
+
+    def __init__(self, database: object, errors: Sequence[str]) -> None:
+        more = f" (and {len(errors) - 1} more; `cluster audit --files` lists all)" if len(errors) > 1 else ""
+        super().__init__(
+            f"{database} was changed by something other than its node, which refuses to serve it:"
+            f" {errors[0]}{more}; restore the newest intact copy"
+        )
+
+
 class DatabaseUnavailable(DatabaseError, TransientError):
     """A database server cannot be reached, or does not accept writes at present."""
 

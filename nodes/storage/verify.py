@@ -1,21 +1,53 @@
-"""Verifies the newest part of the hash chain of a store of any kind, at startup. An audit verifies all of it."""
+"""Verifies the newest records of a store of any kind, at startup. An audit verifies all of them."""
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from operator import attrgetter
 
 from nodes.core.hash_chain import ChainHead, EntryContent, PeerCheckpoint, check_entry
 from nodes.core.heuristic import Resolution
-from nodes.core.models import Record
+from nodes.core.ledger import Entry, Hold
+from nodes.core.models import Decision
 from nodes.core.records import Recovery
-from nodes.storage.interface import Store
+from nodes.storage.interface import GatewayStore, Store, TamperDetected
 
 _RECORDS_MAX = 20_000
 _ENTRIES_MAX = 2_000
 """How much of the chain is verified, about 100 ms of work."""
 _NUMBER_MAX = 2**63 - 1
+_SEQUENCE = attrgetter("sequence")
 
-ReadRecords = Callable[[int, int], Awaitable[Sequence[Record]]]
+ReadRecords = Callable[[int, int], Awaitable[Sequence[Decision | Entry]]]
 """Returns the records with sequences in (after, until]."""
+
+
+def require_untampered(database: object, errors: Sequence[str]) -> None:
+    """Raise `TamperDetected` if there are any ``errors``."""
+    if errors:
+        raise TamperDetected(database, errors)
+
+
+async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: int, epoch: int) -> list[str]:
+    """Like `check_chain`. It also compares the newest decision's sequence and epoch with what was counted."""
+    actions: list[Recovery | Resolution] = [*await store.recoveries(), *await store.resolutions()]
+    errors = await check_chain(store, store.read_decisions, last_sequence, actions)
+    counters = await store.counters()
+    if (decided := counters.committed + counters.declined) != last_sequence:
+        errors.append(f"{decided} decisions were counted, but the newest is number {last_sequence}")
+    if last_epoch > epoch:
+        errors.append(f"the newest decision is of epoch {last_epoch}, which has not started")
+    return errors
+
+
+def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:
+    """Return the errors among all of a bank's ``holds``. ``entries`` are those with the same payment ids."""
+    errors = []
+    if ended := {hold.transaction for hold in holds} & {entry.transaction for entry in entries}:
+        errors.append(f"{len(ended)} transactions have both a hold and a journal entry")
+    if repeated := len(holds) - len({hold.key for hold in holds}):
+        errors.append(f"{repeated} holds are of a payment that has another")
+    return errors
 
 
 async def check_chain(
@@ -36,6 +68,7 @@ async def check_chain(
     jumps = {action.entry: action.follows for action in actions if isinstance(action, Recovery)}
 
     errors = []
+    stored: Sequence[Decision | Entry] = ()
     previous: ChainHead | None = None
     for entry in page.entries:
         if entry.last_sequence <= head.last_sequence - _RECORDS_MAX:
@@ -44,9 +77,10 @@ async def check_chain(
         if previous is None:
             errors.append(f"the chain entries before entry {entry.number} are missing")
         else:
-            records = await read_records(previous.last_sequence, entry.last_sequence)
+            stored = stored or await read_records(previous.last_sequence, head.last_sequence)  # one round trip
+            start, end = (bisect_right(stored, each.last_sequence, key=_SEQUENCE) for each in (previous, entry))
             content = EntryContent(
-                records, checkpoints[entry.number], texts[entry.number], jumps.get(entry.number)
+                stored[start:end], checkpoints[entry.number], texts[entry.number], jumps.get(entry.number)
             )
             if error := check_entry(previous, entry, content):
                 errors.append(error)

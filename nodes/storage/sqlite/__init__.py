@@ -1,7 +1,7 @@
 """The SQLite stores: one file for each node. Their methods block until they are done, and never suspend.
 
 database, schema   open a file for durable commits, and migrate it
-tables             how records become rows
+tables             inserts and selects records
 gateway, bank      the stores; `store` has what they share
 reader             reads the file of a stopped node
 """

@@ -16,12 +16,12 @@ from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
 from nodes.core.models import PaymentKey, TransactionKey
 from nodes.storage.interface import BankStore, DatabaseError
-from nodes.storage.sqlite.database import closing_if_unusable, open_database, require_untampered
+from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.holds import HoldTable, read_holds
 from nodes.storage.sqlite.integrity import quick_check
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import ACCOUNT, JOURNAL
-from nodes.storage.verify import check_chain
+from nodes.storage.verify import check_chain, check_holds, require_untampered
 
 _NAME = attrgetter("name")
 _PAYMENT_ID = attrgetter("payment_id")
@@ -80,11 +80,7 @@ class SqliteBankStore(SqliteStore, BankStore):
         else:
             errors += await self._check_accounts_with_holds(holds)
         entries = JOURNAL.select_in(self._connection, "payment_id", list({hold.payment_id for hold in holds}))
-        if ended := {hold.transaction for hold in holds} & {entry.transaction for entry in entries}:
-            errors.append(f"{len(ended)} transactions have both a hold and a journal entry")
-        if repeated := len(holds) - len({hold.key for hold in holds}):
-            errors.append(f"{repeated} holds are of a payment that has another")
-        return errors
+        return errors + check_holds(holds, entries)
 
     async def _check_accounts_with_holds(self, holds: list[Hold]) -> list[str]:
         """Compare the accounts that have holds with those, and check that all accounts sum to zero."""

@@ -16,7 +16,7 @@ Sources: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous, wiki.po
 
 import errno
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -24,7 +24,7 @@ import apsw
 
 from nodes.common.errors import DiskError
 from nodes.common.failpoints import failpoint
-from nodes.storage.interface import DatabaseError, DatabaseInUse
+from nodes.storage.interface import CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.sqlite.schema import Schema, check_version, migrate
 
 DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
@@ -44,23 +44,6 @@ _CACHE_KIB = 32 * 1024
 # -- errors ---------------------------------------------------------------------
 
 
-class CorruptDatabase(DatabaseError):
-    """The file exists, but its contents cannot be trusted."""
-
-    hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
-
-
-class TamperDetected(CorruptDatabase):
-    """Something other than the node has modified the database."""
-
-    def __init__(self, path: Path, errors: Sequence[str]) -> None:
-        more = f" (and {len(errors) - 1} more; `cluster audit --files` lists all)" if len(errors) > 1 else ""
-        super().__init__(
-            f"{path} was changed by something other than its node, which refuses to serve it: {errors[0]}{more};"
-            " restore the newest intact copy"
-        )
-
-
 @contextmanager
 def closing_if_unusable(connection: apsw.Connection, path: Path) -> Iterator[None]:
     """Close the database if the block fails. Raises `CorruptDatabase` if SQLite detects corruption in it."""
@@ -71,12 +54,6 @@ def closing_if_unusable(connection: apsw.Connection, path: Path) -> Iterator[Non
         if isinstance(error, apsw.CorruptError):
             raise CorruptDatabase(f"{path} is corrupt: {error}; restore the newest intact copy") from error
         raise
-
-
-def require_untampered(path: Path, errors: Sequence[str]) -> None:
-    """Raise `TamperDetected` if there are any ``errors``."""
-    if errors:
-        raise TamperDetected(path, errors)
 
 
 # -- opening --------------------------------------------------------------------

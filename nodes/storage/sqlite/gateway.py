@@ -11,8 +11,9 @@ from nodes.common.failpoints import failpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
 from nodes.core.records import GATEWAY, PasswordOverride, Recovery
+from nodes.storage.columns import OverrideRow
 from nodes.storage.interface import Counters, GatewayChanges, GatewayStore, Session, SessionChanges
-from nodes.storage.sqlite.database import closing_if_unusable, open_database, require_untampered
+from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
 from nodes.storage.sqlite.store import SqliteStore
@@ -23,9 +24,8 @@ from nodes.storage.sqlite.tables import (
     RECOVERY,
     RESOLUTION,
     SESSION,
-    OverrideRow,
 )
-from nodes.storage.verify import check_chain
+from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
 _PAYMENT_ID = attrgetter("payment.payment_id")
@@ -66,13 +66,8 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def check_tampering(self) -> list[str]:
         """Return the signs of tampering that a quick check of the newest records finds."""
         last_sequence: int = self._execute("SELECT coalesce(max(sequence), 0) FROM decision").get
-        actions: list[Recovery | Resolution] = [*await self.recoveries(), *await self.resolutions()]
-        errors = await check_chain(self, self.read_decisions, last_sequence, actions)
-        counters = await self.counters()
-        if (decided := counters.committed + counters.declined) != last_sequence:
-            errors.append(f"{decided} decisions were counted, but the newest is number {last_sequence}")
-        if (epoch := self._execute(_NEWEST_DECISION_EPOCH).get) > self._execute("SELECT number FROM epoch").get:
-            errors.append(f"the newest decision is of epoch {epoch}, which has not started")
+        epochs = self._execute(_NEWEST_DECISION_EPOCH).get, self._execute("SELECT number FROM epoch").get
+        errors = await check_decisions(self, last_sequence, *epochs)
         if not self._history.is_complete():
             errors.append("the payment history index is incomplete")
         return errors

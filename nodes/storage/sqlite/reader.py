@@ -16,13 +16,14 @@ from typing import TypeVar
 import apsw
 
 from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.storage.columns import Stored
 from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import tables
 from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
 from nodes.storage.sqlite.holds import read_holds
 from nodes.storage.sqlite.integrity import check_derived_tables, check_integrity
 from nodes.storage.sqlite.schema import Schema, check_schema, migrate, pending_migrations
-from nodes.storage.sqlite.tables import Stored, Table
+from nodes.storage.sqlite.tables import Table
 
 Result = TypeVar("Result")
 Records = TypeVar("Records", GatewayRecords, BankRecords)

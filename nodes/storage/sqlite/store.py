@@ -7,10 +7,11 @@ import apsw
 
 from nodes.common.file_watch import FileWatch
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
+from nodes.storage.columns import CheckpointRow
 from nodes.storage.interface import Store
 from nodes.storage.sqlite.database import copy_database
 from nodes.storage.sqlite.swap import guard_database
-from nodes.storage.sqlite.tables import CHAIN_ENTRY, PEER_CHECKPOINT, CheckpointRow
+from nodes.storage.sqlite.tables import CHAIN_ENTRY, PEER_CHECKPOINT
 
 
 class SqliteStore(Store):

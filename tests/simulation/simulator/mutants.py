@@ -320,7 +320,7 @@ MUTANTS = [
     Mutant(1, "keeps the number of a released hold", HoldTable, "remove", "_row_of.pop(key, None)", "_row_of.get(key)"),
     Mutant(15, "updates only one of the batches whose holds ended", HoldTable, "remove", "for number in changed:", "for number in sorted(changed)[:1]:"),
     Mutant(149, "does not rewrite a batch of holds that has partly ended", HoldTable, "remove", "checksum = ? WHERE", "checksum = ? WHERE false AND"),
-    Mutant(149, "doubles the holds left in a batch", HoldTable, "remove", "_to_row(left)", "_to_row([*left, *left])"),
+    Mutant(149, "doubles the holds left in a batch", HoldTable, "remove", "to_row(left)", "to_row([*left, *left])"),
     Mutant(32, "fails to start with a long journal", SqliteBankStore, "_check_accounts_with_holds", "holds, None, others", "holds, {}, others"),
     Mutant(96, "reports its oldest posting as the newest", SqliteBankStore, "newest_posted", "_NEWEST_POSTED", '_NEWEST_POSTED.replace("DESC", "ASC")'),
     # -- the hash chain

@@ -5,10 +5,9 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.ledger import Account
-from nodes.storage.interface import DatabaseError
+from nodes.storage.interface import DatabaseError, TamperDetected
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import SqliteBankStore
-from nodes.storage.sqlite.database import TamperDetected
 from tests.support.databases import alter, flip_bit, full_table_scans, make_bank_store, overwrite_page, run_inline
 from tests.support.stored_records import DECLINED, HOLD, ID, PAID, commit_ledger, open_accounts
 

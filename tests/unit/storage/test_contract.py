@@ -25,6 +25,7 @@ from nodes.core.records import GATEWAY, PasswordOverride, Recovery
 from nodes.storage import database_at
 from nodes.storage.copy import copy_bank, copy_gateway
 from nodes.storage.interface import Counters, DatabaseError, DatabaseInUse, GatewayChanges, Session, SessionChanges
+from nodes.storage.postgres import lease
 from tests.support.stored_records import (
     DECLINED,
     HOLD,
@@ -38,8 +39,11 @@ from tests.support.stored_records import (
     open_accounts,
 )
 
-KINDS = {"sqlite": lambda folder, name: database_at(folder / f"{name}.db")}
-"""For each kind, a function that returns a new `Database`."""
+KINDS = {
+    "sqlite": lambda fixture, name: fixture("tmp_path") / f"{name}.db",
+    "postgres": lambda fixture, name: fixture("postgres").create_database(name),
+}
+"""For each kind, a function that returns the location of a new `Database`."""
 
 END = 2**63 - 1
 PEER = ChainHead(4, 40, b"a" * 32)
@@ -70,8 +74,9 @@ class Node:
 
 
 @pytest.fixture(params=KINDS)
-def new_database(request, tmp_path):
-    return lambda name: KINDS[request.param](tmp_path, name)
+def new_database(request, monkeypatch):
+    monkeypatch.setattr(lease, "_EXPIRY_MS", 0)  # A store that has failed does not resign.
+    return lambda name: database_at(KINDS[request.param](request.getfixturevalue, name))
 
 
 @pytest.fixture
@@ -487,7 +492,8 @@ async def test_a_database_exists_once_it_was_opened_and_reading_does_not_create_
     database.check_schema()
 
 
-async def test_a_database_has_only_one_writer(gateway):
+async def test_a_database_has_only_one_writer(gateway, monkeypatch):
+    monkeypatch.setattr(lease, "_EXPIRY_MS", 60_000)
     with pytest.raises(DatabaseInUse):
         await gateway.database.open_gateway()
     assert await (await gateway.restart()).begin_epoch() == 2

@@ -10,9 +10,8 @@ from msgspec.structs import asdict, replace
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, Outcome, Payment, Reason
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, SchemaVersionError
+from nodes.storage.interface import DatabaseError, SchemaVersionError, TamperDetected
 from nodes.storage.sqlite import gateway, history_index, schema, tables
-from nodes.storage.sqlite.database import TamperDetected
 from tests.support.databases import alter
 from tests.support.stored_records import commit_gateway, decision
 

@@ -34,7 +34,7 @@ def test_the_registry_lists_each_failpoint_of_the_source_once():
     nodes = (node for source in sources if "failpoint(" in source for node in ast.walk(ast.parse(source)))
     calls = (node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "failpoint")
     names = [point.name for point in FAILPOINTS]
-    assert sorted(name for call in calls for name in literal_names(call.args[0])) == sorted(names)
+    assert {name for call in calls for name in literal_names(call.args[0])} == set(names)
     assert len(set(names)) == len(names)
 
 

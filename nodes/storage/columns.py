@@ -1,0 +1,95 @@
+"""How records become rows: each field of a record is stored in the column of the same name.
+
+The fields of a nested record, such as the payment of a decision, are columns of the same row. A field ``x`` that
+holds an optional `PaymentKey` has the columns ``x_id`` and ``x_payer``. An enum is stored as its number, and an
+unknown number is read back as a plain int, so that an audit can report it.
+
+A new field of a record therefore needs only a migration that adds its column, with the field's default.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import IntEnum
+from itertools import chain
+from operator import attrgetter, itemgetter
+from typing import Any, Generic, TypeVar, get_args
+
+from msgspec import Struct
+from msgspec.structs import astuple, fields
+
+from nodes.core.hash_chain import PeerCheckpoint
+from nodes.core.models import PaymentKey
+from nodes.core.records import PasswordOverride
+
+Stored = TypeVar("Stored", bound=Struct)
+Row = tuple[Any, ...]
+_ReadField = Callable[[Mapping[str, Sequence[Any]]], Iterable[Any]]
+"""Takes the values of some rows by column, and returns the values of one field."""
+
+NO_KEY = None, None
+
+
+class Columns(Generic[Stored]):
+    """The columns of a table with one ``record`` in each row. ``renamed`` is for fields that are SQL keywords."""
+
+    def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:
+        self._name = name
+        self._renamed = renamed
+        self._attributes: dict[str, str] = {}
+        """For each column that holds a whole field, the path to that field, such as ``payment.payer``."""
+        self._annotations: dict[str, Any] = {}
+        """The type of the field in each of those columns."""
+        self._keys: dict[tuple[str, str], Callable[[Stored], PaymentKey | None]] = {}
+        self._read = self._map_record(record, "")
+        paths = tuple(self._attributes.values())
+        self._get_row: Callable[[Stored], Row] = (
+            astuple if paths == record.__struct_fields__ else attrgetter(*paths)
+        )
+        self._columns = [*self._attributes, *chain.from_iterable(self._keys)]
+
+    def _records(self, rows: Sequence[Row]) -> list[Stored]:
+        # By column, so that no Python code runs for each row.
+        return list(self._read(dict(zip(self._columns, zip(*rows, strict=True), strict=True)))) if rows else []
+
+    def _map_record(self, record: type[Struct], prefix: str) -> _ReadField:
+        readers = [self._map_field(field.name, field.type, prefix) for field in fields(record)]
+        return lambda columns: map(record, *[read(columns) for read in readers])
+
+    def _map_field(self, name: str, annotation: Any, prefix: str) -> _ReadField:
+        if isinstance(annotation, type) and issubclass(annotation, Struct):
+            return self._map_record(annotation, f"{prefix}{name}.")
+        if annotation == PaymentKey | None:
+            id_, payer = f"{name}_id", f"{name}_payer"
+            self._keys[id_, payer] = attrgetter(prefix + name)
+            return lambda columns: [
+                None if key == NO_KEY else key for key in zip(columns[id_], columns[payer], strict=True)
+            ]
+        column = self._renamed.get(name, name)
+        assert column not in self._attributes, f"two fields of {self._name} have the column {column}"
+        self._attributes[column], self._annotations[column] = prefix + name, annotation
+        if members := _members(annotation):
+            return lambda columns: map(members.get, columns[column], columns[column])
+        return itemgetter(column)
+
+
+def _members(annotation: Any) -> dict[int, int]:
+    """Return the values of a field by their numbers if it is a bool or an enum, optional or not."""
+    for kind in (annotation, *get_args(annotation)):
+        if kind is bool:
+            return {0: False, 1: True}
+        if isinstance(kind, type) and issubclass(kind, IntEnum):
+            return {member.value: member for member in kind}
+    return {}
+
+
+class CheckpointRow(Struct):
+    """A peer checkpoint, and the number of the chain entry that covers it."""
+
+    entry: int
+    checkpoint: PeerCheckpoint
+
+
+class OverrideRow(Struct):
+    """The password override of a user."""
+
+    user: str
+    override: PasswordOverride

@@ -1,0 +1,43 @@
+"""A bank's holds, stored in batches: each row has a JSON array of holds that were placed together.
+
+A hold lives for milliseconds and is read only at startup, and holds that were placed together usually end
+together. A row for each would cost twice as much. If only some holds of a row end, the row is rewritten.
+"""
+
+from collections.abc import Collection, Iterable
+from zlib import crc32
+
+from msgspec import DecodeError, json
+
+from nodes.core.ledger import Hold
+from nodes.core.models import PAYMENT_ID_BYTES
+
+_encode = json.Encoder().encode
+_decode = json.Decoder(list[Hold]).decode
+
+
+def to_row(holds: list[Hold]) -> tuple[str, int]:
+    """Return the JSON and its checksum."""
+    encoded = _encode(holds)
+    return encoded.decode(), crc32(encoded)
+
+
+def from_rows(stored: Iterable[tuple[int, str, int]]) -> tuple[dict[int, list[Hold]], list[str]]:
+    """Return the holds of each (number, JSON, checksum) by number, and an error for each damaged row."""
+    rows, errors = {}, []
+    for number, text, checksum in stored:
+        try:
+            rows[number] = _decode(text)
+        except DecodeError as error:
+            errors.append(f"row {number} of its holds cannot be read: {error}")
+        else:
+            if not are_valid(rows[number]):
+                errors.append(f"row {number} of its holds has one without a payment id or a positive amount")
+            elif crc32(text.encode()) != checksum:
+                errors.append(f"row {number} of its holds was altered")
+    return rows, errors
+
+
+def are_valid(holds: Collection[Hold]) -> bool:
+    """Return whether all have a payment id and a positive amount, which no constraint of the table checks."""
+    return not [hold for hold in holds if hold.amount_minor <= 0 or len(hold.payment_id) != PAYMENT_ID_BYTES]

@@ -1,0 +1,136 @@
+"""The PostgreSQL stores: one database for each node, which its replicas share.
+
+The tables are in the schema ``interbank``. A replacement is built in a second schema, and then renamed.
+
+connection      deadlines, and the failures that end a connection
+schema          checks the server and the database's owner, and migrates it
+tables          inserts and selects records
+lease           the follower, which takes the lease
+gateway, bank   the stores; `store` has the fence, and what else they share
+reader          reads the database of a stopped node
+"""
+
+import time
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from typing import Self, cast
+
+from nodes.common.location import PostgresLocation
+from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
+from nodes.storage.interface import BankStore, Database, DatabaseError, DatabaseInUse, GatewayStore, Store
+from nodes.storage.postgres import schema
+from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.gateway import unknown_banks
+from nodes.storage.postgres.lease import FOLLOWER_TIMEOUT_S, PostgresFollower, await_expiry, in_use
+from nodes.storage.postgres.reader import bank_records, block_on, gateway_records
+
+_HAS_PAYMENTS = "SELECT true FROM journal WHERE payment_id > '' AND outcome = 2 LIMIT 1"
+_RETIRE = """
+UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
+IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;
+ALTER SCHEMA {schema} RENAME TO {kept};
+"""
+
+
+class PostgresDatabase(Database):
+    """The database at ``location``. Its synchronous methods block until the server responds or times out."""
+
+    def __init__(self, location: PostgresLocation, schema_name: str = "interbank") -> None:
+        self.location = location
+        self._schema = schema_name
+
+    def __str__(self) -> str:
+        return str(self.location)
+
+    async def follow(self, node: str) -> PostgresFollower:
+        return PostgresFollower(await self._connect_as(node), self._schema, node)
+
+    async def open_gateway(self) -> GatewayStore:
+        return cast("GatewayStore", await self._open(GATEWAY))
+
+    async def open_bank(self, bank: str) -> BankStore:
+        return cast("BankStore", await self._open(bank))
+
+    async def _open(self, node: str) -> Store:
+        connection = await self._connect_as(node)
+        try:
+            follower, lease = PostgresFollower(connection, self._schema, node), await await_expiry(connection)
+            # The first attempt may only evict a frozen holder.
+            if store := await follower.take_lease(lease, "") or await follower.take_lease(lease, ""):
+                return store
+            raise in_use(connection)
+        finally:
+            await connection.close()
+
+    async def _connect_as(self, node: str) -> Connection:
+        connection = await Connection.open(self.location, self._schema, f"follower:{node}", FOLLOWER_TIMEOUT_S)
+        try:
+            await schema.prepare(connection, self._schema, node)
+        except BaseException:
+            await connection.close()
+            raise
+        return connection
+
+    def exists(self) -> bool:
+        with self._connect() as connection:
+            return block_on(schema.exists(connection))
+
+    def check_schema(self) -> None:
+        with self._connect() as connection:
+            block_on(schema.check_server(connection))
+            block_on(schema.read_owner(connection))
+
+    def has_payments(self) -> bool:
+        with self._connect() as connection:
+            owner, _ = block_on(schema.read_owner(connection, "bank"))
+            return bool(owner and block_on(connection.value(_HAS_PAYMENTS)))
+
+    def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:
+        with self._connect() as connection:
+            owner, _ = block_on(schema.read_owner(connection, GATEWAY))
+            return block_on(unknown_banks(connection, known, paid=True)) if owner else []
+
+    @contextmanager
+    def read_gateway(self) -> Iterator[GatewayRecords]:
+        with self._connect() as connection:
+            yield block_on(gateway_records(connection))
+
+    @contextmanager
+    def read_bank(self, bank: str) -> Iterator[BankRecords]:
+        with self._connect() as connection:
+            yield block_on(bank_records(connection, bank))
+
+    @contextmanager
+    def staging(self) -> Iterator[Self]:
+        name = f"{self._schema}_staging"
+        drop = f"DROP SCHEMA IF EXISTS {name} CASCADE"
+        with self._connect() as connection:
+            block_on(schema.read_owner(connection))
+            if not block_on(connection.value("SELECT pg_try_advisory_lock(hashtext($1), 0)", name)):
+                raise DatabaseInUse(f"another command is rebuilding {self}: wait until it has finished")
+            block_on(connection.execute(drop, prepare=False))  # A command that was killed leaves it.
+            try:
+                yield type(self)(self.location, name)
+            finally:
+                with suppress(DatabaseError):
+                    block_on(connection.execute(drop, prepare=False))
+
+    def replace_with(self, staged: Self) -> str | None:
+        kept = f"{self._schema}_before_{time.time_ns() // 1_000_000}"
+        with self._connect() as connection:
+            owner, _ = block_on(schema.read_owner(connection))
+            retire = f"DROP SCHEMA IF EXISTS {self._schema};"  # It fails unless the schema is empty.
+            if owner:
+                renewals = block_on(await_expiry(connection)).renewals
+                retire = _RETIRE.format(schema=self._schema, kept=kept, renewals=renewals)
+            swap = f"DO $$ BEGIN {retire} ALTER SCHEMA {staged._schema} RENAME TO {self._schema}; END $$"
+            block_on(connection.execute(swap, prepare=False))
+        return f"the schema {kept} of {self}" if owner else None
+
+    @contextmanager
+    def _connect(self) -> Iterator[Connection]:
+        connection = block_on(Connection.open(self.location, self._schema, "command", 5))
+        try:
+            yield connection
+        finally:
+            block_on(connection.close())

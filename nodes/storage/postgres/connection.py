@@ -1,0 +1,168 @@
+"""One connection to PostgreSQL, which ends at its first error, warning or missed deadline, and never reconnects.
+
+A commit that waits for a synchronous standby is already in the primary's log. If it is cancelled, it becomes
+visible and reports success with only a warning, although a failover would take it back. So a warning is a
+failure, and a statement is abandoned by closing the socket, never by a cancel request.
+"""
+
+import asyncio
+import os
+import re
+import socket
+from contextlib import suppress
+from typing import Any, Self
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from nodes.common.location import PostgresLocation
+from nodes.storage.columns import Row
+from nodes.storage.interface import DatabaseError, DatabaseUnavailable
+
+_DEFAULTS: dict[str, Any] = {
+    "sslmode": "verify-full",  # libpq ignores it for a Unix socket
+    "target_session_attrs": "read-write",
+    "connect_timeout": 2,
+    "tcp_user_timeout": 2000,
+    "keepalives_idle": 1,
+    "keepalives_interval": 1,
+    "keepalives_count": 2,
+}
+"""Parameters of libpq that the URL can override. Without the timeouts, a lost host is noticed after minutes."""
+
+# A statement is planned once, perhaps while its table is empty, and must still use the index when it is large.
+_SESSION = """
+SET search_path = {schema}; SET client_min_messages = warning;
+SET default_transaction_isolation = 'read committed';
+SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off
+"""
+_REMEDIES = {
+    "password": "check the user in the URL, and the password in the password file or in PGPASSWORD",
+    "certificate|not support SSL": (
+        "the server needs a TLS certificate for the host in the URL, from the CA that ?sslrootcert=FILE names"
+    ),
+    "pg_hba.conf|authentication failed|permission denied|not permitted": "let this user connect from this host",
+    '" does not exist': "create it, or correct the URL",
+    "invalid .*(value|port)|bad value|could not match": "correct the URL",
+}
+"""By a pattern in the message, because libpq has no codes for errors in connecting. Any other may go away."""
+_PERMANENT_CLASSES = "22", "23", "3F", "42"
+"""Of SQLSTATE: bad data, a violated constraint, a missing schema, a missing table or privilege."""
+_BYTES_PER_S = 2_000_000
+"""A statement's deadline grows with its parameters, so that a bulk load is not taken for a hung server."""
+
+
+class _Driver(psycopg.AsyncConnection[Row]):
+    async def cancel_safe(self, *, timeout: float = 0) -> None:  # noqa: ARG002, ASYNC109
+        """Hang up instead. psycopg calls this when a task is cancelled during a statement."""
+        self.hang_up()
+
+    def hang_up(self) -> None:
+        """Shut the socket down, which fails a statement that is in progress."""
+        with suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(self.fileno())) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+
+class Connection:
+    """A connection in autocommit mode. Concurrent statements take turns, and each has ``timeout_s`` to finish."""
+
+    def __init__(self, driver: _Driver, location: PostgresLocation, timeout_s: float) -> None:
+        self.location = location
+        self.timeout_s = timeout_s
+        self.failure = ""
+        """Why the connection has ended, or empty."""
+        self.ended = asyncio.Event()
+        self.error_type: type[DatabaseError] | None = None
+        """If set, it is raised for every failure."""
+        self.sqlstate = ""
+        self._driver = driver
+        self._cursor = psycopg.AsyncRawCursor(driver)
+        self._lock = asyncio.Lock()
+        driver.add_notice_handler(self._on_notice)
+
+    @classmethod
+    async def open(cls, location: PostgresLocation, schema: str, name: str, timeout_s: float) -> Self:
+        """Connect to the primary. ``name`` is shown in pg_stat_activity. Raises `DatabaseError`."""
+        try:
+            given: dict[str, Any] = conninfo_to_dict(location.url)
+            parameters = _DEFAULTS | given | {"application_name": name, "client_encoding": "UTF8"}
+            driver = await _Driver.connect(autocommit=True, **parameters, **_read_password(location))
+        except psycopg.Error as error:
+            cause = " ".join(str(error).rpartition("All failures were:")[2].split())
+            remedy = next((text for pattern, text in _REMEDIES.items() if re.search(pattern, cause)), None)
+            if remedy or isinstance(error, psycopg.ProgrammingError):
+                raise DatabaseError(f"cannot use {location}: {cause}; {remedy or 'correct the URL'}") from None
+            raise DatabaseUnavailable(f"{location} is unavailable: {cause}") from None
+        connection = cls(driver, location, timeout_s)
+        await connection.execute(_SESSION.format(schema=schema), prepare=False)
+        return connection
+
+    async def execute(self, statement: str, *parameters: Any, prepare: bool = True) -> list[Row]:
+        """Return the rows of a statement with the placeholders $1, $2 and so on. Raises `DatabaseError`.
+
+        Without ``prepare`` and parameters, it may be several statements. They are sent as one message and run
+        as one transaction, which needs nothing more from this process in order to end.
+        """
+        timeout_s = self.timeout_s + sum([len(each) for each in parameters if type(each) is str]) / _BYTES_PER_S
+        async with self._lock:
+            if self.failure:
+                raise self.error()
+            timer = asyncio.get_running_loop().call_later(timeout_s, self.end, "it did not respond in time")
+            try:
+                await self._cursor.execute(statement, parameters or None, prepare=prepare, binary=prepare)
+                rows = await self._cursor.fetchall() if self._cursor.rownumber is not None else []
+            except psycopg.Error as error:
+                # Only the first line: the details may quote a row, such as one with a password's hash.
+                self.sqlstate = error.sqlstate or ""
+                self.end(error.diag.message_primary or str(error).partition("\n")[0])
+            except BaseException:
+                self.end("a statement was interrupted")
+                raise
+            finally:
+                timer.cancel()
+                if self.failure:
+                    await self._driver.close()
+            if self.failure:
+                raise self.error()
+            return rows
+
+    async def value(self, statement: str, *parameters: Any) -> Any:
+        """Return the first column of the first row, or None if there is no row."""
+        rows = await self.execute(statement, *parameters)
+        return rows[0][0] if rows else None
+
+    def end(self, failure: str) -> None:
+        """Fail the current statement and all later ones."""
+        self.failure = self.failure or failure
+        self.ended.set()
+        self._driver.hang_up()
+
+    def error(self) -> DatabaseError:
+        """Return the exception that reports why the connection has ended."""
+        kind = DatabaseError if self.sqlstate.startswith(_PERMANENT_CLASSES) else DatabaseUnavailable
+        remedy = "; make the user the owner of the database" if self.sqlstate == "42501" else ""
+        return (self.error_type or kind)(f"{self.location}: {self.failure}{remedy}")
+
+    async def close(self) -> None:
+        """Close it, without waiting for the server."""
+        self.end("the connection was closed")
+        async with self._lock:
+            await self._driver.close()
+
+    def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        if notice.severity_nonlocalized == "WARNING":
+            self.end(f"the server warned: {notice.message_primary}")
+
+
+def _read_password(location: PostgresLocation) -> dict[str, Any]:
+    if location.password_file is None:
+        return {}
+    try:
+        password = location.password_file.read_text(encoding="utf-8").rstrip("\r\n")
+    except (OSError, ValueError) as error:
+        cause = error.strerror if isinstance(error, OSError) else "it is not text"
+        raise DatabaseError(
+            f"cannot read the password file {location.password_file} ({cause}): put the password for {location}"
+            " into it, and let this user read it"
+        ) from None
+    return {"password": password}

@@ -1,0 +1,179 @@
+"""The gateway's database in PostgreSQL. migrations/gateway has its tables."""
+
+from collections.abc import Collection
+from operator import attrgetter, countOf
+
+from nodes.common.failpoints import failpoint
+from nodes.core.heuristic import Resolution
+from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
+from nodes.core.records import PasswordOverride, Recovery
+from nodes.storage.columns import OverrideRow
+from nodes.storage.interface import Counters, GatewayChanges, GatewayStore, Session, SessionChanges
+from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.store import PostgresStore
+from nodes.storage.postgres.tables import (
+    CONTRADICTION,
+    DECISION,
+    PASSWORD_OVERRIDE,
+    RECOVERY,
+    RESOLUTION,
+    SESSION,
+    Write,
+    array,
+)
+from nodes.storage.verify import check_decisions
+
+_OUTCOME = attrgetter("outcome")
+_PAYMENT_ID = attrgetter("payment.payment_id")
+_SCAN_ROWS = 200_000
+"""The decisions that one statement of a scan reads. The lease is renewed between two statements."""
+
+_COUNT = "UPDATE counters SET committed = committed + ?, declined = declined + ? FROM fence"
+_SAVE_BANK = "INSERT INTO bank SELECT ?, ? FROM fence ON CONFLICT (name) DO UPDATE SET address = excluded.address"
+_REPLACE_OVERRIDE = """
+ON CONFLICT ("user") DO UPDATE SET password_hash = excluded.password_hash, replaced_hash = excluded.replaced_hash
+"""
+# With "=", the planner could walk the primary key, and all of it for a user who has no payment.
+_HISTORY = """
+WHERE sequence = ANY (ARRAY(
+    (SELECT sequence FROM decision WHERE payer >= $1 AND (payer, sequence) < ($1, $2)
+     ORDER BY payer DESC, sequence DESC LIMIT $3)
+    UNION ALL
+    (SELECT sequence FROM decision WHERE payee >= $1 AND (payee, sequence) < ($1, $2) AND outcome = 2
+     ORDER BY payee DESC, sequence DESC LIMIT $3)
+)) ORDER BY sequence DESC LIMIT $3
+"""
+_COMMITTED = """
+SELECT payment_id, payer, epoch
+FROM (SELECT * FROM decision WHERE sequence > $2 AND sequence <= $3 ORDER BY sequence DESC OFFSET 0) AS decision
+WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) LIMIT 1
+"""
+"""The newest committed transaction of a bank within a range of sequences."""
+_EPOCHS = """
+SELECT coalesce((
+    SELECT epoch FROM decision
+    WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
+    ORDER BY sequence DESC LIMIT 1
+), 0), coalesce((SELECT max(number) FROM epoch), 0)
+"""
+"""That of the newest decision, and the gateway's. The epoch of a heuristic decision can be ahead of it."""
+
+
+class PostgresGatewayStore(PostgresStore, GatewayStore):
+    """The gateway's database, for the holder of its lease."""
+
+    async def _load(self) -> list[str]:
+        # Taking the lease was a commit, and the log is ordered, so all earlier commits are durable too.
+        self._told = await self._load_newest("decision")
+        return await check_decisions(self, self._told, *(await self._connection.execute(_EPOCHS))[0])
+
+    # -- writes -----------------------------------------------------------------
+
+    async def begin_epoch(self, at_least: int = 0) -> int:
+        epoch: int = max(await self._connection.value("SELECT number + 1 FROM epoch"), at_least)
+        await self._write(("UPDATE epoch SET number = ? FROM fence", [epoch]))
+        return epoch
+
+    async def commit(self, changes: GatewayChanges) -> None:
+        decisions = changes.decisions
+        committed = countOf(map(_OUTCOME, decisions), Outcome.COMMITTED)
+        declined = len(decisions) - committed
+        failpoint("gateway.decline.before-write" if declined else "gateway.decision.before-write")
+        if changes.resolutions:
+            failpoint("gateway.heuristic.before-commit")
+        if changes.contradictions:
+            failpoint("gateway.conflict.before-commit")
+        failpoint("gateway.decision.before-commit")
+        await self._write(
+            *self._add_to_chain(changes.chain),
+            RECOVERY.insert(changes.recoveries),
+            RESOLUTION.insert(changes.resolutions),
+            CONTRADICTION.insert(changes.contradictions, "ON CONFLICT DO NOTHING"),
+            DECISION.insert(decisions),
+            (_COUNT, [committed, declined]) if decisions else None,
+        )
+        if decisions:
+            self._told = decisions[-1].sequence
+            self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, decisions))
+        if changes.resolutions:
+            failpoint("gateway.heuristic.after-commit")
+        failpoint("gateway.decline.after-commit" if declined else "gateway.decision.after-commit")
+
+    async def commit_sessions(self, changes: SessionChanges) -> None:
+        failpoint("gateway.session.before-write")
+        overrides = changes.overrides.items()
+        await self._write(
+            _delete("session", "token_id", changes.ended),
+            SESSION.insert(changes.created),
+            _delete("password_override", '"user"', [user for user, new in overrides if new is None]),
+            PASSWORD_OVERRIDE.insert(
+                [OverrideRow(user, new) for user, new in overrides if new], _REPLACE_OVERRIDE
+            ),
+        )
+
+    async def save_bank(self, name: str, address: str) -> None:
+        failpoint("gateway.register.before-write")
+        await self._write((_SAVE_BANK, [name, address]))
+
+    async def forget_banks(self, known: Collection[str]) -> list[str]:
+        if forgotten := await unknown_banks(self._connection, known, paid=False):
+            await self._write(_delete("bank", "name", forgotten))
+        return forgotten
+
+    # -- reads ------------------------------------------------------------------
+
+    async def load_decisions(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Decision]:
+        found = {decision.payment.key: decision for decision in await self._select_payments(DECISION, keys)}
+        return {key: found[key] for key in found.keys() & keys} if found else {}
+
+    async def decisions_of(self, payment_id: bytes) -> list[Decision]:
+        return await DECISION.select_in(self._connection, "payment_id", [payment_id])
+
+    async def read_decisions(self, after: int, until: int) -> list[Decision]:
+        return await DECISION.select_range(self._connection, after, until)
+
+    async def history(self, user: str, before: int, limit: int) -> list[Decision]:
+        return await DECISION.select(self._connection, _HISTORY, user, before, limit)
+
+    async def newest_committed(self, bank: str) -> TransactionKey | None:
+        newest = await self._connection.execute(_COMMITTED, bank, self._told - 10_000, self._told)
+        return TransactionKey(*newest[0]) if newest else None
+
+    async def counters(self) -> Counters:
+        rows = await self._connection.execute("SELECT committed, declined FROM counters")
+        return Counters(*rows[0]) if rows else Counters(0, 0)
+
+    async def contradictions(self) -> list[Contradiction]:
+        return await CONTRADICTION.select(self._connection, "ORDER BY sequence")
+
+    async def resolutions(self) -> list[Resolution]:
+        return await RESOLUTION.select(self._connection, "ORDER BY entry")
+
+    async def recoveries(self) -> list[Recovery]:
+        return await RECOVERY.select(self._connection, "ORDER BY entry")
+
+    async def banks(self) -> dict[str, str]:
+        return dict(await self._connection.execute("SELECT name, address FROM bank ORDER BY name"))
+
+    async def sessions(self) -> list[Session]:
+        return await SESSION.select(self._connection, "ORDER BY created_at")
+
+    async def password_overrides(self) -> dict[str, PasswordOverride]:
+        return {row.user: row.override for row in await PASSWORD_OVERRIDE.select(self._connection, "")}
+
+
+async def unknown_banks(connection: Connection, known: Collection[str], *, paid: bool) -> list[str]:
+    """Return the registered banks outside ``known`` that have a committed payment, or that have none."""
+
+    async def has_paid(bank: str) -> bool:
+        for until in range(await connection.value("SELECT max(sequence) FROM decision") or 0, 0, -_SCAN_ROWS):
+            if await connection.execute(_COMMITTED, bank, until - _SCAN_ROWS, until):
+                return True
+        return False
+
+    banks = await connection.execute("SELECT name FROM bank ORDER BY name")
+    return [name for (name,) in banks if name not in known and await has_paid(name) == paid]
+
+
+def _delete(table: str, column: str, keys: Collection[str]) -> Write | None:
+    return (f"DELETE FROM {table} USING fence WHERE {column} = ANY (?::text[])", [array(keys)]) if keys else None

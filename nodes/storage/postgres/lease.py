@@ -1,0 +1,106 @@
+"""Reading and taking the lease. `nodes.core.lease` says when, and `nodes.storage.postgres.store` keeps it."""
+
+import asyncio
+import secrets
+import time
+from contextlib import AsyncExitStack
+
+from nodes.core.lease import Lease, LeaseTimer
+from nodes.core.models import Decision
+from nodes.core.records import GATEWAY
+from nodes.storage.interface import DatabaseError, DatabaseInUse, Follower
+from nodes.storage.postgres.bank import PostgresBankStore
+from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.gateway import PostgresGatewayStore
+from nodes.storage.postgres.schema import prepare
+from nodes.storage.postgres.store import PostgresStore
+from nodes.storage.postgres.tables import DECISION
+
+FOLLOWER_TIMEOUT_S = 2.5
+_HOLDER_TIMEOUT_S = 5
+_EXPIRY_MS = 1500
+"""For how long a command must see the lease unchanged in order to conclude that no replica is running."""
+
+_LOCK_NOT_AVAILABLE = "55P03"
+_TAKE = """
+UPDATE lease SET holder = $1, address = $2, renewals = renewals + 1 WHERE holder = $3 AND renewals = $4
+RETURNING true
+"""
+_EVICT = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE usename = session_user AND datname = current_database() AND application_name = $1
+    AND backend_xid IS NOT NULL AND wait_event = 'ClientRead' AND xact_start < now() - interval '500 ms'
+"""
+"""Ends the session of a holder that froze within a statement's messages, and so keeps the row locked.
+
+It spares sessions that wait for the standby: otherwise the contenders would evict each other in turn.
+"""
+
+
+class PostgresFollower(Follower):
+    """A replica of ``node``, connected to its tables in ``schema``."""
+
+    def __init__(self, connection: Connection, schema: str, node: str) -> None:
+        self._connection = connection
+        self._schema = schema
+        self._node = node
+
+    async def read_lease(self) -> Lease:
+        return await _read_lease(self._connection)
+
+    async def take_lease(self, seen: Lease, address: str) -> PostgresStore | None:
+        location, name, holder = self._connection.location, f"lease:{self._node}", secrets.token_hex(16)
+        async with AsyncExitStack() as unless_taken:
+            connection = await Connection.open(location, self._schema, name, FOLLOWER_TIMEOUT_S)
+            unless_taken.push_async_callback(connection.close)
+            await prepare(connection, self._schema, self._node)  # It may be another server by now.
+            await connection.execute("SET lock_timeout = '500ms'", prepare=False)
+            try:
+                if not await connection.value(_TAKE, holder, address, seen.holder, seen.renewals):
+                    return None
+            except DatabaseError:
+                if connection.sqlstate != _LOCK_NOT_AVAILABLE:
+                    raise
+                await self._connection.execute(_EVICT, name)
+                return None
+            connection.timeout_s = _HOLDER_TIMEOUT_S
+            kind = PostgresGatewayStore if self._node == GATEWAY else PostgresBankStore
+            store = kind(connection, self._node, holder)
+            await store.start()
+            unless_taken.pop_all()
+        return store
+
+    async def read_decisions(self, after: int, until: int) -> list[Decision]:
+        told = await self._connection.value("SELECT told FROM lease")
+        return await DECISION.select_range(self._connection, after, min(until, told)) if told > after else []
+
+    async def decisions_of(self, payment_id: bytes) -> list[Decision]:
+        told = await self._connection.value("SELECT told FROM lease")
+        found = await DECISION.select_in(self._connection, "payment_id", [payment_id])
+        return [decision for decision in found if decision.sequence <= told]
+
+    async def close(self) -> None:
+        await self._connection.close()
+
+
+async def await_expiry(connection: Connection) -> Lease:
+    """Return the lease once it is free or has expired. Raises `DatabaseInUse` if its holder renews it."""
+    timer, first = LeaseTimer(_EXPIRY_MS), await _read_lease(connection)
+    lease = first
+    while not timer.may_take(lease, time.monotonic_ns() // 1_000_000):
+        await asyncio.sleep(0.05)
+        lease = await _read_lease(connection)
+        if lease.holder and lease != first:
+            raise in_use(connection)
+    return lease
+
+
+def in_use(connection: Connection) -> DatabaseInUse:
+    """Return the error for a command that finds the lease held."""
+    return DatabaseInUse(f"{connection.location} is in use by its running node: stop all of its replicas first")
+
+
+async def _read_lease(connection: Connection) -> Lease:
+    if rows := await connection.execute("SELECT holder, address, renewals FROM lease"):
+        return Lease(*rows[0])
+    raise DatabaseError(f"the lease of {connection.location} was deleted: restore the newest intact copy")

@@ -1,0 +1,104 @@
+"""Reads the database of a stopped node without modifying it, for audit, backup and recovery.
+
+Unlike the stores, it accepts a database that was tampered with, and reports the damage with the records.
+"""
+
+import asyncio
+from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.storage.columns import Stored
+from nodes.storage.interface import DatabaseError, SchemaVersionError
+from nodes.storage.postgres import schema, tables
+from nodes.storage.postgres.bank import oldest_first, read_holds
+from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.lease import await_expiry
+
+Result = TypeVar("Result")
+
+_COUNTERS_ARE_RIGHT = """
+SELECT EXISTS (SELECT FROM counters WHERE (committed, declined) = (
+    SELECT count(*) FILTER (WHERE outcome = 2), count(*) FILTER (WHERE outcome = 3) FROM decision
+))
+"""
+
+
+def block_on(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Return the result of a coroutine. It runs in a thread, because the caller's may have an event loop."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, coroutine).result()
+
+
+async def gateway_records(connection: Connection) -> GatewayRecords:
+    """Return the records of the gateway's database, which last until the connection is closed."""
+    await _begin_snapshot(connection, GATEWAY)
+    resolutions = await tables.RESOLUTION.select(connection, "ORDER BY entry")
+    recoveries = await tables.RECOVERY.select(connection, "ORDER BY entry")
+    is_counted = await connection.value(_COUNTERS_ARE_RIGHT)
+    return GatewayRecords(
+        epoch=await connection.value("SELECT max(number) FROM epoch") or 0,
+        decisions=lambda: _pages(connection, tables.DECISION, "sequence"),
+        contradictions=await tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
+        resolutions=resolutions,
+        chain=_chain(connection).with_actions(resolutions, recoveries),
+        recoveries=recoveries,
+        password_overrides={
+            row.user: row.override for row in await tables.PASSWORD_OVERRIDE.select(connection, "")
+        },
+        file_errors=[] if is_counted else ["its table counters does not match the decisions"],
+    )
+
+
+async def bank_records(connection: Connection, bank: str) -> BankRecords:
+    """Like `gateway_records`, for the ledger of ``bank``."""
+    owner = await _begin_snapshot(connection, bank)
+    holds, errors = await read_holds(connection)
+    return BankRecords(
+        name=bank,
+        accounts=await tables.ACCOUNT.select(connection, "ORDER BY name"),
+        holds=oldest_first(holds),
+        entries=lambda: _pages(connection, tables.JOURNAL, "sequence"),
+        chain=_chain(connection),
+        file_errors=errors if owner == bank else [*errors, f"it belongs to {owner}"],
+    )
+
+
+async def _begin_snapshot(connection: Connection, node: str) -> str:
+    """Begin a transaction in which all reads see the same state, and return the name of the database's node."""
+    location, (owner, version) = connection.location, await schema.read_owner(connection, node)
+    if not owner:
+        raise DatabaseError(
+            f"{location} is empty: if it was lost, restore it, or let `cluster recover` rebuild it"
+        )
+    if version < len(schema.migrations(node)):
+        raise SchemaVersionError(f"{location} has an older schema: start {owner} once, which migrates it")
+    await await_expiry(connection)
+    begin = "SET idle_in_transaction_session_timeout = 0; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+    await connection.execute(begin, prepare=False)
+    connection.timeout_s = schema.LONG_TIMEOUT_S
+    return owner
+
+
+def _chain(connection: Connection) -> Chain:
+    return Chain(
+        entries=lambda: (each for page in _pages(connection, tables.CHAIN_ENTRY, "number") for each in page),
+        checkpoints=lambda: (
+            (row.entry, row.checkpoint)
+            for page in _pages(connection, tables.PEER_CHECKPOINT, "entry", "node")
+            for row in page
+        ),
+    )
+
+
+def _pages(connection: Connection, table: tables.Table[Stored], *key: str) -> Iterator[list[Stored]]:
+    """Yield all records in the order of the columns of their unique ``key``."""
+    columns, marks = ", ".join(key), ", ".join(f"${number + 1}" for number in range(len(key)))
+    order = f"ORDER BY {columns} LIMIT {RECORDS_PAGE}"
+    page = block_on(table.select(connection, order))
+    while page:
+        yield page
+        page = block_on(
+            table.select(connection, f"WHERE ({columns}) > ({marks}) {order}", *table.get(page[-1], key))
+        )

@@ -1,0 +1,117 @@
+"""What a node requires of the server and of the database, and the migrations that create its tables.
+
+To change a schema, add the next numbered file to migrations/gateway or migrations/bank. Never edit a released one.
+"""
+
+from pathlib import Path
+
+from psycopg.sql import Literal
+
+from nodes.core.records import GATEWAY
+from nodes.storage.interface import DatabaseError, DatabaseUnavailable, SchemaVersionError
+from nodes.storage.postgres.connection import Connection
+
+LONG_TIMEOUT_S = 600
+"""For a statement that reads or rewrites a whole table."""
+NO_STANDBY = "synchronous_standby_names is empty, but require_standby is set: configure a synchronous standby"
+
+_MIGRATIONS = Path(__file__).with_name("migrations")
+_VERSION_MIN = 15
+_REQUIRED = {
+    "fsync": ("on",),
+    "full_page_writes": ("on",),
+    "synchronous_commit": ("on", "remote_apply"),
+    "server_encoding": ("UTF8",),
+}
+_SETTINGS = "SELECT name, current_setting(name) FROM unnest($1::text[]) AS name"
+# Setting it to its own value keeps a reload of the configuration from changing it for this session.
+_PIN = "SELECT pg_is_in_recovery(), set_config('synchronous_commit', $1, false)"
+_MIGRATE = """
+DO $migrate$ BEGIN
+    PERFORM pg_advisory_xact_lock(hashtext('{schema}'));
+    IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = '{schema}' AND tablename = 'node') THEN
+        CREATE SCHEMA IF NOT EXISTS {schema};
+        {common}
+        INSERT INTO node VALUES ({owner}, 0);
+    END IF;
+    UPDATE node SET schema_version = {new} WHERE (cluster_id, name, schema_version) = ({owner}, {old});
+    IF FOUND THEN
+        {pending}
+    END IF;
+END $migrate$
+"""
+"""One statement, so that a frozen process cannot keep the lock. It does nothing if another process was first."""
+
+
+async def check_server(connection: Connection) -> None:
+    """Raise `DatabaseError` if the server could lose an acknowledged commit, or is too old."""
+    location, names = connection.location, [*_REQUIRED, "server_version_num", "synchronous_standby_names"]
+    settings = dict[str, str](await connection.execute(_SETTINGS, names))
+    if (version := int(settings["server_version_num"]) // 10_000) < _VERSION_MIN:
+        raise DatabaseError(f"{location} is PostgreSQL {version}: use version {_VERSION_MIN} or newer")
+    if await connection.value(_PIN, settings["synchronous_commit"]):
+        raise DatabaseUnavailable(f"{location} is a standby, or in recovery: the URL must include the primary")
+    for name, allowed in _REQUIRED.items():
+        if settings[name] not in allowed:
+            raise DatabaseError(f"{location} has {name} = {settings[name]}, which can lose data: use {allowed[0]}")
+    if location.require_standby and not settings["synchronous_standby_names"]:
+        raise DatabaseError(f"{location}: {NO_STANDBY}")
+
+
+async def exists(connection: Connection) -> bool:
+    """Return whether the connection's schema has a node's tables."""
+    return bool(await connection.value("SELECT to_regclass('node') IS NOT NULL"))
+
+
+async def read_owner(connection: Connection, node: str | None = None) -> tuple[str, int]:
+    """Return the name of the database's node and its schema version, or ("", 0) if it is empty.
+
+    Raises `DatabaseError` if it is of another cluster, of a newer version, or not of the same kind as ``node``.
+    """
+    if not await exists(connection):
+        return "", 0
+    location, rows = connection.location, await connection.execute("SELECT * FROM node")
+    cluster_id, owner, version = rows[0][:3] if rows else ("none", "", 0)
+    if cluster_id != location.cluster_id:
+        raise DatabaseError(
+            f"{location} belongs to another cluster (id {cluster_id}, not {location.cluster_id}): give each node"
+            " a database of its own"
+        )
+    if node and _kind(node) != _kind(owner):
+        raise DatabaseError(f"{location} is not the database of a {_kind(node)}, but of {owner}: correct the URL")
+    if version > (expected := len(migrations(owner))):
+        raise SchemaVersionError(
+            f"{location} was written by a newer version of this program (schema version {version}, expected"
+            f" {expected}) and was left unchanged: run the version that wrote it"
+        )
+    return owner, version
+
+
+async def prepare(connection: Connection, schema: str, node: str) -> None:
+    """Check the server, and create or migrate the tables of ``node``. Raises `DatabaseError`."""
+    await check_server(connection)
+    known, timeout_s = migrations(node), connection.timeout_s
+    while (found := await read_owner(connection, node)) != (node, len(known)):
+        owner, version = found
+        if owner not in ("", node):
+            raise DatabaseError(f"{connection.location} is the ledger of {owner}, not of {node}: correct the URL")
+        statement = _MIGRATE.format(
+            schema=schema,
+            owner=", ".join(Literal(each).as_string() for each in (connection.location.cluster_id, node)),
+            common=(_MIGRATIONS / "common.sql").read_text(encoding="utf-8"),
+            pending="\n".join(file.read_text(encoding="utf-8") for file in known[version:]),
+            old=version,
+            new=len(known),
+        )
+        connection.timeout_s = LONG_TIMEOUT_S if version else 4 * timeout_s
+        await connection.execute(statement, prepare=False)
+        connection.timeout_s = timeout_s
+
+
+def migrations(node: str) -> list[Path]:
+    """Return the files of all migrations of the database of ``node``, in order."""
+    return sorted((_MIGRATIONS / _kind(node)).glob("*.sql"))
+
+
+def _kind(node: str) -> str:
+    return GATEWAY if node == GATEWAY else "bank"
