@@ -9,22 +9,28 @@ from msgspec import json
 from interbank.names import is_user_name
 from nodes.bank.provisioning import load_accounts
 from nodes.common.errors import ConfigError
+from nodes.common.location import PostgresLocation, parse_database
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecoveryResult, external_sort, recover_gateway
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage.interface import Database
 
 _PATH = click.Path(path_type=Path)
 
 
 @click.command()
 @click.argument("node")
-@click.option("--gateway", type=_PATH, required=True, help="The gateway's database.")
+@click.option("--gateway", type=parse_database, required=True, metavar="FILE|URL", help="The gateway's database.")
 @click.option(
-    "--bank", "banks", type=(str, _PATH), multiple=True, metavar="NAME DATABASE", help="Once for each bank."
+    "--bank", "banks", type=(str, parse_database), multiple=True, metavar="NAME FILE|URL", help="For each bank."
 )
+@click.option("--password-file", type=(str, _PATH), multiple=True, metavar="NODE FILE", help="For PostgreSQL.")
+@click.option("--require-standby", multiple=True, metavar="NODE", help="Refuse a PostgreSQL without a standby.")
+@click.option("--cluster-id", default="", help="The id that the PostgreSQL databases have recorded.")
+@click.option("--scratch", type=_PATH, default=".", help="Where to sort, if the gateway's database is no file.")
 @click.option("--accounts", type=_PATH, help="The opening balances of the bank that is recovered.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
@@ -32,8 +38,12 @@ _PATH = click.Path(path_type=Path)
 def main(  # noqa: PLR0913 - one for each option
     *,
     node: str,
-    gateway: Path,
-    banks: tuple[tuple[str, Path], ...],
+    gateway: str | Path,
+    banks: tuple[tuple[str, str | Path], ...],
+    password_file: tuple[tuple[str, Path], ...],
+    require_standby: tuple[str, ...],
+    cluster_id: str,
+    scratch: Path,
     accounts: Path | None,
     actor: str,
     reason: str,
@@ -44,11 +54,19 @@ def main(  # noqa: PLR0913 - one for each option
         raise click.UsageError("--by must be a name")
     if not is_valid_justification(reason):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
-    decisions, databases = database_at(gateway), {name: database_at(path) for name, path in banks}
+
+    def locate(name: str, place: str | Path) -> Database:
+        if isinstance(place, Path):
+            return database_at(place)
+        return database_at(
+            PostgresLocation(place, cluster_id, dict(password_file).get(name), name in require_standby)
+        )
+
+    decisions, databases = locate(GATEWAY, gateway), {name: locate(name, place) for name, place in banks}
     result: GatewayRecoveryResult | BankRecoveryResult
     try:
         if node == GATEWAY and databases:
-            with external_sort(gateway.parent) as sort:
+            with external_sort(gateway.parent if isinstance(gateway, Path) else scratch) as sort:
                 result = asyncio.run(
                     recover_gateway(decisions, databases, actor, reason, sort=sort, dry_run=dry_run)
                 )

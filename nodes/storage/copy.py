@@ -1,4 +1,4 @@
-"""Writes a node's records into an empty store of any kind, for backup, restore and recovery.
+"""Writes a node's records into an empty store of any kind, for backup, restore, migration and recovery.
 
 The hash chain is copied, not recomputed, so the copy passes an audit only if the original does.
 It is complete only when the function returns. Sessions and the banks' addresses are not copied: users log in
@@ -6,15 +6,31 @@ again, and banks register again.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import TypeVar
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
-from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
-from nodes.storage.interface import BankStore, GatewayChanges, GatewayStore, SessionChanges
+from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore, SessionChanges
 
 Item = TypeVar("Item")
+
+
+def read_node(database: Database, node: str) -> AbstractContextManager[GatewayRecords | BankRecords]:
+    """Read the database of ``node``, a bank's name or ``gateway``, without changing it."""
+    return database.read_gateway() if node == GATEWAY else database.read_bank(node)
+
+
+async def copy_node(records: GatewayRecords | BankRecords, database: Database) -> None:
+    """Create ``database`` with the records of any node."""
+    if isinstance(records, GatewayRecords):
+        async with await database.open_gateway() as gateway:
+            await copy_gateway(records, gateway)
+    else:
+        async with await database.open_bank(records.name) as bank:
+            await copy_bank(records, bank)
 
 
 async def copy_gateway(records: GatewayRecords, store: GatewayStore) -> None:

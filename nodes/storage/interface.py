@@ -346,6 +346,12 @@ class Database(ABC):
         """
         raise NotImplementedError
 
+    def check(self, node: str) -> list[str]:  # noqa: ARG002
+        """Raise if ``node`` would refuse to start on it, and return warnings. This creates and changes nothing."""
+        if self.exists():
+            self.check_schema()
+        return []
+
     @abstractmethod
     def exists(self) -> bool:
         """Return whether a node has created it."""

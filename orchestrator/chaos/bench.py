@@ -240,7 +240,7 @@ def measure(
         report = audit_running(cluster.config)
     else:
         cluster.down()
-        report = audit_files(cluster.folder, bank_databases(cluster.config, {}))
+        report = audit_files(cluster.config.database(GATEWAY), bank_databases(cluster.config, {}))
     findings += checker.all_findings(checker.check_audit(report))
     return BenchResult(load, samples.window(*span), costs, dict(samples.outcomes), findings)
 

@@ -1,6 +1,6 @@
-"""The commands that protect against data loss: `backup`, `restore` and `recover`."""
+"""The commands that copy and rebuild databases: `backup`, `restore`, `recover` and `migrate`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -83,7 +83,7 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
     from orchestrator.ops.restore import restore_backup
 
     require_here(ctx, folder, "`cluster init` creates one for a new cluster; to replace")
-    report, previous_files, includes_configuration = restore_backup(folder, source)
+    report, previous_files, includes_configuration, previous_databases = restore_backup(folder, source)
     what = "databases, configuration and certificates" if includes_configuration else "databases"
     payments = pluralize(report.decisions, "payment")
     lines = [
@@ -95,11 +95,13 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
             "Access that was withdrawn after the backup is valid again: repeat each `cluster certs revoke` and"
             " each change to users.json first."
         )
+    lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
     lines.append(f"The previous files are in {previous_files}. Next: `cluster up`.")
     print_result(
         output,
         "\n".join(lines),
         previous_files=str(previous_files),
+        previous_databases=previous_databases,
         decisions=report.decisions,
         entries=report.entries,
         includes_configuration=includes_configuration,
@@ -147,8 +149,7 @@ def recover(
     from orchestrator.ops.restore import recover_node
 
     config, files = load_config(folder.config), dict(bank_files)
-    if node not in config.addresses:
-        raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join(config.addresses)}")
+    _require_node(node, config.nodes)
     result = recover_node(config, node, files, actor=actor, reason=reason, dry_run=dry_run)
     counts = f"{result['committed']:,} committed and {result['declined']:,} declined payments"
     previous = f"; the previous database is {result['previous_file']}" if result["previous_file"] else ""
@@ -156,13 +157,18 @@ def recover(
         f"{counts} would be rebuilt; nothing was changed." if dry_run else f"{counts} were rebuilt{previous}."
     ]
     lines += _gateway_recovery_notes(result) if node == GATEWAY else _bank_recovery_notes(result)
-    if node in config.remote_banks and not dry_run:
+    if node in config.remote_banks and not config.nodes[node].database and not dry_run:
         # SQLite would apply the old WAL to the new database.
         lines.append(
             f"{node} runs on another host: stop it, delete state/{node}.db-wal there if it exists, and move"
             f" {files.get(node, folder.database(node))} to state/ there before you start it."
         )
     print_result(output, "\n".join(lines), **result)
+
+
+def _require_node(node: str, known: Collection[str]) -> None:
+    if node not in known:
+        raise click.UsageError(f"there is no node {node!r}; known nodes: {', '.join(known)}")
 
 
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
@@ -184,3 +190,55 @@ def _bank_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
         )
     if result["in_doubt"]:
         yield f"{result['in_doubt']:,} payments stay in doubt: `cluster up`, then `cluster indoubt ls` shows why."
+
+
+@click.command()
+@click.argument("node", type=fold_node, shell_complete=complete_node)
+@click.option("--to", "url", metavar="URL", required=True, help="An empty database, or `supervised`.")
+@click.option(
+    "--password-file",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="A file with its password.  [default: PGPASSWORD or ~/.pgpass]",
+)
+@bank_files_option
+@output_option
+@folder_option
+def migrate(
+    *,
+    node: str,
+    url: str,
+    password_file: Path | None,
+    bank_files: tuple[tuple[str, Path], ...],
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Move the data of NODE, the gateway or a bank, from its SQLite file to a PostgreSQL database.
+
+    The cluster must be down. The copy takes effect only after an audit of it with the other nodes' databases.
+    Then the file is renamed, and cluster.yaml gets the URL. Users stay logged in.
+
+    \b
+    Examples:
+      cluster migrate HDFC --to postgresql://hdfc@db.example.org/hdfc --password-file hdfc.password
+    """
+    from nodes.common.location import parse_postgres_url
+    from orchestrator.config.cluster_yaml import SUPERVISED, load_config
+    from orchestrator.ops.audit import describe_money
+    from orchestrator.ops.migrate import migrate_node
+
+    try:
+        url = url if url == SUPERVISED else parse_postgres_url(url)
+    except ValueError as error:
+        raise click.UsageError(f"--to {error}") from None
+    config = load_config(folder.config)
+    _require_node(node, config.nodes)
+    report, previous, to_add = migrate_node(config, node, url, password_file, dict(bank_files))
+    lines = [
+        f"Moved {node} to PostgreSQL: {pluralize(report.decisions, 'payment')}, money {describe_money(report)};"
+        " all records agree.",
+        f"The previous file is {previous}.",
+        f"Add this to {node} in {folder.config}:" if to_add else f"{folder.config_name} is updated.",
+        *(f"  {setting}" for setting in to_add),
+        f"Next: `cluster export {node}`." if node in config.remote_banks else "Next: `cluster up`.",
+    ]
+    print_result(output, "\n".join(lines), node=node, previous_file=str(previous), settings_to_add=to_add)

@@ -183,7 +183,7 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
 
     cluster = ClusterHandle(folder, os.environ.get("CLUSTER_PASSWORD", ""))
     accounts = choose_accounts(cluster.config)
-    require_databases(folder)
+    require_databases(cluster.config)
     nodes, _ = bring_up(cluster.config, _UP_TIMEOUT_S)
     if not all_ready(nodes):
         code = exit_code(nodes)

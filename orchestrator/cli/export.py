@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from interbank.names import fold_node
+from interbank.names import fold_node, match_name
 from orchestrator.cli.options import Group, complete_node, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
@@ -133,7 +133,9 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
 
     DIR receives the bank's certificate and private key, the trusted certificate authorities, its accounts, and
     a script, `start`. Copy it to the bank's host, and keep the key private. A running bank reloads the new
-    files. An export never touches the bank's database.
+    files. An export never touches the bank's database, and never contains its password.
+
+    BANK may also be a remote replica of a bank or of the gateway, such as SBI-2 or gateway-2.
 
     \b
     Examples:
@@ -144,13 +146,18 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
     from orchestrator.ops.export import export_bank
 
     config = load_config(folder.config)
+    remote = {member.name: member for member in config.remote_members}
+    bank = match_name(bank, remote)
     script = export_bank(config, bank, target or Path(bank))
+    settings = config.nodes[remote[bank].node]
     message = (
-        f"Wrote {script.parent}. Copy it to the host of {config.banks[bank].address}, and start the bank there:"
+        f"Wrote {script.parent}. Copy it to the host of {remote[bank].address}, and start it there:"
         f" PYTHON=<checkout>/.venv/bin/python {script}"
         "\nA running bank reloads the new files; restart it only if addresses have changed."
     )
-    if folder.database(bank).exists():
+    if settings.password_file:
+        message += f"\nPut the password of its database into {script.parent / settings.password_file} there."
+    if folder.database(bank).exists() and not settings.database:
         message += (
             f"\n{folder.database(bank)} is left from when the bank ran here: if it has the bank's ledger, move it"
             " to state/ there before the first start; otherwise delete it."

@@ -38,7 +38,7 @@ _EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 @click.command()
 @click.option("-w", "--watch", is_flag=True, help="Audit repeatedly until Ctrl-C, even while a node is down.")
-@click.option("--files", is_flag=True, help="Audit the database files of a stopped cluster.")
+@click.option("--files", is_flag=True, help="Audit the databases of a stopped cluster.")
 @click.option(
     "--outbox", type=_EXISTING_FILE, help="The client outbox whose outcomes are checked.  [default: the shell's]"
 )
@@ -165,8 +165,10 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
     """
     from orchestrator.ops.logs import read_reversed
 
+    # Each replica writes a complete log, but that of a stopped one lacks the end.
+    path = max(folder.transaction_logs(), key=lambda path: path.stat().st_mtime, default=None)
     account = f'"{user}@' if user else ""
-    lines = read_reversed(folder.logs / "transactions.json", "gateway", needle=account)
+    lines = read_reversed(path, "gateway", needle=account) if path else ()
     # Filtering is much faster than parsing. The last line may be incomplete.
     matching = (line.fields for line in lines if account in line.text and line.text.endswith("}"))
     payments = list(islice(matching, count))

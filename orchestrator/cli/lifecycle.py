@@ -114,7 +114,7 @@ def up(
 
     config = load_config(folder.config)
     enable_failpoints(folder.failpoint_file("up") if config.is_test else None)
-    require_databases(folder)
+    require_databases(config)
     if dry_run:
         _show_plan(config, output)
     elif json_logs:

@@ -55,8 +55,12 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
 
     config = load_config(folder.config)
     nodes = [leaf for leaf in list_leaves(config) if leaf.is_node]
-    served = {node.name: served_serial(folder, node.address, node.identity) for node in nodes}
     statuses = list_certificates(config)
+    current, served = {row.name: row.serial for row in statuses}, {}
+    for node in nodes:
+        serials = {served_serial(folder, address, node.identity) for address in node.address.split(",")} - {None}
+        # A certificate is in use only when no replica presents another.
+        served[node.name] = next(iter(serials - {current[node.name]} or serials), None)
     if output == "json":
         rows = [
             {
@@ -118,8 +122,8 @@ def rotate(
 
     The command waits until each node presents its new certificate. With --ca, both the old and the new
     authority are trusted until every certificate is signed by the new one. To complete an interrupted
-    rotation, run the same command again. A bank that runs elsewhere uses its new files once they are copied
-    there (`cluster export`); `cluster certs ls` shows when it does.
+    rotation, run the same command again. A bank or replica that runs elsewhere uses its new files once they are
+    copied there (`cluster export`); `cluster certs ls` shows when it does.
 
     \b
     Examples:

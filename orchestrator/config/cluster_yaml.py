@@ -286,6 +286,11 @@ class ClusterConfig(_Section):
         """All processes of the nodes, the gateway's first."""
         return [member for node in self.nodes for member in self.members_of(node)]
 
+    @property
+    def remote_members(self) -> list[Member]:
+        """The processes that run on other hosts."""
+        return [member for member in self.members if not member.is_local]
+
     def members_of(self, node: str) -> list[Member]:
         """Return the replicas of a node, or its only process."""
         config = self.nodes[node]
@@ -372,9 +377,9 @@ def role_name(node: str) -> str:
     return node if node == GATEWAY else f"bank_{node.lower().replace('-', '_')}"
 
 
-def export_hint(bank: str) -> str:
-    """Return the advice for getting new files to a remote bank."""
-    return f"{bank} runs elsewhere: run `cluster export {bank}` and copy the result to its host"
+def export_hint(name: str) -> str:
+    """Return the advice for getting new files to a remote bank or replica."""
+    return f"{name} runs elsewhere: run `cluster export {name}` and copy the result to its host"
 
 
 def require_test_profile(config: ClusterConfig, feature: str) -> None:

@@ -104,6 +104,10 @@ class ClusterFolder:
         """Return the transactions.json of ``gateway``, or of a replica such as ``gateway-1``."""
         return (self.logs if member == GATEWAY else self.logs / member) / "transactions.json"
 
+    def transaction_logs(self) -> list[Path]:
+        """Return the existing transaction logs of the gateway and of its replicas."""
+        return [*self.logs.glob("transactions.json"), *self.logs.glob(f"{GATEWAY}-*/transactions.json")]
+
     def audit_log(self, member: str) -> Path:
         """Return the audit log of a node or a replica."""
         if member.startswith(GATEWAY):
@@ -115,6 +119,10 @@ class ClusterFolder:
     def database(self, node: str) -> Path:
         """Return a node's database."""
         return self.state / f"{node}.db"
+
+    def database_marker(self, node: str) -> Path:
+        """Return the file that names the PostgreSQL database which a node last used in place of `database`."""
+        return self.state / f"{node}.url"
 
     def accounts(self, bank: str) -> Path:
         """Return the list of accounts that a bank should open."""

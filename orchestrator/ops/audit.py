@@ -1,4 +1,4 @@
-"""Audits a cluster, either its running nodes or the database files of stopped ones, and formats the report."""
+"""Audits a cluster, either its running nodes or the databases of stopped ones, and formats the report."""
 
 import os
 import shutil
@@ -16,12 +16,12 @@ from interbank.sanitize import escape_unprintable
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
+from nodes.common.location import Location
 from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, is_down
@@ -29,6 +29,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import to_local
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
 from orchestrator.supervisor.lock import cluster_read_lock
 
 _ATTEMPTS = 3
@@ -57,7 +58,7 @@ def audit_running(config: ClusterConfig, outbox: Path | None = None) -> AuditRep
         for change in check_drift(config, nodes):
             error.add_note(change)
         if is_down(nodes):
-            error.add_note("the cluster is down: `cluster audit --files` audits its database files")
+            error.add_note("the cluster is down: `cluster audit --files` audits its databases")
         raise
     return report
 
@@ -81,7 +82,9 @@ def read_running(
 
 
 @contextmanager
-def read_stopped(gateway: Path, banks: Mapping[str, Path]) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
+def read_stopped(
+    gateway: Location, banks: Mapping[str, Location]
+) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Yield the records of the databases of stopped nodes, without modifying them.
 
     Raises `nodes.storage.interface.DatabaseError` for one that is missing, in use or unreadable.
@@ -100,32 +103,32 @@ def _subject(finding: Finding) -> tuple[object, ...]:
 
 def audit_stopped(config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path) -> AuditReport:
     """Audit a stopped cluster, and keep it from starting meanwhile. See `bank_databases` for ``bank_files``."""
-    with cluster_read_lock(config.folder.state):
-        return audit_files(config.folder, bank_databases(config, bank_files), read_receipts(outbox))
+    with cluster_read_lock(config.folder.state), postgres.running(config):
+        return audit_files(config.database(GATEWAY), bank_databases(config, bank_files), read_receipts(outbox))
 
 
 def audit_files(
-    folder: ClusterFolder, banks: Mapping[str, Path], receipts: Iterable[ClientReceipt] = ()
+    gateway: Location, banks: Mapping[str, Location], receipts: Iterable[ClientReceipt] = ()
 ) -> AuditReport:
-    """Audit the gateway's database in ``folder`` and those of the ``banks``. See `read_stopped`."""
-    with read_stopped(folder.database(GATEWAY), banks) as records:
+    """Audit the databases of stopped nodes. See `read_stopped`."""
+    with read_stopped(gateway, banks) as records:
         return audit(*records, receipts)
 
 
-def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Path]:
-    """Return each bank's database: its entry in ``bank_files``, or else the local file.
+def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Location]:
+    """Return each bank's database: its entry in ``bank_files``, or else the one that cluster.yaml gives it.
 
-    Raises `CommandError` for an unknown bank, and for a remote bank that has no entry.
+    Raises `CommandError` for an unknown bank, and for a remote bank on SQLite that has no entry.
     """
     require_known_banks(config, bank_files)
     for name, address in config.remote_banks.items():
-        if name not in bank_files:
+        if name not in bank_files and not config.banks[name].database:
             raise CommandError(
                 f"the database of {name} is on another host, at {address}: stop the bank, copy its"
                 f" state/{name}.db (and -wal, if it exists), and pass --bank {name} FILE; if it has never run,"
                 " remove it from cluster.yaml for now; without --files, `cluster audit` queries the running banks"
             )
-    return {name: bank_files.get(name, config.folder.database(name)) for name in config.banks}
+    return {name: bank_files.get(name) or config.database(name) for name in config.banks}
 
 
 def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:

@@ -1,7 +1,7 @@
 """Takes a backup: a cluster folder with a consistent copy of the databases, configuration and keys.
 
 It reads the records as an audit does, from running nodes at one snapshot or from the databases of stopped ones,
-and writes them into new databases. Every backup is audited before it gets its name.
+and writes them into new SQLite files, whatever the nodes use. Every backup is audited before it gets its name.
 """
 
 import asyncio
@@ -17,14 +17,22 @@ from nodes.audit.reconcile import summarize_findings
 from nodes.common.platform import fsync, fsync_directory
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
-from nodes.storage.copy import copy_bank, copy_gateway
+from nodes.storage.copy import copy_node
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import README, ClusterFolder
-from orchestrator.ops.audit import audit_files, open_outbox, read_receipts, read_running, read_stopped
+from orchestrator.ops.audit import (
+    audit_files,
+    bank_databases,
+    open_outbox,
+    read_receipts,
+    read_running,
+    read_stopped,
+)
 from orchestrator.ops.doctor import DISK_FULL
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.lock import cluster_read_lock
 
@@ -89,7 +97,7 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
     folder = config.folder
     staging.root.mkdir(mode=0o700)
     staging.state.mkdir(mode=0o700)
-    with cluster_read_lock(folder.state):
+    with cluster_read_lock(folder.state), postgres.running(config):
         if folder.outbox.exists():
             # The outbox is copied first, so that the snapshot contains every outcome in it.
             with open_outbox(folder.outbox) as outbox:
@@ -102,7 +110,7 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
                 " running cluster: run `cluster up` first"
             )
         else:
-            source = read_stopped(folder.database(GATEWAY), {bank: folder.database(bank) for bank in config.banks})
+            source = read_stopped(config.database(GATEWAY), bank_databases(config, {}))
         with source as (gateway, banks):
             if (running := sorted(bank.name for bank in banks)) != sorted(config.banks):
                 raise CommandError(
@@ -120,7 +128,7 @@ def _copy_records(gateway: GatewayRecords, banks: Sequence[BankRecords], staging
         require_clean(audit(gateway, banks), _INCONSISTENT)
     for node, records in nodes.items():
         try:
-            asyncio.run(_write_database(records, staging.database(node)))
+            asyncio.run(copy_node(records, database_at(staging.database(node))))
         except Exception as error:
             # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
             require_clean(audit(gateway, banks), _INCONSISTENT)
@@ -128,21 +136,13 @@ def _copy_records(gateway: GatewayRecords, banks: Sequence[BankRecords], staging
             raise CommandError(message) from error
 
 
-async def _write_database(records: GatewayRecords | BankRecords, path: Path) -> None:
-    if isinstance(records, GatewayRecords):
-        async with await database_at(path).open_gateway() as gateway:
-            await copy_gateway(records, gateway)
-    else:
-        async with await database_at(path).open_bank(records.name) as bank:
-            await copy_bank(records, bank)
-
-
 # -- shared with restore --------------------------------------------------------
 
 
 def audit_copy(copy: ClusterFolder, config: ClusterConfig) -> AuditReport:
     """Audit the databases in ``copy``, and its outbox if it has one."""
-    return audit_files(copy, {name: copy.database(name) for name in config.banks}, read_receipts(copy.outbox))
+    banks = {name: copy.database(name) for name in config.banks}
+    return audit_files(copy.database(GATEWAY), banks, read_receipts(copy.outbox))
 
 
 def require_clean(report: AuditReport, message: str) -> None:

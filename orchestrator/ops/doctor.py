@@ -9,16 +9,19 @@ from typing import Literal, NamedTuple
 
 from interbank.tls import CertificateError, check_key_permissions
 from nodes.common.errors import ConfigError
+from nodes.storage.interface import DatabaseError
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.users import read_users, users_with_demo_password
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
+from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.supervisor import preflight
 from orchestrator.supervisor.control import Nodes, SupervisorTimeout
 from orchestrator.supervisor.lock import LockHeld, file_lock, is_held
+from orchestrator.supervisor.postmaster import find_programs
 
 DISK_FULL = 16 * 1024**2
 """With fewer bytes free, a node may soon be unable to commit."""
@@ -47,12 +50,13 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "users": _check_users,
         "certificates": _check_certificates,
         "ports": _check_ports,
+        "postgres": _check_programs,
         "nodes": _check_cluster,
     }
     for name, check in checks.items():
         try:
             yield from check(config)
-        except (OSError, SupervisorTimeout) as error:  # the other checks still run
+        except (OSError, CommandError, SupervisorTimeout) as error:  # the other checks still run
             yield CheckResult(name, "fail", str(error))
 
 
@@ -121,17 +125,26 @@ def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:
             yield CheckResult("ports", "ok", f"{address} is free")
 
 
+def _check_programs(config: ClusterConfig) -> Iterator[CheckResult]:
+    if config.postgres:
+        yield CheckResult("postgres", "ok", f"its programs are in {find_programs()}")
+
+
 def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     folder = config.folder
     nodes = describe_nodes(folder)
     if not is_down(nodes):
         yield from _check_nodes(nodes)
-    elif missing := preflight.explain_missing_databases(folder):
+        yield from _check_servers(config)
+    elif missing := preflight.explain_missing_databases(config):
         yield _from_message("databases", "fail", missing)
     elif folder.state.exists():
         # If the lock is held, nodes are starting, and must not find their databases in use.
-        with suppress(LockHeld), file_lock(folder.state / "up.lock"):
+        with suppress(LockHeld), file_lock(folder.state / "up.lock"), preflight.existing_server(config):
+            yield from _check_servers(config)
             yield from _check_databases(config)
+    else:
+        yield from _check_servers(config)
     for message in check_drift(config, nodes):
         yield _from_message("configuration", "warn", message)
 
@@ -144,12 +157,27 @@ def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:
     yield from (CheckResult("nodes", "fail", warning) for warning in list_warnings(nodes))
 
 
+def _check_servers(config: ClusterConfig) -> Iterator[CheckResult]:
+    """Connect to the PostgreSQL database of each local node, as the node does."""
+    for node, database in preflight.local_databases(config).items():
+        if not config.nodes[node].database:
+            continue
+        try:
+            warnings = database.check(node)
+        except DatabaseError as error:
+            yield _from_message("databases", "fail", error)
+            continue
+        yield CheckResult("databases", "ok", f"{node}: {database} is reachable, and its settings are safe")
+        yield from (_from_message("databases", "warn", warning) for warning in warnings)
+
+
 def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
     """Report whatever would keep a stopped cluster from starting with its databases."""
-    for error in preflight.check_local_databases(config):
-        yield _from_message("databases", "fail", error)
+    for node, error in preflight.check_local_databases(config):
+        if not config.nodes[node].database:
+            yield _from_message("databases", "fail", error)
     for message in preflight.check_removed_banks(config):
         yield _from_message("configuration", "fail", message)
     for node in preflight.nodes_with_lost_database(config):
         advice = f"put its newest copy back, or rebuild it with `cluster recover {node} --reason WHY`"
-        yield CheckResult("databases", "fail", f"{config.folder.database(node)} is missing", advice)
+        yield CheckResult("databases", "fail", f"{config.database(node)} is missing", advice)

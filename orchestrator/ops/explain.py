@@ -5,13 +5,14 @@ The sources are the client's outbox, the gateway, the banks, the audit log and t
 """
 
 import json
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from mmap import ACCESS_READ, mmap
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ from orchestrator.ops.logs import LogFilter, LogLine, read_last
 from orchestrator.output.errors import CommandError
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
+_REPLICA = re.compile(r"-[0-9]+$")
 _NODE_EVENTS_MAX = 10_000
 _CONTEXT_US = 1_000_000
 """Node events this long before and after a payment are shown with it."""
@@ -128,9 +130,11 @@ def _records_of(payer: str, banks: Sequence[BankTrace]) -> Iterator[BankTrace]:
 
 def audit_log_events(logs: Path, payment_id: str) -> dict[str, list[TimelineEvent]]:
     """Return each user's requests for a payment. Of the repeats in one session, only the first is returned."""
-    files = sorted(logs.glob("audit.log*"), key=lambda path: path.stat().st_mtime)
+    # Each replica of the gateway has the entries of the times at which it was the leader.
+    paths = [*logs.glob("audit.log*"), *logs.glob(f"{GATEWAY}-*/audit.log*")]
+    files = sorted(paths, key=lambda path: path.stat().st_mtime)
     first_requests: dict[str, Mapping[str, Any]] = {}
-    for line in _search(files, payment_id):
+    for line in sorted(_search(files, payment_id), key=itemgetter("at")):
         if line["action"] == "pay":
             first_requests.setdefault(line["session"], line)
     events = defaultdict[str, list[TimelineEvent]](list)
@@ -183,7 +187,7 @@ def make_timeline(evidence: Evidence) -> list[TimelineEvent]:
     nodes = {GATEWAY, *(each.node for each in events)}
     if evidence.trace:
         nodes.update(_banks_of(evidence.trace.payment))
-    node_events = [each for each in evidence.node_events if each.node in nodes]
+    node_events = [each for each in evidence.node_events if {each.node, _REPLICA.sub("", each.node)} & nodes]
     events += {each.node: each for each in node_events if each.at_us < first_us}.values()
     events += [each for each in evidence.node_events if first_us <= each.at_us <= last_us]
     ordered = sorted(events, key=attrgetter("at_us"))

@@ -1,4 +1,4 @@
-"""Exports a remote bank: its certificates, accounts and start script, in a folder to copy to its host.
+"""Exports a remote bank or replica: its keys, accounts or users, and start script, in a folder for its host.
 
 The folder has the layout of a cluster's, so the bank runs with the same flags as a local one. The bank keeps its
 database and logs there, and a later export leaves them alone.
@@ -8,46 +8,56 @@ import os
 import shlex
 from pathlib import Path
 
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.security.signing_keys import retired_keys_path
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
 from orchestrator.pki.x509 import certificate_pem
+from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.planner import node_command
 
 
 def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
-    """Write the files of the remote bank ``name`` into ``target``, and return the path of its start script.
+    """Write the files of the remote bank or replica ``name`` into ``target``, and return its start script.
 
     Raises `CommandError`.
     """
     source, export = config.folder, ClusterFolder(target)
-    if name not in config.remote_banks:
+    remote = {member.name: member for member in config.remote_members}
+    if name not in remote:
         raise CommandError(
-            f"{source.config} has no bank {name[:40]!r} with `runs: elsewhere`;"
-            f" remote banks: {', '.join(config.remote_banks) or 'none'}"
+            f"{source.config} has no bank or replica {name[:40]!r} with `runs: elsewhere`;"
+            f" those are: {', '.join(remote) or 'none'}"
         )
+    node = remote[name].node
     require_certificates(source)
     copies = {
-        source.key(name): export.key(name),
-        source.certificate(name): export.certificate(name),
+        source.key(node): export.key(node),
+        source.certificate(node): export.certificate(node),
         source.revoked: export.revoked,
-        source.accounts(name): export.accounts(name),
     }
+    if node == GATEWAY:
+        if (retired := retired_keys_path(source.token_key)).exists():
+            copies[retired] = retired_keys_path(export.token_key)
+        copies[source.token_key] = export.token_key
+        copies |= {source.bank_list: export.bank_list, config.users: target / config.users.name}
+    else:
+        copies[source.accounts(node)] = export.accounts(node)
     for path in copies:
         if not path.exists():
             raise CommandError(f"{path} is missing: `cluster up` creates it")
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     require_private(target)
-    for directory in (export.certs, export.logs):
+    for directory in (export.certs, export.logs, export.audit_log(name).parent):
         directory.mkdir(mode=0o700, exist_ok=True)
     atomic_write(export.ca_certificate, _trust_bundle(config))
     for path, copy in copies.items():
         atomic_write(copy, path.read_bytes())
     script = target / "start"
-    atomic_write(script, _start_script(config, name).encode(), mode=0o700)
+    atomic_write(script, _start_script(config, remote[name]).encode(), mode=0o700)
     return script
 
 
@@ -61,22 +71,23 @@ def require_private(directory: Path) -> None:
 
 
 def _trust_bundle(config: ClusterConfig) -> bytes:
-    """Return the CA certificates for the bank. An old CA is included only while a local node still needs it."""
+    """Return the CAs to trust. An old one is included only while a local node or a remote replica may need it."""
     authority = load_authority(config.folder)
-    local = [leaf for leaf in list_leaves(config) if not leaf.is_remote]
+    local = [leaf for leaf in list_leaves(config) if not leaf.remote]
     if (
         authority is None
         or config.folder.next_authority.exists()
+        or any(member.is_replica for member in config.remote_members)
         or any(diagnose_leaf(leaf, authority.certificate) for leaf in local)
     ):
         return certificate_pem(*load_trusted(config.folder))
     return certificate_pem(authority.certificate)
 
 
-def _start_script(config: ClusterConfig, name: str) -> str:
-    _, *arguments = node_command(config, ClusterFolder(Path()), config.members_of(name)[0])
+def _start_script(config: ClusterConfig, member: Member) -> str:
+    _, *arguments = node_command(config, ClusterFolder(Path()), member)
     return f"""#!/bin/sh
-# Runs the bank {name} of {config.name} until SIGTERM. PYTHON must be a Python that has this project, such as
+# Runs {member.name} of {config.name} until SIGTERM. PYTHON must be a Python that has this project, such as
 # .venv/bin/python of a checkout in which ./cluster was run once.
 cd "$(dirname "$0")" && umask 077 && exec "${{PYTHON:-python3}}" {shlex.join(arguments)}
 """

@@ -1,6 +1,6 @@
 """Gets lost data back: `restore_backup` replaces all databases, and `recover_node` rebuilds one from the others.
 
-Both need a stopped cluster, and keep the files that they replace.
+Both need a stopped cluster, and keep the data that they replace.
 
 A restore keeps the current configuration, users, passwords and certificates, so that it does not readmit a key
 that was revoked or a user who was disabled after the backup. It also keeps the payments that are waiting in the
@@ -13,23 +13,26 @@ import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any, NamedTuple
 
 from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
+from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, SchemaVersionError, SessionChanges
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from nodes.storage.copy import copy_node, read_node
+from nodes.storage.interface import Database, DatabaseError, DatabaseInUse, SchemaVersionError, SessionChanges
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.users import ensure_accounts, read_users
 from orchestrator.ops.audit import bank_databases
 from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
 from orchestrator.supervisor.lock import cluster_lock, is_held
 from orchestrator.supervisor.process import module_command
 
@@ -40,10 +43,12 @@ class RestoreResult(NamedTuple):
     report: AuditReport
     previous_files: Path
     includes_configuration: bool
+    previous_databases: dict[str, str]
+    """Where the replaced contents of PostgreSQL databases are kept, by node."""
 
 
 @contextmanager
-def _stopped(folder: ClusterFolder) -> Iterator[None]:
+def stopped(folder: ClusterFolder) -> Iterator[None]:
     """Require a stopped cluster, and keep it stopped. SIGTERM unwinds the block before the lock is released."""
     with sigterm_as_ctrl_c(), cluster_lock(folder.state):
         if is_held(folder.supervisor_lock):
@@ -62,30 +67,39 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
             f"{path} is not a backup of a cluster: {backup.config_name} or state/gateway.db is missing"
         )
     config = load_config(backup.config)
-    with _stopped(folder):
+    with stopped(folder), ExitStack() as server:
         for each in (backup, folder):
             _require_current_schema(each, config.banks)
         is_new = not folder.has_certificates
+        gateway: Location = folder.database(GATEWAY)
         if not is_new:
-            _require_banks(folder, config)
+            current = load_config(folder.config)
+            _require_banks(current, config)
+            server.enter_context(postgres.running(current))
+            gateway = current.database(GATEWAY)
         staging = ClusterFolder(folder.state / "restored", folder.config_name)
         try:
             _copy_databases(backup, staging)
             if is_new:
                 config = _stage_configuration(config, staging)
+                _require_empty_servers(config, folder, backup)
             report = audit_copy(staging, config)
             require_clean(report, f"{path} was not restored, because its databases are inconsistent")
-            asyncio.run(_prepare_databases(staging, config.banks, current=folder))
+            asyncio.run(_prepare_databases(staging, config.banks, gateway))
             _merge_outbox(staging.outbox, folder.outbox)
             previous = folder.state / f"before-restore-{time.time_ns()}"
             previous.mkdir(mode=0o700)
-            _replace_databases(staging, folder, previous)
             if is_new:
+                _block_start(folder)
                 _replace_configuration(config, folder, previous)
+                current = load_config(folder.config)
+                server.enter_context(postgres.running(current))
+            previous_databases = _replace_postgres_databases(staging, current)
+            _replace_databases(staging, folder, previous)
             folder.restoring.unlink()
         finally:
             shutil.rmtree(staging.root, ignore_errors=True)
-    return RestoreResult(report, previous, is_new)
+    return RestoreResult(report, previous, is_new, previous_databases)
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
@@ -98,11 +112,24 @@ def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None
             pass  # A missing or damaged database is what a restore replaces, and fails the audit of a backup.
 
 
-def _require_banks(folder: ClusterFolder, config: ClusterConfig) -> None:
-    if missing := sorted(config.banks.keys() - load_config(folder.config).banks.keys()):
+def _require_banks(current: ClusterConfig, saved: ClusterConfig) -> None:
+    if missing := sorted(saved.banks.keys() - current.banks.keys()):
         raise CommandError(
-            f"{folder.config} lacks {', '.join(missing)}, whose databases are in the backup: add them to it"
+            f"{current.folder.config} lacks {', '.join(missing)}, whose databases are in the backup:"
+            " add them to it"
         )
+
+
+def _require_empty_servers(saved: ClusterConfig, folder: ClusterFolder, backup: ClusterFolder) -> None:
+    """Keep a restore in a new folder, such as a rehearsal, from undoing the payments of the original cluster."""
+    for node in (name for name, settings in saved.nodes.items() if settings.database not in ("", SUPERVISED)):
+        database = database_at(saved.database(node, folder))
+        database.check(node)
+        if database.exists():
+            raise CommandError(
+                f"{database} still has the data of {node}, which may be newer than the backup: name an empty"
+                f" database in {backup.config}, or keep this one and copy the backup's files except state/ here"
+            )
 
 
 def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
@@ -112,19 +139,23 @@ def _copy_databases(backup: ClusterFolder, staging: ClusterFolder) -> None:
         copy_file(path, staging.state / path.name)
 
 
-async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], current: ClusterFolder) -> None:
+async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], current: Location) -> None:
     """End all sessions, take over the current passwords if they are readable, and leave each database in one file.
 
     A backup has neither sessions nor WAL files, but a copy of the folder of killed nodes has both.
     """
     for bank in banks:
-        await (await database_at(staging.database(bank)).open_bank(bank)).close()
+        await _open_and_close(database_at(staging.database(bank)), bank)
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         changes = SessionChanges(ended=[session.token_id for session in await store.sessions()])
-        with suppress(DatabaseError), database_at(current.database(GATEWAY)).read_gateway() as records:
+        with suppress(DatabaseError), database_at(current).read_gateway() as records:
             overrides = {**dict.fromkeys(await store.password_overrides()), **records.password_overrides}
             changes = SessionChanges(ended=changes.ended, overrides=overrides)
         await store.commit_sessions(changes)
+
+
+async def _open_and_close(database: Database, bank: str) -> None:
+    await (await database.open_bank(bank)).close()
 
 
 def _stage_configuration(config: ClusterConfig, staging: ClusterFolder) -> ClusterConfig:
@@ -168,6 +199,41 @@ def _final_keys(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:
     return {(item.user, item.request.payment_id) for item in items if item.state.is_final}
 
 
+def _block_start(folder: ClusterFolder) -> None:
+    """Make `up` refuse to start until a restore has completed."""
+    folder.restoring.touch()
+    fsync_directory(folder.state)
+
+
+def _replace_postgres_databases(staging: ClusterFolder, config: ClusterConfig) -> dict[str, str]:
+    """Move the staged files of nodes on PostgreSQL into their databases. None changes until all are loaded."""
+    with ExitStack() as stack:
+        loaded: dict[str, tuple[Database, Database]] = {}
+        for node in (name for name, settings in config.nodes.items() if settings.database):
+            target, source = database_at(config.database(node)), database_at(staging.database(node))
+            _require_replaceable(target, node)
+            loaded[node] = target, stack.enter_context(target.staging())
+            if not source.exists():  # The bank is newer than the backup, and starts again with an empty ledger.
+                asyncio.run(_open_and_close(source, node))
+            with read_node(source, node) as records:
+                asyncio.run(copy_node(records, loaded[node][1]))
+            staging.database(node).unlink()
+        if loaded:
+            _block_start(config.folder)
+        return {node: kept for node, (target, staged) in loaded.items() if (kept := target.replace_with(staged))}
+
+
+def _require_replaceable(database: Database, node: str) -> None:
+    database.check(node)
+    try:
+        with read_node(database, node):
+            pass
+    except DatabaseInUse:  # A replica on another host is running.
+        raise
+    except DatabaseError:
+        pass  # An empty or damaged database is what a restore replaces.
+
+
 def _replace_databases(staging: ClusterFolder, folder: ClusterFolder, previous: Path) -> None:
     """Replace each file atomically.
 
@@ -178,8 +244,7 @@ def _replace_databases(staging: ClusterFolder, folder: ClusterFolder, previous: 
     for name, path in old.items():
         os.link(path, previous / name)
     fsync_directory(previous)
-    folder.restoring.touch()
-    fsync_directory(folder.state)
+    _block_start(folder)
     # The old WAL files go first, or SQLite would apply them to the new databases.
     for name in old.keys() - new.keys():
         old[name].unlink()
@@ -197,18 +262,27 @@ def recover_node(
     process of its own, as a node does. Raises `CommandError`.
     """
     folder = config.folder
-    command = [*module_command("nodes.recovery"), node, f"--gateway={folder.database(GATEWAY)}"]
+    command = [
+        *module_command("nodes.recovery"),
+        node,
+        f"--cluster-id={folder.read_cluster_id()}",
+        f"--scratch={folder.state}",
+    ]
     command += [f"--by={actor}", f"--reason={reason}", *(["--dry-run"] if dry_run else [])]
-    with _stopped(folder):
+    with stopped(folder), postgres.running(config):
         if node == GATEWAY:
             banks = bank_databases(config, bank_files)
         else:
             # Recovering a bank needs no other bank's database, so those of remote banks may be missing.
-            banks = {bank: folder.database(bank) for bank in config.banks} | dict(bank_files)
+            banks = {bank: bank_files.get(bank) or config.database(bank) for bank in config.banks}
             ensure_accounts(config)
             command.append(f"--accounts={folder.accounts(node)}")
-        for bank, path in banks.items():
-            command += ["--bank", bank, str(path)]
+        for name, location in {GATEWAY: config.database(GATEWAY), **banks}.items():
+            command += ["--gateway"] if name == GATEWAY else ["--bank", name]
+            command.append(location.url if isinstance(location, PostgresLocation) else str(location))
+            if isinstance(location, PostgresLocation):
+                command += ["--password-file", name, str(location.password_file)] if location.password_file else []
+                command += ["--require-standby", name] if location.require_standby else []
         with Popen(command, stdout=PIPE, stderr=PIPE, text=True) as process:  # noqa: S603 - our own program
             try:
                 stdout, stderr = process.communicate()

@@ -78,9 +78,9 @@ class LeafSpec(NamedTuple):
     certificate: Path
     key: Path
     address: str
-    """Where this host reaches its node; empty for a client."""
-    is_remote: bool
-    """Whether its node runs on another host, to which the operator copies the files."""
+    """Where this host reaches its node, with commas between replicas; empty for a client."""
+    remote: tuple[str, ...]
+    """The processes of its node that run on other hosts, to which the operator copies the files."""
     revoked_before: int
     """Its entry in the revocation list, or 0."""
 
@@ -134,7 +134,7 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
             address=config.addresses.get(name, ""),
-            is_remote=name in config.remote_banks,
+            remote=tuple(each.name for each in config.remote_members if each.node == name),
             revoked_before=revoked.get(identity, 0),
         )
         for name, identity in identities.items()
@@ -171,7 +171,7 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
             authority.require_signing_key(folder, f"another {folder.ca_certificate.name} ({problem})")
         authority.install_new_authority(config)
         yield CertificateChange(folder.ca_certificate, f"{problem}; all certificates are replaced")
-    elif authority.is_rotating(folder) and not config.remote_banks:
+    elif authority.is_rotating(folder) and not config.remote_members:
         authority.trust_next(folder)
         authority.promote_next(folder)
     if not folder.revoked.exists():
@@ -179,12 +179,17 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
         if not problem:  # a new CA has revoked nothing
             reason = "was missing: revoked certificates are accepted until you repeat `cluster certs revoke`"
             yield CertificateChange(folder.revoked, reason)
-    if not folder.read_cluster_id() and os.access(folder.cluster_id.parent, os.W_OK):
-        atomic_write(folder.cluster_id, f"{uuid4()}\n".encode())
+    ensure_cluster_id(folder)
     yield from renew_leaves(config)
-    if not config.remote_banks and authority.drop_old(folder):
+    if not config.remote_members and authority.drop_old(folder):
         yield CertificateChange(folder.ca_certificate, "the new authority has replaced the old one")
     yield from ensure_token_key(folder)
+
+
+def ensure_cluster_id(folder: ClusterFolder) -> None:
+    """Create the id that the cluster's PostgreSQL databases record, unless it exists or certs/ is read-only."""
+    if not folder.read_cluster_id() and os.access(folder.cluster_id.parent, os.W_OK):
+        atomic_write(folder.cluster_id, f"{uuid4()}\n".encode())
 
 
 def renew_leaves(config: ClusterConfig) -> Iterator[CertificateChange]:
@@ -250,7 +255,7 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     if leaf.name == PROXY:
         return f"replaced; {PROXY_HINT}"
-    return f"replaced; {export_hint(leaf.name)}" if leaf.is_remote and problem != _MISSING else "replaced"
+    return "; ".join(["replaced", *map(export_hint, leaf.remote if problem != _MISSING else ())])
 
 
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:

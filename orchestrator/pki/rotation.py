@@ -82,8 +82,8 @@ class Rollout:
     """Waits until the nodes have loaded changed files, and raises `CommandError` after ``timeout_s`` for any node.
 
     ``list_nodes`` returns nothing while the cluster is down. A stopped local node is not awaited, since it starts
-    with the new files. A bank on another host is always awaited. With ``is_resumable``, the error for such a bank
-    asks to repeat the command.
+    with the new files. A bank or replica on another host is always awaited. With ``is_resumable``, the error for
+    one of those asks to repeat the command.
     """
 
     def __init__(
@@ -95,24 +95,26 @@ class Rollout:
         is_resumable: bool = False,
     ) -> None:
         self._folder = config.folder
-        self._remote_banks = config.remote_banks
+        self._members = config.members
+        self._remote = [member.name for member in config.remote_members]
         self._list_nodes = list_nodes
         self._timeout_s = timeout_s
         self._resume = _RUN_AGAIN if is_resumable else ""
 
     def wait_served(self, leaf: LeafSpec, serial: str) -> None:
-        """Wait until the node of ``leaf`` uses this certificate on all its connections."""
+        """Wait until every replica of the node of ``leaf`` uses this certificate on all its connections."""
 
         def is_served(node: NodeReport) -> bool:
             served, reported = served_serial(self._folder, node["address"], leaf.identity), node["certificate"]
             return served == reported.get("serial") == serial and not reported.get("has_stale_streams")
 
-        self._wait([leaf.name], is_served, "does not use its new certificate")
+        self._wait(self._names(leaf.name), is_served, "does not use its new certificate")
 
-    def wait_trusted(self, serials: set[str], *, only_remote: bool = False) -> None:
-        """Wait until every node, or every node on another host, trusts exactly these CAs."""
+    def wait_trusted(self, serials: set[str], *, only_remote: bool = False, only_local: bool = False) -> None:
+        """Wait until every node, or every node on another host or on this one, trusts exactly these CAs."""
+        names = [name for name in self._names() if not (only_local if name in self._remote else only_remote)]
         self._wait(
-            self._remote_banks if only_remote else self._names(),
+            names,
             lambda node: set(node["certificate"].get("authorities", ())) == serials,
             f"does not trust the authorities in {self._folder.ca_certificate}",
         )
@@ -120,30 +122,33 @@ class Rollout:
     def wait_token_key(self, kid: str) -> None:
         """Wait until the gateway signs tokens with this key."""
         self._wait(
-            [GATEWAY], lambda node: node["certificate"].get("token_key") == kid, "does not use the new token key"
+            self._names(GATEWAY),
+            lambda node: node["certificate"].get("token_key") == kid,
+            "does not use the new token key",
         )
 
     def wait_revoked(self, identity: Identity, before: int) -> None:
         """Wait until every node that ``identity`` may call has loaded this revocation."""
         calls_banks = identity.kind in (PeerKind.GATEWAY, PeerKind.OPERATOR)
+        # The replicas of a bank call each other.
+        called = self._names(GATEWAY) + [name for name in self._names(identity.name) if name != identity.name]
         self._wait(
-            [name for name in self._names() if calls_banks or name not in self._remote_banks],
+            [name for name in self._names() if calls_banks or name in called or name not in self._remote],
             lambda node: node["certificate"].get("revoked", {}).get(identity.uri, 0) >= before,
             f"has not loaded {self._folder.revoked}",
         )
 
     def _running(self) -> dict[str, NodeReport]:
         nodes = self._list_nodes()
-        return {
-            node["name"]: node for node in nodes if node["pid"] is not None or node["name"] in self._remote_banks
-        }
+        return {node["name"]: node for node in nodes if node["pid"] is not None or node["name"] in self._remote}
 
-    def _names(self) -> Iterable[str]:
-        return dict.fromkeys([*self._running(), *self._remote_banks])
+    def _names(self, node: str | None = None) -> list[str]:
+        """Return the processes of ``node``, or of all nodes."""
+        return [member.name for member in self._members if node in (None, member.node)]
 
     def _wait(self, names: Iterable[str], is_done: Callable[[NodeReport], bool], problem: str) -> None:
         for name in names:
-            is_remote = name in self._remote_banks
+            is_remote = name in self._remote
             advice = export_hint(name) + self._resume if is_remote else f"see `cluster doctor`{_RUN_AGAIN}"
             deadline_s = time.monotonic() + self._timeout_s
             while (node := self._running().get(name)) is not None and not is_done(node):
@@ -176,10 +181,10 @@ def rotate_leaves(config: ClusterConfig, leaves: Sequence[LeafSpec], rollout: Ro
     """Replace certificates and their keys; yield each step once it is complete. Raises `CommandError`."""
     ca = _require_signing_ca(config)
     for leaf in leaves:
-        if not leaf.is_remote:
+        if not leaf.remote:
             yield _wait_served(leaf, issue_leaf(leaf, ca), rollout)
     # Issue these together and last: the wait ends only when the operator has copied them to their hosts.
-    issued = [(leaf, issue_leaf(leaf, ca)) for leaf in leaves if leaf.is_remote]
+    issued = [(leaf, issue_leaf(leaf, ca)) for leaf in leaves if leaf.remote]
     for leaf, certificate in issued:
         yield _wait_served(leaf, certificate, rollout)
 
@@ -216,15 +221,20 @@ def rotate_authority(config: ClusterConfig, rollout: Rollout) -> Iterator[Rotati
     serial = serial_of(ca)
     yield RotationStep("ca", serial, f"ca: every node trusts both authorities; the new one signs, serial {serial}")
     yield from rotate_leaves(config, [leaf for leaf in leaves if diagnose_leaf(leaf, ca)], rollout)
+    # Replicas call each other, so one on another host needs both authorities until all have their certificates.
+    keep_both = any(member.is_replica for member in config.remote_members)
     # An earlier run may have issued the certificate of a bank on another host that has not received it yet.
     for leaf in leaves:
-        if leaf.is_remote and (certificate := load_certificate(leaf.certificate)):
+        if leaf.remote and (certificate := load_certificate(leaf.certificate)):
             rollout.wait_served(leaf, serial_of(certificate))
-            rollout.wait_trusted({serial}, only_remote=True)
+            if not keep_both:
+                rollout.wait_trusted({serial}, only_remote=True)
     authority.drop_old(folder)
-    rollout.wait_trusted({serial})
+    rollout.wait_trusted({serial}, only_local=keep_both)
     effect = "every other certificate that it signed is invalid, except for the open sessions of clients"
     yield RotationStep("ca", serial, f"ca: the old authority is no longer trusted; {effect}")
+    for member in config.remote_members if keep_both else ():
+        yield RotationStep("ca", serial, f"ca: {export_hint(member.name)}, or it keeps trusting the old authority")
 
 
 def rotate_token_key(folder: ClusterFolder, overlap_s: float, rollout: Rollout) -> Iterator[RotationStep]:

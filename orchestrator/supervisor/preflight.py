@@ -1,4 +1,4 @@
-"""Preflight checks: what must be true of a stopped cluster's files before any node starts.
+"""Preflight checks: what must be true of a stopped cluster's files and databases before any node starts.
 
 A bank without a database opens the accounts of users.json with their opening balances. So a lost state folder or
 a renamed bank would create money, and must stop `cluster up`. `cluster doctor` runs the same checks.
@@ -6,45 +6,99 @@ a renamed bank would create money, and must stop `cluster up`. `cluster doctor` 
 
 import stat
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
 from interbank.names import is_bank_name
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, SchemaVersionError
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import chmod_own, is_folder_exposed
-from orchestrator.config.paths import ClusterFolder, has_content
+from nodes.storage.interface import Database, DatabaseError, SchemaVersionError
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
+from orchestrator.config.paths import has_content
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
 
 
-def require_databases(folder: ClusterFolder) -> None:
-    """Raise `CommandError` if all databases are lost, or a restore was interrupted.
+def require_databases(config: ClusterConfig) -> None:
+    """Raise `CommandError` if all databases are lost, one is not where cluster.yaml says, or a restore broke off.
 
     Call this before anything is created, so that a missing state folder can be moved back.
     """
-    if explanation := explain_missing_databases(folder):
+    if explanation := explain_missing_databases(config):
         raise CommandError(explanation)
 
 
-def explain_missing_databases(folder: ClusterFolder) -> str:
+def explain_missing_databases(config: ClusterConfig) -> str:
     """Return the message of `require_databases`; empty if there are databases, or there never was a payment."""
+    folder = config.folder
     if folder.restoring.exists():
         return (
             f"a restore was interrupted, so the databases in {folder.state} may be inconsistent:"
             " run `cluster restore` again"
         )
+    if misplaced := next(_check_stores(config), ""):
+        return misplaced
     has_any = any(path.stem == GATEWAY or is_bank_name(path.stem) for path in folder.state.glob("*.db"))
-    transactions = folder.logs / "transactions.json"
-    if has_any or not transactions.exists() or not transactions.stat().st_size:
+    transactions = next((path for path in folder.transaction_logs() if path.stat().st_size), None)
+    servers = [node for node in _local_nodes(config) if config.nodes[node].database not in ("", SUPERVISED)]
+    if has_any or not transactions or folder.postgres_data.exists():
         return ""
+    try:
+        if any(database_at(config.database(node)).exists() for node in servers):
+            return ""
+    except DatabaseError:
+        return ""  # `require_usable_databases` reports it.
+    place, remedy = (" or PostgreSQL", "correct the URLs") if servers else ("", "put the folder back")
     return (
-        f"there are no databases in {folder.state}, although {transactions} has payments: put the folder back,"
+        f"there are no databases in {folder.state}{place}, although {transactions} has payments: {remedy},"
         " `cluster restore` a backup, or, if banks run elsewhere, rebuild the gateway's database from theirs with"
         " `cluster recover gateway --reason WHY`; to start again with the balances in users.json, first run"
         " `cluster down --wipe`"
     )
+
+
+def _check_stores(config: ClusterConfig) -> Iterator[str]:
+    """Yield an error for each node whose data is in one kind of store, while cluster.yaml names the other."""
+    for node in _local_nodes(config):
+        file, marker = config.folder.database(node), config.folder.database_marker(node)
+        if config.nodes[node].database and file.exists():
+            yield (
+                f"cluster.yaml gives {node} a PostgreSQL database, but {file} has its data: move that with"
+                f" `cluster migrate {node} --to URL`, or, if it is only a copy, move the file away"
+            )
+        elif not config.nodes[node].database and not file.exists() and marker.exists():
+            yield (
+                f"cluster.yaml gives {node} no `database`, but its data is in {marker.read_text().strip()}: name"
+                f" that one again, or `cluster restore` a backup; to start with an empty file, delete {marker}"
+            )
+
+
+def record_stores(config: ClusterConfig) -> None:
+    """Note which nodes start on PostgreSQL, so that none falls back to an empty SQLite file later."""
+    for node in _local_nodes(config):
+        if config.nodes[node].database:
+            atomic_write(config.folder.database_marker(node), f"{config.database(node)}\n".encode())
+        else:
+            config.folder.database_marker(node).unlink(missing_ok=True)
+
+
+def _local_nodes(config: ClusterConfig) -> list[str]:
+    return list(dict.fromkeys(member.node for member in config.members if member.is_local))
+
+
+def local_databases(config: ClusterConfig) -> dict[str, Database]:
+    """Return the databases of the local nodes, except those that the supervised server has yet to get."""
+    return {
+        node: database_at(config.database(node))
+        for node in _local_nodes(config)
+        if config.nodes[node].database != SUPERVISED or config.folder.postgres_password(node).exists()
+    }
+
+
+def existing_server(config: ClusterConfig) -> AbstractContextManager[None]:
+    """Run the supervised PostgreSQL server, unless it has yet to be created. The checks below need it."""
+    return postgres.running(config) if config.folder.postgres_data.exists() else nullcontext()
 
 
 def require_no_removed_banks(config: ClusterConfig) -> None:
@@ -60,7 +114,8 @@ def check_removed_banks(config: ClusterConfig) -> list[str]:
     """
     removed: set[str] = set()
     with suppress(DatabaseError):
-        removed.update(database_at(config.folder.database(GATEWAY)).unknown_banks_with_payments(config.banks))
+        if gateway := local_databases(config).get(GATEWAY):
+            removed.update(gateway.unknown_banks_with_payments(config.banks))
     for path in config.folder.state.glob("*.db"):
         with suppress(DatabaseError):
             if is_bank_name(path.stem) and path.stem not in config.banks and database_at(path).has_payments():
@@ -74,31 +129,34 @@ def check_removed_banks(config: ClusterConfig) -> list[str]:
 
 def nodes_with_lost_database(config: ClusterConfig) -> list[str]:
     """Return the local nodes whose database is missing: the gateway, or banks that have payments."""
-    present = [name for name in config.local_banks if database_at(config.folder.database(name)).exists()]
-    gateway = database_at(config.folder.database(GATEWAY))
-    if not gateway.exists():
-        return [GATEWAY] if present else []
+    databases = local_databases(config)
     with suppress(DatabaseError):
-        return [name for name in gateway.unknown_banks_with_payments(present) if name in config.local_banks]
+        present = [name for name, database in databases.items() if database.exists()]
+        if GATEWAY not in present:
+            return [GATEWAY] if present and GATEWAY in databases else []
+        return [name for name in databases[GATEWAY].unknown_banks_with_payments(present) if name in databases]
     return []
 
 
-def check_local_databases(config: ClusterConfig) -> Iterator[DatabaseError]:
-    """Yield the errors with which the local nodes would reject their existing databases."""
-    for node in (GATEWAY, *config.local_banks):
-        database = database_at(config.folder.database(node))
+def check_local_databases(config: ClusterConfig) -> Iterator[tuple[str, DatabaseError]]:
+    """Yield each local node that would reject its database, with the error. This changes nothing."""
+    for node, database in local_databases(config).items():
         try:
-            if database.exists():
-                database.check_schema()
+            database.check(node)
         except DatabaseError as error:
-            yield error
+            yield node, error
 
 
-def require_current_schemas(config: ClusterConfig) -> None:
-    """Raise `SchemaVersionError` if a database is from another version, before any node writes to the others."""
-    for error in check_local_databases(config):
-        if isinstance(error, SchemaVersionError):
-            raise error
+def require_usable_databases(config: ClusterConfig) -> None:
+    """Raise `DatabaseError` or `CommandError` before any node writes, if the cluster does not fit its databases.
+
+    A damaged SQLite file is left for its node to report, so that the other nodes can start.
+    """
+    with existing_server(config):
+        for node, error in check_local_databases(config):
+            if isinstance(error, SchemaVersionError) or config.nodes[node].database:
+                raise error
+        require_no_removed_banks(config)
 
 
 def restrict_access(config: ClusterConfig) -> Iterator[str]:

@@ -45,7 +45,7 @@ from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, bank_list, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs
-from orchestrator.supervisor.preflight import require_current_schemas, require_no_removed_banks, restrict_access
+from orchestrator.supervisor.preflight import record_stores, require_usable_databases, restrict_access
 from orchestrator.supervisor.process import child_environment, module_command, open_output
 
 _DAEMON_START_TIMEOUT_S = 15.0
@@ -124,13 +124,12 @@ def _wait_with_progress(folder: ClusterFolder, condition: Callable[[Nodes], bool
 def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: None) -> Plan:
     """Create whatever a stopped cluster needs to start, and return its plan. ``notify`` receives each change.
 
-    Raises `CommandError`, `ConfigError` and `SchemaVersionError`.
+    Raises `CommandError`, `ConfigError` and `DatabaseError`.
     """
     folder = config.folder
     if config.postgres:
         find_programs()
-    require_current_schemas(config)
-    require_no_removed_banks(config)
+    require_usable_databases(config)
     for change in restrict_access(config):
         notify(change)
     for bank in ensure_accounts(config):
@@ -150,6 +149,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
         notify(f"certificates: created in {folder.certs.name}, with a new certificate authority")
     if ensure_databases(config):
         notify(f"PostgreSQL: created in {folder.postgres.relative_to(folder.root)}, with a database for each node")
+    record_stores(config)
     return make_plan(config)
 
 

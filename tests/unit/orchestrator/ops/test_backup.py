@@ -223,18 +223,18 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
     backup, _ = save(folder)
     break_restore(folder, backup, monkeypatch, Path, "replace")
     with pytest.raises(CommandError, match="run `cluster restore` again"):
-        require_databases(folder)
+        require_databases(load_config(folder.config))
     break_restore(folder, backup, monkeypatch, restore_module, "audit_copy", is_killed=False)
     with pytest.raises(CommandError, match="run `cluster restore` again"):
-        require_databases(folder)
+        require_databases(load_config(folder.config))
     restore_backup(folder, backup)
-    require_databases(folder)
+    require_databases(load_config(folder.config))
 
 
 def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
     backup, _ = save(folder)
     break_restore(folder, backup, monkeypatch, restore_module, "audit_copy")
-    require_databases(folder)
+    require_databases(load_config(folder.config))
 
 
 def break_restore(folder, backup, monkeypatch, owner, step, *, is_killed=True):

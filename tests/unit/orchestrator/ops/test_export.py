@@ -32,7 +32,7 @@ def test_an_export_has_only_the_banks_own_files_and_relative_paths(config, tmp_p
 
 
 def test_only_a_remote_bank_with_certificates_can_be_exported(config, tmp_path):
-    with pytest.raises(CommandError, match="no bank 'HDFC' with `runs: elsewhere`; remote banks: SBI"):
+    with pytest.raises(CommandError, match="no bank or replica 'HDFC' with `runs: elsewhere`; those are: SBI"):
         export_bank(config, "HDFC", tmp_path / "export")
     with pytest.raises(CommandError, match="has no certificates yet"):
         export_bank(config, "SBI", tmp_path / "export")

@@ -34,7 +34,7 @@ class FakeRollout:
     def wait_served(self, leaf, serial):
         self._wait(leaf.name)
 
-    def wait_trusted(self, serials, *, only_remote=False):
+    def wait_trusted(self, serials, *, only_remote=False, only_local=False):
         self._wait(f"{len(serials)} elsewhere" if only_remote else len(serials))
 
     def wait_token_key(self, name):

@@ -86,7 +86,7 @@ def test_accounts_are_not_opened_again_if_all_databases_are_gone(paid, run):
     assert (code, "there are no databases in " in stderr) == (1, True)
     assert not paid.state.exists(), "or `mv` would put the old folder inside it"
     moved.rename(paid.state)
-    require_databases(paid)
+    require_databases(load_config(paid.config))
 
 
 def test_world_readable_password_hashes_are_made_private(folder):

@@ -1,0 +1,136 @@
+"""Moves a node's data from its SQLite file to a PostgreSQL database.
+
+The steps are ordered so that an interruption never leaves two databases from which the node can start. The copy
+is built and audited in a staging area, and appears at once. Then the file is renamed, and last cluster.yaml is
+changed. `cluster up` refuses to start while the file and cluster.yaml disagree.
+"""
+
+import asyncio
+import json
+import stat
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import yaml
+
+from interbank.sanitize import decode_text
+from nodes.audit.checks import AuditReport, audit
+from nodes.common.location import Location, PostgresLocation
+from nodes.common.platform import fsync_directory
+from nodes.storage import database_at
+from nodes.storage.copy import copy_node, read_node
+from nodes.storage.interface import Database, SessionChanges
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import require_certificates
+from orchestrator.ops.audit import bank_databases
+from orchestrator.ops.backup import require_clean
+from orchestrator.ops.restore import stopped
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import ensure_cluster_id
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
+
+
+class MigrationResult(NamedTuple):
+    """The audit report of the copy, the new name of the file, and the lines that cluster.yaml still lacks."""
+
+    report: AuditReport
+    previous_file: Path
+    settings_to_add: list[str]
+
+
+def migrate_node(
+    config: ClusterConfig, node: str, url: str, password_file: Path | None, bank_files: Mapping[str, Path]
+) -> MigrationResult:
+    """Move ``node`` to the empty database at ``url``, which may be `SUPERVISED`.
+
+    ``bank_files`` are databases copied from remote banks. Raises `CommandError` and `DatabaseError`.
+    """
+    folder = config.folder
+    require_certificates(folder)
+    with stopped(folder), postgres.running(config):
+        # cluster.yaml may already name the databases to which nodes are about to move.
+        files = {name: path for name in config.local_banks if (path := folder.database(name)).exists()}
+        locations = {GATEWAY: config.database(GATEWAY), **bank_databases(config, {**files, **bank_files})}
+        if folder.database(GATEWAY).exists():
+            locations[GATEWAY] = folder.database(GATEWAY)
+        file = locations[node]
+        if not isinstance(file, Path):
+            raise CommandError(f"{node} has no SQLite file to move: its database is {file}")
+        ensure_cluster_id(folder)
+        location = _target(config, node, url, password_file)
+        target = database_at(location)
+        target.check(node)
+        if target.exists():
+            raise CommandError(f"{target} is not empty: choose another database, or drop it and create it again")
+        with target.staging() as staged:
+            _copy(node, database_at(file), staged)
+            report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
+            require_clean(report, f"{node} was not moved, because the databases are inconsistent")
+            target.replace_with(staged)
+        atomic_write(folder.database_marker(node), f"{target}\n".encode())
+        previous = file.rename(file.with_name(f"{file.name}.migrated"))
+        fsync_directory(file.parent)
+        settings = {} if config.nodes[node].database else {"database": url}
+        if password_file and not config.nodes[node].password_file:
+            path = password_file.absolute()
+            settings["password_file"] = str(path.relative_to(folder.root) if folder.root in path.parents else path)
+        lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
+        return MigrationResult(report, previous, [] if _add_settings(folder.config, node, lines) else lines)
+
+
+def _target(config: ClusterConfig, node: str, url: str, password_file: Path | None) -> Location:
+    settings = config.nodes[node]
+    if settings.database not in ("", url):
+        raise CommandError(f"{config.folder.config} gives {node} another database: pass that one as --to")
+    if url != SUPERVISED:
+        password_file = password_file or (settings.password_file and config.folder.root / settings.password_file)
+        return PostgresLocation(url, config.folder.read_cluster_id(), password_file, settings.require_standby)
+    if config.postgres is None or password_file:
+        raise CommandError(
+            f"--to {SUPERVISED} needs `postgres:` in {config.folder.config}, and no --password-file"
+        )
+    return config.supervised_database(node)
+
+
+def _copy(node: str, source: Database, staged: Database) -> None:
+    with read_node(source, node) as records:
+        if records.file_errors:
+            raise CommandError(f"{source} is damaged: {records.file_errors[0]}; see `cluster recover --help`")
+        asyncio.run(copy_node(records, staged))
+    asyncio.run(_finish_copy(node, source, staged))
+
+
+async def _finish_copy(node: str, source: Database, staged: Database) -> None:
+    """Copy the gateway's sessions and bank addresses. Closing a store also merges its WAL into its file."""
+    if node != GATEWAY:
+        await (await source.open_bank(node)).close()
+        return
+    async with await source.open_gateway() as old, await staged.open_gateway() as new:
+        await new.commit_sessions(SessionChanges(created=await old.sessions()))
+        for bank, address in (await old.banks()).items():
+            await new.save_bank(bank, address)
+
+
+def _audit(databases: Mapping[str, Database]) -> AuditReport:
+    with ExitStack() as stack:
+        banks = [stack.enter_context(each.read_bank(name)) for name, each in databases.items() if name != GATEWAY]
+        return audit(stack.enter_context(databases[GATEWAY].read_gateway()), banks)
+
+
+def _add_settings(path: Path, node: str, lines: list[str]) -> bool:
+    """Insert lines before a node's first key, keeping all comments. Return False if that is not possible."""
+    text = decode_text(path.read_bytes())
+    with suppress(KeyError, IndexError, OSError):  # The gateway needs no section, and the file may be read-only.
+        section = yaml.compose(text, Loader=yaml.SafeLoader)
+        for name in [GATEWAY] if node == GATEWAY else ["banks", node]:
+            section = {key.value.lower(): value for key, value in section.value}[name.lower()]
+        start = section.value[0][0].start_mark
+        separator = ", " if section.flow_style else "\n" + " " * start.column
+        text = text[: start.index] + "".join(line + separator for line in lines) + text[start.index :]
+        atomic_write(path, text.encode(), mode=stat.S_IMODE(path.stat().st_mode))
+        return True
+    return False
