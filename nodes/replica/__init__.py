@@ -2,5 +2,6 @@
 
 node        start-up, leader election and shutdown
 router      decides whether a call is served here, forwarded, or held until there is a leader
-forwarding  both ends of the connection from a follower to its leader
+forwarding  a follower's connection to its leader
+service     the leader's end of it
 """

@@ -19,8 +19,9 @@ from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, die, run_or_die
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.core.lease import LeaseTimer
-from nodes.replica.forwarding import ReplicaService, forward_to
+from nodes.replica.forwarding import forward_to
 from nodes.replica.router import Route, Router
+from nodes.replica.service import ReplicaService
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
 from nodes.storage import database_at

@@ -43,6 +43,11 @@ def read_lines(log: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in log.read_text().splitlines(keepends=True) if line.endswith("\n")]
 
 
+def node_of(name: str) -> str:
+    """Return the node that a process belongs to: ``HDFC`` for ``HDFC`` and for ``HDFC-2``."""
+    return name.partition("-")[0]
+
+
 class RunningNodes:
     """The processes of a cluster, by name: ``gateway``, ``HDFC``, ``ICICI``, ``SBI``. Use it as a context."""
 
@@ -86,7 +91,7 @@ class RunningNodes:
 
     def spawn(self, name: str, *extra_options: str) -> subprocess.Popen[bytes]:
         """Start one node's process without waiting."""
-        program = "nodes.gateway" if name == "gateway" else "nodes.bank"
+        program = "nodes.gateway" if node_of(name) == "gateway" else "nodes.bank"
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'nodes/client'}"}
         command = [sys.executable, "-m", program, *self.options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
@@ -102,7 +107,8 @@ class RunningNodes:
 
     def options(self, name: str) -> list[str]:
         """Return a node's command line."""
-        leaf = self.leafs[name]
+        node = node_of(name)
+        leaf = self.leafs[node]
         options = {
             "listen": self.addresses[name],
             "database": self.folder / f"{name}.db",
@@ -114,12 +120,12 @@ class RunningNodes:
             "audit": self.folder / ("audit.log" if name == "gateway" else f"{name}.audit.log"),
             "instance": uuid4().hex,
         }
-        if name == "gateway":
+        if node == "gateway":
             options |= {"users": self.folder / "users.json", "token-key": self.token_key}
             options |= {"transactions": self.folder / "transactions.json"}
         else:
-            options |= {"name": name, "gateway": self.addresses["gateway"]}
-            options |= {"accounts": self.folder / f"{name}.accounts.json"}
+            options |= {"name": node, "gateway": self.addresses["gateway"]}
+            options |= {"accounts": self.folder / f"{node}.accounts.json"}
         return [f"--{key}={value}" for key, value in options.items()]
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
@@ -144,8 +150,9 @@ class RunningNodes:
     @contextmanager
     def channel(self, name: str, files: TlsFiles, kind: PeerKind) -> Iterator[grpc.Channel]:
         """Open a channel to a node with any certificate."""
-        node_kind = PeerKind.GATEWAY if name == "gateway" else PeerKind.BANK
-        peer = self.authority.identity(node_kind, "" if name == "gateway" else name)
+        node = node_of(name)
+        node_kind = PeerKind.GATEWAY if node == "gateway" else PeerKind.BANK
+        peer = self.authority.identity(node_kind, "" if node == "gateway" else node)
         with dial_blocking(self.addresses[name], load_tls(files, kind=kind), peer) as channel:
             yield channel
 
@@ -181,9 +188,9 @@ class RunningNodes:
         wait_until(is_ready, f"{name} ready")
 
     @contextmanager
-    def client(self, user: str = "alice") -> Iterator["UserClient"]:
+    def client(self, user: str = "alice", at: str = "gateway") -> Iterator["UserClient"]:
         """Log a user in."""
-        with self.channel("gateway", self.client_files, PeerKind.CLIENT) as channel:
+        with self.channel(at, self.client_files, PeerKind.CLIENT) as channel:
             yield UserClient(channel, user)
 
     def totals(self) -> operator_pb2.CollectTotalsResponse:

@@ -53,6 +53,7 @@ def gateway(monkeypatch):
 def client_with(*holds, receive_decisions=None, server=None):
     engine = SimpleNamespace(
         status=SimpleNamespace(in_doubt=len(holds)),
+        confirm_lease=AsyncMock(),
         holds=AsyncMock(return_value=holds),
         receive_decisions=receive_decisions or Mock(),
     )

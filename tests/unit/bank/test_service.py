@@ -15,7 +15,11 @@ from nodes.bank.service import BankService, merge_responses
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, LedgerChanges
 from nodes.core.validation import EPOCH_MAX
-from nodes.rpc.errors import InvalidArgument, Unavailable
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+
+
+def stating(epoch=""):
+    return SimpleNamespace(invocation_metadata=lambda: [("x-epoch", str(epoch))])
 
 
 @pytest.fixture
@@ -33,7 +37,7 @@ async def transact(service, *messages):
         for number, fields in enumerate(messages, 1):
             yield pb.TransactRequest(number=number, **fields)
 
-    return [response async for response in service.Transact(requests(), None)]
+    return [response async for response in service.Transact(requests(), stating())]
 
 
 async def test_a_stream_that_the_gateway_closes_gets_every_acknowledgement(service):
@@ -51,7 +55,7 @@ async def test_at_shutdown_the_bank_closes_a_stream_that_the_gateway_keeps_open(
         finally:
             requests_closed.set()
 
-    async for response in service.Transact(requests(), None):
+    async for response in service.Transact(requests(), stating()):
         assert service.is_connected()
         if response.acked_number:
             await service.close_streams()
@@ -134,3 +138,21 @@ def test_merged_responses_have_the_newest_snapshot_unchanged():
     older, newer = (pb.BankSnapshot(number=number, totals=totals, in_doubt=2 - number) for number in (1, 2))
     responses = [pb.TransactResponse(snapshot=snapshot) for snapshot in (older, None, newer)]
     assert merge_responses(responses).snapshot == newer
+
+
+async def test_a_newer_epoch_ends_the_stream_of_an_older_one_and_refuses_its_messages(service):
+    async def idle():
+        await asyncio.Event().wait()
+        yield
+
+    async def old_prepares():
+        yield pb.TransactRequest(epoch=1, number=1)
+
+    old, new = service.Transact(idle(), stating(1)), service.Transact(idle(), stating(2))
+    await anext(old)
+    await anext(new)
+    for deposed in (old, service.Transact(idle(), stating(1)), service.Transact(old_prepares(), stating())):
+        with pytest.raises(FailedPrecondition, match="epoch 1 is over"):
+            [response async for response in deposed]
+    assert service.is_connected()
+    await new.aclose()

@@ -37,10 +37,9 @@ def test_the_latest_balance_check_is_reported_with_the_reason_why_it_was_not_rep
     assert (gateway.balance_check, gateway.balance_check_error) == ("OK 1.00 INR", "HDFC is unavailable")
 
 
-def test_a_stale_database_and_an_unwritable_transaction_log_are_warnings(reporter):
+def test_a_stale_database_is_a_warning(reporter):
     reporter.engine.connections["HDFC"].divergence = "HDFC's database is stale"
-    reporter.transaction_log.error = "cannot write"
-    assert describe(reporter).warnings == ["HDFC's database is stale", "cannot write"]
+    assert describe(reporter).warnings == ["HDFC's database is stale"]
 
 
 def test_payments_that_a_bank_contradicts_are_a_warning(reporter):

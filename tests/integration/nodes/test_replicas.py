@@ -1,0 +1,196 @@
+"""Two replicas of the gateway and of HDFC on PostgreSQL, as real processes. ICICI and SBI stay on SQLite."""
+
+import json
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from urllib.parse import quote
+
+import grpc
+import pytest
+
+from interbank.names import PeerKind
+from interbank.v1 import payment_pb2 as pb
+from interbank.v1 import payment_pb2_grpc, replica_pb2_grpc
+from orchestrator.config.ports import reserve_port
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
+from tests.support.timing import wait_until
+
+pytestmark = pytest.mark.timeout(180)
+REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
+
+
+class ReplicatedNodes(RunningNodes):
+    def __init__(self, folder, postgres):
+        super().__init__(folder)
+        self._locations = {node: postgres.create_database() for node in REPLICAS}
+        for node, names in REPLICAS.items():
+            self.addresses |= {name: f"127.0.0.1:{reserve_port()}" for name in names}
+            self.addresses[node] = ",".join(self.addresses[name] for name in names)
+
+    def options(self, name):
+        options = super().options(name)
+        if location := self._locations.get(node_of(name)):
+            options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
+        if node_of(name) == "gateway":
+            options += [f"--transactions={self.folder / name}.json", "--payment-timeout=20s"]
+        return options
+
+    def roles(self, node):
+        """Return the leader and the follower, once both are ready and agree."""
+        found = []
+
+        def is_settled():
+            statuses = {name: self.status(name) for name in REPLICAS[node]}
+            found[:] = sorted(statuses, key=lambda name: not statuses[name].replica.is_leader)
+            return all(
+                each.is_ready and each.replica.leader_address == self.addresses[found[0]]
+                for each in statuses.values()
+            )
+
+        wait_until(is_settled, f"one leader of {node}")
+        return found
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, postgres):
+    with ReplicatedNodes(tmp_path_factory.mktemp("replicas"), postgres) as nodes:
+        nodes.start(*REPLICAS["gateway"], *REPLICAS["HDFC"], "ICICI", "SBI")
+        yield nodes
+
+
+@pytest.fixture
+def nodes(cluster):
+    """Provide the cluster. After the test, restart what it has stopped, and audit."""
+
+    def is_connected():
+        banks = cluster.status(cluster.roles("gateway")[0]).gateway.banks
+        return sum(bank.is_connected for bank in banks) == len(BANKS)
+
+    wait_until(is_connected, "all banks connected")
+    yield cluster
+    for name, process in cluster.processes.items():
+        if process.poll() is None:
+            process.send_signal(signal.SIGCONT)
+        else:
+            cluster.start(name)
+    wait_until(is_connected, "all banks connected")
+    cluster.roles("HDFC")
+    assert not cluster.audit().findings
+    assert not any("Traceback" in cluster.stderr(name) for name in cluster.processes)
+
+
+def code_of(call, *arguments, **options):
+    with pytest.raises(grpc.RpcError) as failure:
+        call(*arguments, **options)
+    return failure.value.code()
+
+
+def pay_until_decided(client, request):
+    outcomes = []
+
+    def is_decided():
+        try:
+            outcomes.append(client.stub.Pay(request, timeout=DEADLINE_S, metadata=client.metadata).outcome)
+        except grpc.RpcError as error:
+            if error.code() is not grpc.StatusCode.UNAVAILABLE:
+                raise
+        return bool(outcomes)
+
+    wait_until(is_decided, "an outcome")
+    return outcomes[0]
+
+
+def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
+    _, follower = nodes.roles("gateway")
+    with nodes.client(at=follower) as alice, ThreadPoolExecutor(20) as pool:
+        before = alice.balance("ICICI").posted_minor
+        paid = list(pool.map(lambda _: alice.pay("bob@HDFC", 1, timeout=DEADLINE_S), range(100)))
+        batch = pb.PayManyRequest(payments=[alice.request("bob@HDFC", 1) for _ in range(50)])
+        streamed = [
+            each for part in alice.stub.PayMany(iter([batch]), metadata=alice.metadata) for each in part.results
+        ]
+        assert [each.outcome for each in (*paid, *streamed)] == [pb.OUTCOME_COMMITTED] * 150
+        assert alice.balance("ICICI").posted_minor == before - 150
+        assert (
+            code_of(alice.pay, "bob@HDFC", 2, payment_id=paid[0].payment_id) is grpc.StatusCode.FAILED_PRECONDITION
+        )
+        assert code_of(alice.pay, "alice@HDFC", 1, payer="bob@HDFC") is grpc.StatusCode.PERMISSION_DENIED
+        assert code_of(list, alice.stub.PayMany(iter([]))) is grpc.StatusCode.UNAUTHENTICATED
+    for name in REPLICAS["gateway"]:
+        log = nodes.folder / f"{name}.json"
+        wait_until(lambda log=log: len(read_lines(log)) >= 150, f"the transaction log of {name}")
+        assert {each.payment_id for each in (*paid, *streamed)} <= {line["payment_id"] for line in read_lines(log)}
+
+
+def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
+    leader, follower = nodes.roles("gateway")
+    with nodes.client(at=leader) as direct, nodes.client(at=follower) as forwarded:
+        forwarded.stub.Logout(pb.LogoutRequest(), metadata=direct.metadata)
+        assert code_of(direct.pay, "bob@HDFC", 1) is grpc.StatusCode.UNAUTHENTICATED
+        guess = pb.LoginRequest(user="nobody", password="a wrong guess")
+        wait_until(lambda: code_of(direct.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED, "the throttle")
+        assert code_of(forwarded.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_only_a_replica_may_speak_for_another_certificate(nodes):
+    thief = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "thief"))
+    forged = ("x-forwarded-client-cert", f'Cert="{quote(nodes.client_files.certificate.read_bytes())}"')
+    for name in nodes.roles("gateway"):
+        with nodes.client(at=name) as alice, nodes.channel(name, thief, PeerKind.CLIENT) as channel:
+            stub, request = payment_pb2_grpc.PaymentServiceStub(channel), alice.request("bob@HDFC", 1)
+            assert (
+                code_of(stub.Pay, request, metadata=[*alice.metadata, forged]) is grpc.StatusCode.UNAUTHENTICATED
+            )
+        with nodes.channel(name, nodes.leafs["SBI"], PeerKind.BANK) as channel:
+            stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward(iter([]))
+            assert code_of(list, stream) in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE)
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_payment_at_the_follower_outlives_the_leader(nodes, number):
+    leader, follower = nodes.roles("gateway")
+    with nodes.client(at=follower) as alice, ThreadPoolExecutor() as pool:
+        before, request = alice.balance("ICICI").posted_minor, alice.request("bob@HDFC", 7)
+        for name in REPLICAS["HDFC"]:
+            nodes.kill(name, signal.SIGSTOP)
+        paying = pool.submit(pay_until_decided, alice, request)
+        wait_until(lambda: nodes.status("ICICI").bank.in_doubt == 1, "the hold")
+        nodes.kill(leader, number)
+        nodes.processes[leader].wait(DEADLINE_S)
+        for name in REPLICAS["HDFC"]:
+            nodes.kill(name, signal.SIGCONT)
+        assert paying.result() == pb.OUTCOME_COMMITTED
+        assert alice.balance("ICICI").posted_minor == before - 7
+
+
+def test_a_frozen_leader_wakes_as_a_follower_and_reports_what_its_successor_decided(nodes):
+    leader, follower = nodes.roles("gateway")
+    with ExitStack() as stack:
+        old, new = (stack.enter_context(nodes.client(at=name)) for name in (leader, follower))
+        request = old.request("bob@HDFC", 3)
+        nodes.kill(leader, signal.SIGSTOP)
+        lookup = pb.GetPaymentRequest(payment_id=request.payment_id)
+        assert pay_until_decided(new, request) == pb.OUTCOME_COMMITTED
+        found = old.stub.GetPayment.future(lookup, timeout=DEADLINE_S, metadata=old.metadata)
+        nodes.kill(leader, signal.SIGCONT)
+        assert found.result().payment.outcome == pb.OUTCOME_COMMITTED
+        assert nodes.roles("gateway") == [follower, leader]
+        assert old.stub.Pay(request, metadata=old.metadata).replayed
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_the_gateway_moves_to_a_banks_new_leader(nodes, number):
+    leader, follower = nodes.roles("HDFC")
+    with nodes.client() as alice:
+        nodes.kill(leader, number)
+        assert pay_until_decided(alice, alice.request("bob@HDFC", 5)) == pb.OUTCOME_COMMITTED
+    assert nodes.status(follower).replica.is_leader
+
+
+def test_leader_and_follower_report_the_users_file_in_force(nodes):
+    assert len({nodes.status(name).users_digest for name in REPLICAS["gateway"]}) == 1
+    before, path = nodes.status("gateway-1").users_digest, nodes.folder / "users.json"
+    path.write_text(json.dumps(json.loads(path.read_text()), indent=1))
+    for name in REPLICAS["gateway"]:
+        wait_until(lambda name=name: nodes.status(name).users_digest != before, f"the reload at {name}")
