@@ -53,7 +53,10 @@ class LogLine:
             parsed = json.loads(self.text)
         except ValueError:
             parsed = None
-        return parsed if isinstance(parsed, dict) else {"event": self.text}
+        if not isinstance(parsed, dict):
+            return {"event": self.text}
+        # A replica knows only the name of its node.
+        return parsed | {"node": self.node} if self.node.startswith(f"{parsed.get('node')}-") else parsed
 
 
 @dataclass(frozen=True, slots=True)

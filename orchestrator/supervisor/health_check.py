@@ -115,7 +115,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
     if status.ByteSize() > _RESPONSE_MAX_BYTES:
         raise ValueError("it is too large")
     certificate = status.certificate
-    health = {
+    health: Message = {
         "is_ready": status.is_ready,
         "reason": "" if status.is_ready else _sanitize(status.not_ready_reason) or "not ready",
         "version": _sanitize(status.version),

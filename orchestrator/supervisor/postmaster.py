@@ -112,7 +112,7 @@ def main(data: Path, task: str, port: int | None, lifeline_fd: int | None) -> No
     }[task]
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PG")}
     try:
-        program, path = find_programs() / name, data.resolve()
+        program, path = str(find_programs() / name), data.resolve()
         data = _become_owner(data)
         _remove_leftovers(data, path)
         os.execve(program, [program, *arguments], environment | {"PGDATA": str(data), "LC_ALL": "C"})  # noqa: S606
