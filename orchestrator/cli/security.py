@@ -54,7 +54,7 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
     from orchestrator.pki.rotation import served_serial
 
     config = load_config(folder.config)
-    nodes = [leaf for leaf in list_leaves(config) if leaf.is_node]
+    nodes = [leaf for leaf in list_leaves(config) if leaf.is_server]
     statuses = list_certificates(config)
     current, served = {row.name: row.serial for row in statuses}, {}
     for node in nodes:

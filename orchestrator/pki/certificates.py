@@ -85,9 +85,9 @@ class LeafSpec(NamedTuple):
     """Its entry in the revocation list, or 0."""
 
     @property
-    def is_node(self) -> bool:
-        """Whether it belongs to a server."""
-        return self.identity.kind in (PeerKind.GATEWAY, PeerKind.BANK)
+    def is_server(self) -> bool:
+        """Whether it belongs to a server: a node or the proxy."""
+        return self.identity.kind in (PeerKind.GATEWAY, PeerKind.BANK, PeerKind.PROXY)
 
 
 class CertificateChange(NamedTuple):
@@ -133,7 +133,7 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
             hosts=hosts.get(name, ()),
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
-            address=config.addresses.get(name, ""),
+            address=config.envoy.address if name == PROXY else config.addresses.get(name, ""),
             remote=tuple(each.name for each in config.remote_members if each.node == name),
             revoked_before=revoked.get(identity, 0),
         )
@@ -289,7 +289,7 @@ def _alternative_names(leaf: LeafSpec, *revocation_times: int) -> x509.SubjectAl
 
 
 def _key_usages(leaf: LeafSpec) -> x509.ExtendedKeyUsage:
-    server = [ExtendedKeyUsageOID.SERVER_AUTH] if leaf.is_node or leaf.name == PROXY else []
+    server = [ExtendedKeyUsageOID.SERVER_AUTH] if leaf.is_server else []
     return x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, *server])
 
 

@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import os
+import re
 import shutil
+import signal
 import subprocess
 import urllib.error
 import urllib.request
@@ -22,6 +25,7 @@ from interbank.v1 import operator_pb2, operator_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import ROOT, RunningCluster
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
@@ -31,6 +35,18 @@ Code = grpc.StatusCode
 ENVOY = shutil.which("envoy", path=ROOT / ".venv-envoy/bin")
 GATEWAY = Identity("payments.local", PeerKind.GATEWAY)
 RATE_LIMIT = 20
+
+
+def get(address, path, data=None):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        with opener.open(f"http://{address}{path}", data, timeout=10) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, ""
+    except OSError:
+        return None, ""
 
 
 class Edge:
@@ -53,22 +69,11 @@ class Edge:
         command = [ENVOY, "-c", "envoy.yaml", "--concurrency", "2", "--disable-hot-restart", "-l", "warn"]
         with subprocess.Popen(command, cwd=self.cluster.folder / "envoy") as process:
             try:
-                wait_until(lambda: process.poll() is not None or self.get("/ready")[0] == 200, "Envoy")
+                wait_until(lambda: process.poll() is not None or get(self.monitoring, "/ready")[0] == 200, "Envoy")
                 assert process.poll() is None
                 yield self
             finally:
                 process.kill()
-
-    def get(self, path, data=None):
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        try:
-            with opener.open(f"http://{self.monitoring}{path}", data, timeout=10) as response:
-                return response.status, response.read().decode()
-        except urllib.error.HTTPError as error:
-            with error:
-                return error.code, ""
-        except OSError:
-            return None, ""
 
     def tls(self, name, kind=PeerKind.CLIENT):
         folder = self.config.folder
@@ -212,24 +217,43 @@ def test_the_proxys_key_is_of_no_use_at_a_bank_nor_for_an_operators_calls(edge):
 
 
 def test_envoys_monitoring_serves_the_metric_of_the_alert_and_no_commands(edge):
-    assert "\nenvoy_server_days_until_first_cert_expiring{" in edge.get("/stats/prometheus")[1]
-    assert edge.get("/quitquitquit", b"")[0] == edge.get("/config_dump")[0] == 403
+    assert "\nenvoy_server_days_until_first_cert_expiring{" in get(edge.monitoring, "/stats/prometheus")[1]
+    assert get(edge.monitoring, "/quitquitquit", b"")[0] == get(edge.monitoring, "/config_dump")[0] == 403
 
 
 def test_a_stolen_key_of_the_proxy_is_locked_out_on_both_sides_and_replaced(tmp_path):
     with RunningCluster(tmp_path) as cluster:
         edge = Edge(cluster)
         with edge.running():
-            assert cluster.run("certs", "revoke", "proxy").stdout.startswith("proxy is revoked")
+            assert cluster.run("certs", "revoke", "proxy").stderr.startswith("proxy is revoked")
             with edge.channel("till") as channel:
                 assert check(channel) is not None
             cluster.run("certs", "rotate", "gateway", "--revoke")
             with dial_blocking(edge.address, edge.tls("till"), GATEWAY) as channel:
                 assert "Hostname Verification Check failed" in check(channel).details()
         assert "cluster certs rotate proxy" in cluster.run("export", "envoy", expect=1).stderr
-        assert "cluster export envoy" in cluster.run("certs", "rotate", "proxy").stdout
+        assert "cluster export envoy" in cluster.run("certs", "rotate", "proxy").stderr
         with edge.running(), edge.client("till") as client:
             client.login("alice", "alice123")
             rows = json.loads(cluster.run("certs", "ls", "-o", "json").stdout)["certificates"]
             assert (rows[-1]["identity"], rows[-1]["problem"]) == ("spiffe://payments.local/proxy", "")
             assert rows[-1]["served_serial"] == rows[-1]["serial"]
+
+
+def test_envoy_uses_every_replica_and_payments_continue_when_the_leader_is_lost(tmp_path):
+    with ReplicatedCluster(tmp_path, lease_duration="3s") as cluster:
+        path, port = tmp_path / "cluster.yaml", reserve_port()
+        monitored = rf"replicas: [{{address: '\1', monitoring: 'localhost:{port}'}},"
+        path.write_text(re.sub(r"(?<=\n  )replicas: \[(\S+),", monitored, path.read_text(), count=1))
+        with Edge(cluster).running() as edge, edge.client("till") as client:
+            client.login("alice", "alice123")
+            healthy = 'envoy_cluster_membership_healthy{envoy_cluster_name="calls"} 2'
+            wait_until(lambda: healthy in get(edge.monitoring, "/stats/prometheus")[1], "two healthy replicas")
+            assert {client.send(request).outcome for request in payments(6)} == {"committed"}
+            leader = cluster.leader("gateway")
+            sample = f'interbank_node_leader{{node="gateway",replica="{leader}"}} 1.0'
+            assert sample in cluster.run("metrics").stdout
+            own = get(f"localhost:{port}", "/metrics")[1]
+            assert f'interbank_node_leader{{node="gateway"}} {leader == "gateway-1":.1f}' in own
+            os.kill(cluster.nodes()[leader]["pid"], signal.SIGKILL)
+            assert {result.outcome for result in client.pay_many(payments(6))} == {"committed"}
