@@ -22,7 +22,7 @@ import re
 import resource
 import signal
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -237,12 +237,19 @@ def collect_call_garbage() -> None:
         asyncio.get_running_loop().call_soon(gc.collect, 1 if calls % _CALLS_PER_FULL_COLLECTION else 2)
 
 
-async def run_or_die(task: Awaitable[None]) -> None:
-    """Await a task that the node cannot run without, and `die` if it fails."""
-    try:
-        await task
-    except Exception as error:
-        die(error)
+def spawn_or_die(
+    coroutine: Coroutine[None, None, None], survivable: tuple[type[Exception], ...] = ()
+) -> "asyncio.Task[None]":
+    """Start a task that the node cannot run without, and `die` if it raises anything but ``survivable``."""
+
+    def check(task: "asyncio.Task[None]") -> None:
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception) and not isinstance(error, survivable):
+            die(error)
+
+    task = asyncio.create_task(coroutine)
+    task.add_done_callback(check)
+    return task
 
 
 def die(error: Exception) -> NoReturn:

@@ -16,7 +16,7 @@ from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc, replica_pb2_grpc
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
-from nodes.common.process import NodeOptions, die, run_or_die
+from nodes.common.process import NodeOptions, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.core.lease import LeaseTimer
 from nodes.replica.forwarding import forward_to
@@ -45,23 +45,12 @@ class Term:
         self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
         self.describe: Callable[[pb.GetStatusResponse], None] | None = None
         """Fills in the leader's part of the status."""
-        self.lost: asyncio.Future[LeaseLost] = asyncio.get_running_loop().create_future()
         self.tasks: list[asyncio.Task[None]] = []
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> "asyncio.Task[None]":
-        """Run a task. If it raises `LeaseLost` the term ends, and with any other exception the process."""
-        task = asyncio.create_task(coroutine)
-        task.add_done_callback(self._check)
-        self.tasks.append(task)
-        return task
-
-    def _check(self, task: "asyncio.Task[None]") -> None:
-        error = None if task.cancelled() else task.exception()
-        if isinstance(error, LeaseLost):
-            if not self.lost.done():
-                self.lost.set_result(error)
-        elif isinstance(error, Exception):
-            die(error)
+        """Run a task. Any exception ends the process, except `LeaseLost`, which `Store.keep_lease` raises too."""
+        self.tasks.append(spawn_or_die(coroutine, (LeaseLost,)))
+        return self.tasks[-1]
 
 
 class Node(ABC, Generic[NodeStore]):
@@ -130,7 +119,7 @@ class Node(ABC, Generic[NodeStore]):
         async with AsyncExitStack() as stack:
             if self._monitoring:
                 await stack.enter_async_context(serve_monitoring(self._monitoring, self._status.status))
-            stack.push_async_callback(cancel_all, asyncio.create_task(run_or_die(self._server.watch.run())))
+            stack.push_async_callback(cancel_all, spawn_or_die(self._server.watch.run()))
             if database.is_shared:
                 await self._replicate(database, stop)
             else:
@@ -156,15 +145,10 @@ class Node(ABC, Generic[NodeStore]):
 
     async def _run_term(self, store: NodeStore, stop: asyncio.Event) -> None:
         """Lead until ``stop`` is set. Raises `LeaseLost`."""
-
-        async def raise_when_lost() -> None:
-            raise await term.lost
-
         self._term = term = Term(self._log)
         store.guard(term.watch)
-        term.spawn(store.keep_lease())
         try:
-            await first_to_end(self._lead(term, store, stop), raise_when_lost())
+            await first_to_end(self._lead(term, store, stop), store.keep_lease())
         finally:
             self._term = None
             await cancel_all(*term.tasks)
@@ -250,7 +234,7 @@ class _LeaderLink:
             await self.close()
             self._target = target
             if address:
-                self._task = asyncio.create_task(run_or_die(forward_to(address, self._server.tls, self._router)))
+                self._task = spawn_or_die(forward_to(address, self._server.tls, self._router))
 
     async def close(self) -> None:
         if self._task is not None:

@@ -109,11 +109,11 @@ def test_a_signal_stops_a_node_with_exit_code_0(number):
 
 DYING = """
 import apsw, asyncio, nodes.storage
-from nodes.common.process import run_node, run_or_die
+from nodes.common.process import run_node, spawn_or_die
 async def engine():
     raise {error}
 async def serve(stop):
-    dying = asyncio.create_task(run_or_die(engine()))
+    dying = spawn_or_die(engine())
     await stop.wait()
 run_node(serve)
 """
