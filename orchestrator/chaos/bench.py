@@ -37,6 +37,7 @@ from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 
 _PAYERS = 4
@@ -240,7 +241,8 @@ def measure(
         report = audit_running(cluster.config)
     else:
         cluster.down()
-        report = audit_files(cluster.config.database(GATEWAY), bank_databases(cluster.config, {}))
+        with postgres.running(cluster.config):
+            report = audit_files(cluster.config.database(GATEWAY), bank_databases(cluster.config, {}))
     findings += checker.all_findings(checker.check_audit(report))
     return BenchResult(load, samples.window(*span), costs, dict(samples.outcomes), findings)
 

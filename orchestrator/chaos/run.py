@@ -50,6 +50,7 @@ from orchestrator.ops.audit import audit_running, bank_databases
 from orchestrator.ops.logs import LogFilter, parse_since, read_last
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
 
 BANKS = ("HDFC", "ICICI", "SBI")
@@ -302,8 +303,9 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
     log("stopped; checking the databases")
     folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]
     databases = cluster.config.database(GATEWAY), bank_databases(cluster.config, {})
-    verdicts = [
-        *checker.check_databases(*databases, attempts, is_complete=not user, transaction_logs=logs),
+    with postgres.running(cluster.config):
+        verdicts = checker.check_databases(*databases, attempts, is_complete=not user, transaction_logs=logs)
+    verdicts += [
         *checker.check_history(attempts, history.reads, may_lack_funds=user or _HOT_USER, errors=errors),
         checker.check_exits([line.fields for line in read_last(folder.logs, ["supervisor"], since, _MAX_EVENTS)]),
         checker.check_injections(len(events), [f"{each.step}: {each.error}" for each in events if each.error]),

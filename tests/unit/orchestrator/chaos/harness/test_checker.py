@@ -1,5 +1,6 @@
 """The checker passes a correct run, and each of its checks can fail."""
 
+import json
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
@@ -77,6 +78,18 @@ def run(tmp_path):
 
 def test_a_correct_run_passes_and_every_check_examines_something(run):
     assert [each for each in run.verdicts(is_complete=True) if not each.is_passed or not each.examined] == []
+
+
+@pytest.mark.parametrize(
+    ("sequences", "is_passed"), [([1, 2, 3], True), ([1, 2], False), ([1, 3], False), ([1, 2, 3, 3], False)]
+)
+def test_a_transaction_log_must_list_each_decision_once(run, tmp_path, sequences, is_passed):
+    decided = {1: (run.paid, COMMITTED), 2: (run.also_paid, COMMITTED), 3: (run.declined, DECLINED)}
+    lines = [{"sequence": n, "payment_id": decided[n][0].payment_id, "outcome": decided[n][1]} for n in sequences]
+    (path := tmp_path / "replica.json").write_text("\n".join(map(json.dumps, lines)))
+    banks = {bank: run.paths[bank] for bank in BANKS}
+    verdicts = checker.check_databases(run.paths["gateway"], banks, [], is_complete=False, transaction_logs=[path])
+    assert {each.name: each.is_passed for each in verdicts}["logs"] == is_passed
 
 
 FALSE_RESPONSES = {
