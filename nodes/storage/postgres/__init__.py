@@ -71,6 +71,10 @@ class PostgresDatabase(Database):
             raise
         return connection
 
+    def check(self, node: str) -> list[str]:
+        with self._connect() as connection:
+            return block_on(schema.check(connection, node))
+
     def exists(self) -> bool:
         with self._connect() as connection:
             return block_on(schema.exists(connection))

@@ -26,6 +26,9 @@ _REQUIRED = {
 _SETTINGS = "SELECT name, current_setting(name) FROM unnest($1::text[]) AS name"
 # Setting it to its own value keeps a reload of the configuration from changing it for this session.
 _PIN = "SELECT pg_is_in_recovery(), set_config('synchronous_commit', $1, false)"
+_CHECK = """
+SELECT has_database_privilege(current_database(), 'CREATE'), current_setting('synchronous_standby_names')
+"""
 _MIGRATE = """
 DO $migrate$ BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('{schema}'));
@@ -56,6 +59,24 @@ async def check_server(connection: Connection) -> None:
             raise DatabaseError(f"{location} has {name} = {settings[name]}, which can lose data: use {allowed[0]}")
     if location.require_standby and not settings["synchronous_standby_names"]:
         raise DatabaseError(f"{location}: {NO_STANDBY}")
+
+
+async def check(connection: Connection, node: str) -> list[str]:
+    """Raise `DatabaseError` where `prepare` would, and return warnings. This writes nothing."""
+    await check_server(connection)
+    location, (owner, _) = connection.location, await read_owner(connection, node)
+    _require_owner(connection, owner, node)
+    [(may_create, standbys)] = await connection.execute(_CHECK)
+    if not owner and not may_create:
+        raise DatabaseError(f"{location} does not let its user create a schema: make the user its owner")
+    if standbys:
+        return []
+    return [f"{location} has no synchronous standby: unless its storage is replicated, losing its host loses data"]
+
+
+def _require_owner(connection: Connection, owner: str, node: str) -> None:
+    if owner not in ("", node):
+        raise DatabaseError(f"{connection.location} is the ledger of {owner}, not of {node}: correct the URL")
 
 
 async def exists(connection: Connection) -> bool:
@@ -93,8 +114,7 @@ async def prepare(connection: Connection, schema: str, node: str) -> None:
     known, timeout_s = migrations(node), connection.timeout_s
     while (found := await read_owner(connection, node)) != (node, len(known)):
         owner, version = found
-        if owner not in ("", node):
-            raise DatabaseError(f"{connection.location} is the ledger of {owner}, not of {node}: correct the URL")
+        _require_owner(connection, owner, node)
         statement = _MIGRATE.format(
             schema=schema,
             owner=", ".join(Literal(each).as_string() for each in (connection.location.cluster_id, node)),

@@ -1,0 +1,130 @@
+"""A node's data is in exactly one store, and `up` starts only if cluster.yaml names that one and can use it."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from msgspec.structs import replace as replace_fields
+
+from nodes.storage import database_at
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops import migrate as migrate_module
+from orchestrator.pki.certificates import ensure_certificates
+from tests.support.in_process_cluster import InProcessCluster
+from tests.support.postgres import PASSWORD
+
+CONFIG = """\
+banks:
+  HDFC:
+    address: localhost:9001  # a comment
+  ICICI: {address: 'localhost:9002'}
+  SBI: {address: 'localhost:9003'}
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Return a stopped cluster on SQLite, in which ICICI has paid HDFC."""
+    folder = ClusterFolder(tmp_path)
+    folder.config.write_text(CONFIG)
+    (tmp_path / "users.json").write_text('{"users": []}')
+    list(ensure_certificates(load_config(folder.config)))
+    folder.state.mkdir()
+    cluster = InProcessCluster(folder.state)
+    cluster.pay(payer_bank="ICICI", payee_bank="HDFC")
+    cluster.stop()
+    return folder
+
+
+@pytest.fixture
+def database(postgres, folder):
+    return replace(postgres.create_database("migrated"), cluster_id=folder.read_cluster_id())
+
+
+@pytest.fixture
+def migrate(run, database):
+    return lambda node: run("migrate", node, "--to", database.url, "--password-file", str(database.password_file))
+
+
+def edit(path, old, new):
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
+@pytest.mark.parametrize("node", ["HDFC", "ICICI"])
+def test_cluster_yaml_gets_the_url_and_keeps_its_comments(folder, database, migrate, run, node):
+    assert migrate(node).code == 0
+    assert load_config(folder.config).database(node) == database
+    assert "# a comment" in folder.config.read_text()
+    assert [path.name for path in folder.state.glob(f"{node}.db*")] == [f"{node}.db.migrated"]
+    assert json.loads(run("audit", "--files", "-o", "json").stdout)["decisions"] == 1
+
+
+def test_without_a_section_the_settings_are_shown_and_required(folder, database, migrate, run):
+    assert f'  database: "{database.url}"\n' in migrate("gateway").stderr
+    assert f"gives gateway no `database`, but its data is in {database}" in run("up").stderr
+    assert not folder.database("gateway").exists()
+
+
+def test_an_empty_database_does_not_replace_a_file_until_that_is_migrated(folder, database, migrate, run):
+    edit(folder.config, "  HDFC:\n", f"  HDFC:\n    database: {database.url}\n")
+    assert "`cluster migrate HDFC --to URL`" in run("up").stderr
+    assert migrate("HDFC").code == 0
+    assert load_config(folder.config).database("HDFC") == database
+
+
+def test_a_database_with_data_is_refused(folder, migrate):
+    migrate("HDFC")
+    (folder.state / "HDFC.db.migrated").rename(folder.database("HDFC"))
+    assert "is not empty" in migrate("HDFC").stderr
+
+
+def test_a_copy_that_fails_the_audit_changes_nothing(folder, database, migrate, monkeypatch):
+    copy = migrate_module.copy_node
+    monkeypatch.setattr(
+        migrate_module, "copy_node", lambda records, staged: copy(replace_fields(records, accounts=[]), staged)
+    )
+    assert "HDFC was not moved" in migrate("HDFC").stderr
+    assert (folder.config.read_text(), folder.database("HDFC").exists()) == (CONFIG, True)
+    assert not database_at(database).exists()
+
+
+def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
+    code, stdout, stderr = run("migrate", "HDFC", "--to", "postgresql://node:hunter2@localhost/db")
+    assert (code, "hunter2" in stdout + stderr) == (2, False)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "sql", "error"),
+    [
+        ("/migrated", "/typo", "", '"typo" does not exist'),
+        ("node@", "nobody@", "", "password authentication failed"),
+        ("?sslrootcert=", "?port=1&sslrootcert=", "", "is unavailable"),
+        ("?sslrootcert=", "?sslrootcert=/missing", "", "certificate"),
+        ("", "", "UPDATE node SET cluster_id = 'other'", "belongs to another cluster"),
+        ("", "", "UPDATE node SET name = 'SBI'", "is the ledger of SBI, not of HDFC"),
+        ("", "", "UPDATE node SET schema_version = 99", "newer version"),
+        ("  HDFC:\n", "  HDFC:\n    require_standby: true\n", "", "synchronous_standby_names is empty"),
+    ],
+)
+def test_up_and_doctor_name_what_is_wrong_with_a_database(  # noqa: PLR0913, PLR0917
+    folder, postgres, database, migrate, run, old, new, sql, error
+):
+    migrate("HDFC")
+    edit(folder.config, old, new)
+    if sql:
+        postgres.sql(sql, database)
+    code, _, stderr = run("up")
+    assert (code, len(stderr.splitlines()), PASSWORD in stderr) == (1, 1, False)
+    assert error in stderr
+    assert not folder.bank_list.exists()
+    assert error in run("doctor").stdout
+
+
+def test_a_restore_in_a_new_folder_leaves_the_original_database_alone(folder, migrate, run):
+    migrate("HDFC")
+    assert run("backup", "saved").code == 0
+    run("init", "rehearsal")
+    assert "still has the data of HDFC" in run("restore", "../saved", folder=folder.root / "rehearsal").stderr
+    assert not (folder.root / "rehearsal/certs").exists()
