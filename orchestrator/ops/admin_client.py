@@ -1,9 +1,10 @@
 """The operator's client for the gateway and the banks. It authenticates with the operator's certificate."""
 
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import TypeVar
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
 
 from interbank import ClientError, OutcomeUnknown, Unavailable
 from interbank.connection import Connection
@@ -22,12 +23,14 @@ NO_RESPONSE = "it does not respond"
 """The reason given for a node that is down or timed out."""
 _SLOW_CALL_TIMEOUT_S = 60.0
 """For calls that wait for all banks or read many records."""
+_FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
+"""Between the attempts of a call to a node with replicas, which is unavailable while its leader changes."""
 
 
 class AdminClient(Connection):
     """A blocking connection to the gateway or, if ``bank`` is given, to that bank.
 
-    Every method raises `interbank.ClientError`. Responses of banks are validated before they are returned.
+    Any replica serves it. Every method raises `interbank.ClientError`. Responses of banks are validated.
     """
 
     def __init__(self, address: str, tls: Tls, bank: str | None = None) -> None:
@@ -39,6 +42,13 @@ class AdminClient(Connection):
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
         self._bank = bank_pb2_grpc.BankServiceStub(self._channel)
+
+    def _call(self, get_method: Callable[[], Callable[..., Result]], request: Any, **options: Any) -> Result:
+        for pause_s in _FAILOVER_PAUSES_S if "," in self._address else ():
+            with suppress(Unavailable, OutcomeUnknown):
+                return super()._call(get_method, request, **options)
+            time.sleep(pause_s)
+        return super()._call(get_method, request, **options)
 
     # -- any node ---------------------------------------------------------------
 

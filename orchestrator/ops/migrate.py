@@ -11,7 +11,7 @@ import stat
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -125,7 +125,7 @@ def _add_settings(path: Path, node: str, lines: list[str]) -> bool:
     """Insert lines before a node's first key, keeping all comments. Return False if that is not possible."""
     text = decode_text(path.read_bytes())
     with suppress(KeyError, IndexError, OSError):  # The gateway needs no section, and the file may be read-only.
-        section = yaml.compose(text, Loader=yaml.SafeLoader)
+        section: Any = yaml.compose(text, Loader=yaml.SafeLoader)
         for name in [GATEWAY] if node == GATEWAY else ["banks", node]:
             section = {key.value.lower(): value for key, value in section.value}[name.lower()]
         start = section.value[0][0].start_mark

@@ -1,12 +1,15 @@
 """The folder that a remote bank runs from."""
 
 import os
+from itertools import pairwise
 
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.files import atomic_write
 from orchestrator.ops.export import export_bank
 from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.up import prepare
 
 BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: 127.0.0.2:1002, runs: elsewhere}\n"
@@ -52,3 +55,24 @@ def test_a_key_is_never_written_into_a_folder_or_file_that_others_control(config
         export_bank(config, "SBI", shared)
         assert planted.read() == ""
     assert "PRIVATE KEY" in (keys / "SBI.key").read_text()
+
+
+def test_a_remote_replica_gets_its_files_and_database_but_not_the_password(tmp_path):
+    (tmp_path / "users.json").write_text('{"users": []}')
+    (tmp_path / "db.password").write_text("hunter2")
+    (tmp_path / "cluster.yaml").write_text(
+        "gateway:\n"
+        "  replicas: [a.example.org:1, {address: 'b.example.org:1', runs: elsewhere}]\n"
+        "  database: postgresql://gateway@db/gateway\n"
+        "  password_file: db.password\n"
+        "banks: {HDFC: {address: 'a.example.org:2'}}\n"
+    )
+    config = load_config(tmp_path / "cluster.yaml")
+    list(ensure_certificates(config))
+    atomic_write(config.folder.bank_list, b"{}")
+    words = export_bank(config, "gateway-2", tmp_path / "export").read_text().split()
+    flags = dict(pairwise(words))
+    assert (flags["--database"], flags["--database-password-file"]) == (config.gateway.database, "db.password")
+    for flag in ("--users", "--banks", "--token-key", "--key", "--certificate", "--ca"):
+        assert (tmp_path / "export" / flags[flag]).is_file()
+    assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("export/**/*.*"))

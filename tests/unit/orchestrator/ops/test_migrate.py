@@ -108,7 +108,7 @@ def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
         ("  HDFC:\n", "  HDFC:\n    require_standby: true\n", "", "synchronous_standby_names is empty"),
     ],
 )
-def test_up_and_doctor_name_what_is_wrong_with_a_database(  # noqa: PLR0913, PLR0917
+def test_up_and_doctor_name_what_is_wrong_with_a_database(
     folder, postgres, database, migrate, run, old, new, sql, error
 ):
     migrate("HDFC")

@@ -295,3 +295,15 @@ def test_a_bank_elsewhere_is_awaited_even_if_it_is_unavailable(with_sbi_elsewher
     with pytest.raises(CommandError, match=expected):
         rollout.wait_trusted({"an authority"})
     rollout.wait_served(gateway, "new")
+
+
+def test_every_replica_is_awaited_and_a_remote_one_gets_a_hint(folder, monkeypatch):
+    folder.config.write_text(
+        "banks:\n  SBI:\n    database: postgresql://sbi@db/sbi\n"
+        "    replicas: [localhost:1, {address: 'localhost:2', runs: elsewhere}]\n"
+    )
+    [sbi] = select_leaves(load_config(folder.config), ["SBI"])
+    for serials, error in ((("old", "new"), "SBI-1 does not use"), (("new", "old"), "`cluster export SBI-2`")):
+        nodes = [{"name": f"SBI-{n}", "certificate": {"serial": each}} for n, each in enumerate(serials, 1)]
+        with pytest.raises(CommandError, match=error):
+            rollout_with(folder, monkeypatch, nodes, "new").wait_served(sbi, "new")

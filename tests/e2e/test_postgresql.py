@@ -1,0 +1,107 @@
+"""The operator's commands work on PostgreSQL: in a cluster with both stores, and in one with replicas."""
+
+import json
+import os
+import signal
+from contextlib import suppress
+
+import pytest
+
+from interbank import Unavailable
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.shell.session import connect
+from orchestrator.supervisor.postmaster import find_programs
+from tests.e2e.test_docs import ROOT, Reader, code_blocks
+from tests.support.postgres import PASSWORD
+from tests.support.replicated import ReplicatedCluster
+from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
+from tests.support.tools import require_programs
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+
+
+def audited_decisions(cluster, *options):
+    return json.loads(cluster.run("audit", "-o", "json", *options).stdout)["decisions"]
+
+
+def pay(client, key):
+    return client.pay("alice@ICICI", "bob@HDFC", "10", "INR", idempotency_key=key)
+
+
+def is_connected(client):
+    with suppress(Unavailable):
+        return client.balances()
+
+
+def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
+    require_programs("openssl")
+    administrator = {"PGHOST": "localhost", "PGPORT": postgres.port, "PGUSER": "postgres", "PGPASSWORD": PASSWORD}
+    for name, value in {**administrator, "PATH": f"{find_programs()}:{os.environ['PATH']}"}.items():
+        monkeypatch.setenv(name, str(value))
+    (tmp_path / "payments").mkdir()
+    with RunningCluster(tmp_path / "payments") as cluster:
+        reader = Reader(cluster)
+        for language, block in code_blocks(ROOT / "docs/postgresql.md"):
+            if language == "console":
+                here = block.replace("db.example.org:5432", f"localhost:{postgres.port}")
+                reader.console(here.replace("/etc/ssl/db-ca.crt", str(postgres.ca)))
+
+
+def test_a_migrated_gateway_keeps_its_sessions_and_results_and_can_be_recovered(postgres, tmp_path):
+    database = postgres.create_database()
+    migrate = "migrate", "gateway", "--to", database.url, "--password-file", str(postgres.password_file)
+    with RunningCluster(tmp_path) as cluster:
+        cluster.run("up")
+        with connect(load_config(tmp_path / "cluster.yaml")) as client:
+            client.login("alice", "alice123")
+            first = pay(client, "rent")
+            assert "the cluster is up" in cluster.run(*migrate, expect=1).stderr
+            cluster.run("down")
+            cluster.run(*migrate)
+            cluster.run("up")
+            logins = (tmp_path / "logs/audit.log").read_text().count('"login"')
+            wait_until(lambda: is_connected(client), "the client reconnects")
+            again = pay(client, "rent")
+            assert (again.payment_id, again.outcome, again.replayed) == (first.payment_id, first.outcome, True)
+            assert (tmp_path / "logs/audit.log").read_text().count('"login"') == logins == 1
+        assert "in use" in cluster.run("audit", "--files", expect=1).stderr
+        cluster.run("down")
+        postgres.sql("DROP SCHEMA interbank CASCADE", database)
+        assert "cluster recover gateway" in cluster.run("doctor", expect=None).stdout
+        cluster.run("recover", "gateway", "--reason", "the server was lost")
+        assert audited_decisions(cluster, "--files") == 1
+
+
+def test_every_command_works_with_replicas(tmp_path):
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    with ReplicatedCluster(tmp_path / "old", lease_duration="3s") as cluster:
+        cluster.run("up", "--wait", "60s")
+        with connect(cluster.config) as client:
+            client.login("alice", "alice123")
+            paid = pay(client, "rent").payment_id
+        for pid in [cluster.nodes()[cluster.leader(node)]["pid"] for node in ("gateway", "HDFC")]:
+            os.kill(pid, signal.SIGSTOP)
+        assert "cannot be queried" not in cluster.run("indoubt", "ls").stdout
+        assert "requested by alice" in cluster.run("payment", "explain", paid).stdout
+        assert audited_decisions(cluster) == 1
+        cluster.run("up", "--wait", "60s")  # The supervisor has to replace them first.
+        assert paid in cluster.run("payment", "ls").stdout
+        assert "+10.00" in cluster.run("settlement").stdout
+
+        serial = json.loads(cluster.run("certs", "rotate", "HDFC", "-o", "json").stdout)["serial"]
+        assert {cluster.nodes()[name]["certificate"]["serial"] for name in ("HDFC-1", "HDFC-2")} == {serial}
+        cluster.run("certs", "revoke", "SBI")
+        cluster.run("certs", "rotate", "SBI")
+        cluster.run("up", "--wait", "60s")
+        backup = json.loads(cluster.run("backup", "-o", "json").stdout)["backup"]
+        cluster.run("down")
+        assert audited_decisions(cluster, "--files") == 1
+
+    with RunningCluster(tmp_path / "new") as restored:
+        restored.run("restore", backup)
+        assert not list(restored.folder.glob("state/*.db"))
+        restored.run("up", "--wait", "60s")
+        restored.shell("alice", "pay bob@HDFC 10 from ICICI")
+        assert audited_decisions(restored) == 2
