@@ -17,9 +17,8 @@ import asyncpg
 
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.postmaster import find_programs
 
-_DEBIAN = Path("/usr/lib/postgresql")
 _USER = "postgres"
 _START_TIMEOUT_S = 60
 
@@ -65,20 +64,9 @@ class Server:
                 await asyncio.sleep(0.05)
 
 
-def locate_binaries() -> Path:
-    """Return the folder with the programs of the newest PostgreSQL. Raises `CommandError`."""
-    folders = sorted(_DEBIAN.glob("*/bin"), key=lambda folder: int(folder.parent.name), reverse=True)
-    on_path = shutil.which("initdb")
-    candidates = [*folders, *([Path(on_path).parent] if on_path else [])]
-    for folder in candidates:
-        if (folder / "initdb").exists() and (folder / "postgres").exists():
-            return folder
-    raise CommandError("there is no PostgreSQL server here; install one: apt-get install postgresql")
-
-
 def read_version() -> str:
-    """Return the version of the newest PostgreSQL, such as ``15.18``. Raises `CommandError`."""
-    return subprocess.check_output([locate_binaries() / "postgres", "--version"], text=True).split()[2]
+    """Return the version of PostgreSQL, such as ``15.18``. Raises `CommandError`."""
+    return subprocess.check_output([find_programs() / "postgres", "--version"], text=True).split()[2]
 
 
 @contextmanager
@@ -87,7 +75,7 @@ def run_server(parent: Path, certificates: ClusterFolder) -> Iterator[Server]:
     port = reserve_port()
     with (
         tempfile.TemporaryDirectory(prefix="bench-postgres-", dir=parent) as root,
-        _start(locate_binaries(), Path(root), port, certificates) as process,
+        _start(find_programs(), Path(root), port, certificates) as process,
     ):
         try:
             yield Server(port, process.pid, certificates)

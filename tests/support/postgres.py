@@ -47,10 +47,9 @@ class Postgres:
             source = f"{primary.url('postgres', 'postgres')}&password={PASSWORD}&application_name=standby"
             copy = [f"{programs}/pg_basebackup", f"-D{self.data}", "-d", source, "-R", "-N", "--checkpoint=fast"]
             subprocess.run([*copy, "--wal-method=fetch"], check=True)
-            with (self.data / "postgresql.auto.conf").open("a") as settings:  # Its user may not reach the CA.
-                settings.write(
-                    f"primary_conninfo = '{source.replace(f'sslrootcert={self.ca}', 'sslmode=require')}'\n"
-                )
+            # Its user cannot read the CA, nor look for a client certificate in this user's home.
+            source = source.replace(f"sslrootcert={self.ca}", "sslmode=require&sslcert=none")
+            (self.data / "postgresql.auto.conf").write_text(f"primary_conninfo = '{source}'\n")
         else:
             self._create(Authority(folder))
         self._chown()

@@ -103,7 +103,7 @@ class PostgresBankStore(PostgresStore, BankStore):
     # -- reads ------------------------------------------------------------------
 
     async def load_accounts(self, names: Collection[str]) -> list[Account]:
-        return await ACCOUNT.select_in(self._connection, "name", names)
+        return await ACCOUNT.select_in(self._connection, "name", [name for name in names if "\0" not in name])
 
     async def load_entries(self, keys: Collection[PaymentKey]) -> dict[PaymentKey, Entry]:
         entries = sorted(await self._select_payments(JOURNAL, keys), key=attrgetter("epoch"))

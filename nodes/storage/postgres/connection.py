@@ -85,7 +85,7 @@ class Connection:
         """Connect to the primary. ``name`` is shown in pg_stat_activity. Raises `DatabaseError`."""
         try:
             given: dict[str, Any] = conninfo_to_dict(location.url)
-            parameters = _DEFAULTS | given | {"application_name": name, "client_encoding": "UTF8"}
+            parameters = {**_DEFAULTS, **given, "application_name": name, "client_encoding": "UTF8"}
             driver = await _Driver.connect(autocommit=True, **parameters, **_read_password(location))
         except psycopg.Error as error:
             cause = " ".join(str(error).rpartition("All failures were:")[2].split())

@@ -3,6 +3,8 @@
 from collections.abc import Collection
 from operator import attrgetter, countOf
 
+from msgspec.structs import replace
+
 from nodes.common.failpoints import failpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
@@ -88,7 +90,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             *self._add_to_chain(changes.chain),
             RECOVERY.insert(changes.recoveries),
             RESOLUTION.insert(changes.resolutions),
-            CONTRADICTION.insert(changes.contradictions, "ON CONFLICT DO NOTHING"),
+            CONTRADICTION.insert(list(map(_without_nul, changes.contradictions)), "ON CONFLICT DO NOTHING"),
             DECISION.insert(decisions),
             (_COUNT, [committed, declined]) if decisions else None,
         )
@@ -133,7 +135,7 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         return await DECISION.select_range(self._connection, after, until)
 
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
-        return await DECISION.select(self._connection, _HISTORY, user, before, limit)
+        return [] if "\0" in user else await DECISION.select(self._connection, _HISTORY, user, before, limit)
 
     async def newest_committed(self, bank: str) -> TransactionKey | None:
         newest = await self._connection.execute(_COMMITTED, bank, self._told - 10_000, self._told)
@@ -173,6 +175,12 @@ async def unknown_banks(connection: Connection, known: Collection[str], *, paid:
 
     banks = await connection.execute("SELECT name FROM bank ORDER BY name")
     return [name for (name,) in banks if name not in known and await has_paid(name) == paid]
+
+
+def _without_nul(contradiction: Contradiction) -> Contradiction:
+    """Replace NUL, which PostgreSQL cannot store. A bank chooses these texts, and could end the lease with it."""
+    received, recorded = (text.replace("\0", "?") for text in (contradiction.received, contradiction.recorded))
+    return replace(contradiction, received=received, recorded=recorded)
 
 
 def _delete(table: str, column: str, keys: Collection[str]) -> Write | None:

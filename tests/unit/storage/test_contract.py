@@ -161,6 +161,21 @@ async def test_every_field_of_a_hold_is_read_back(bank):
         assert repr(records.holds) == repr([hold])
 
 
+async def test_any_text_is_read_back(gateway):
+    memos = ["", "NULL", "null", " a, {b} ", '"', "\\", '\\"', "\\n", "a\nb\t\x01", "é\u2028😀", "?", "$1", "%s"]
+    for texts in (*([memo] for memo in memos), memos):
+        last = (await gateway.store.chain_head()).last_sequence
+        written = [decision(number, memo=memo) for number, memo in enumerate(texts, last + 1)]
+        await commit_gateway(gateway.store, written)
+        assert await gateway.store.read_decisions(last, END) == written
+
+
+async def test_a_nul_from_a_peer_does_not_fail_a_store(gateway, bank):
+    await commit_gateway(gateway.store, contradictions=[replace(CONTRADICTION, received="\0", recorded="\0")])
+    assert len(await gateway.store.contradictions()) == 1
+    assert await gateway.store.history("alice\0", END, 5) == await bank.store.load_accounts(["alice\0"]) == []
+
+
 # -- the hash chain -------------------------------------------------------------
 
 

@@ -1,0 +1,277 @@
+"""What the PostgreSQL stores refuse, their migrations, and the plans of their statements."""
+
+import asyncio
+import shutil
+from dataclasses import replace
+
+import psycopg
+import pytest
+
+from nodes.core.ledger import Account
+from nodes.core.records import GATEWAY
+from nodes.storage import database_at
+from nodes.storage.interface import DatabaseError, DatabaseUnavailable, SchemaVersionError, TamperDetected
+from nodes.storage.postgres import bank, reader, schema
+from tests.support.credentials import Authority
+from tests.support.postgres import PASSWORD
+from tests.support.stored_records import (
+    DECLINED,
+    HOLD,
+    ID,
+    commit_gateway,
+    commit_ledger,
+    decision,
+    open_accounts,
+)
+from tests.support.timing import until
+
+SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname LIKE 'interbank%'"
+
+
+@pytest.fixture
+def location(postgres):
+    return postgres.create_database("node")
+
+
+@pytest.fixture
+async def gateway(location):
+    async with await database_at(location).open_gateway() as store:
+        await store.begin_epoch()
+        for sequence in (1, 2, 3):
+            await commit_gateway(store, [decision(sequence)], checkpoints={"HDFC": await store.chain_head()})
+    return database_at(location)
+
+
+@pytest.fixture
+async def ledger(location):
+    async with await database_at(location).open_bank("HDFC") as store:
+        await open_accounts(store, alice=1000, bob=5)
+        reserved = [Account("alice", "INR", 1000, 400), Account("@ICICI/INR", "INR")]
+        await commit_ledger(store, accounts=reserved, holds=[HOLD], entries=[DECLINED])
+    return database_at(location)
+
+
+async def refusal(location, kind=DatabaseError):
+    with pytest.raises(DatabaseError) as raised:
+        await database_at(location).follow(GATEWAY)
+    assert type(raised.value) is kind, raised.value
+    assert PASSWORD not in str(raised.value)
+    assert "\n" not in str(raised.value)
+    return str(raised.value)
+
+
+# -- refusals -------------------------------------------------------------------
+
+
+async def test_a_wrong_password_certificate_or_url_is_refused_with_a_remedy(location, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("PGPASSWORD", raising=False)
+    (tmp_path / "wrong").write_text("wrong")
+    url = location.url
+    for changes, remedy in (
+        ({"password_file": tmp_path / "wrong"}, "check the user in the URL, and the password"),
+        ({"password_file": None}, "in PGPASSWORD"),
+        ({"password_file": tmp_path / "missing"}, "cannot read the password file"),
+        ({"url": str(location)}, "sslrootcert"),
+        ({"url": f"{location}?sslrootcert={Authority(tmp_path).ca}"}, "sslrootcert"),
+        ({"url": url.replace("localhost", "other.test") + "&hostaddr=127.0.0.1"}, "for the host in the URL"),
+        ({"url": f"{url}&sslmode=disable"}, "let this user connect"),
+        ({"url": url.replace("/node?", "/nothing?")}, "create it"),
+        ({"url": url.replace("/node?", "/postgres?")}, "make the user the owner"),
+        ({"url": f"{url}&sslmood=require"}, "correct the URL"),
+        ({"url": f"{url}&sslmode=yes"}, "correct the URL"),
+    ):
+        assert remedy in await refusal(replace(location, **changes)), changes
+
+
+async def test_the_password_may_come_from_the_environment(location, monkeypatch):
+    monkeypatch.setenv("PGPASSWORD", PASSWORD)
+    assert not database_at(replace(location, password_file=None)).exists()
+
+
+@pytest.mark.parametrize("url", ["postgresql://localhost:1/node", "postgresql:///node?host=/nowhere"])
+async def test_an_unreachable_server_is_only_unavailable(location, url):
+    await refusal(replace(location, url=url), DatabaseUnavailable)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("fsync", "off"),
+        ("full_page_writes", "off"),
+        ("synchronous_commit", "off"),
+        ("synchronous_commit", "local"),
+    ],
+)
+async def test_a_setting_that_loses_commits_is_named_and_nothing_is_written(postgres, location, name, value):
+    postgres.configure(name, value)
+    try:
+        assert f"{name} = {value}" in await refusal(location)
+    finally:
+        postgres.configure(name, "on")
+    assert postgres.sql(SCHEMAS, location) == []
+
+
+async def test_an_old_server_is_refused(location, monkeypatch):
+    monkeypatch.setattr(schema, "_VERSION_MIN", 99)
+    assert "use version 99 or newer" in await refusal(location)
+
+
+@pytest.mark.parametrize(
+    ("change", "kind", "message"),
+    [
+        ("cluster_id = 'other'", DatabaseError, "belongs to another cluster"),
+        ("schema_version = 99", SchemaVersionError, "newer version"),
+    ],
+)
+async def test_another_clusters_or_a_newer_database_is_left_alone(postgres, gateway, change, kind, message):
+    location = gateway.location
+    async with await gateway.follow(GATEWAY) as earlier:
+        postgres.sql(f"UPDATE node SET {change}", location)
+        before = postgres.sql("SELECT * FROM node, lease", location)
+        with pytest.raises(kind, match=message):
+            await earlier.take_lease(await earlier.read_lease(), "here:1")
+    assert message in await refusal(location, kind)
+    for command in (gateway.check_schema, gateway.read_gateway().__enter__, gateway.staging().__enter__):
+        with pytest.raises(kind, match=message):
+            command()
+    assert postgres.sql("SELECT * FROM node, lease", location) == before
+
+
+# -- tampering ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("statement", ["UPDATE {} SET epoch = 9", "DELETE FROM {}", "TRUNCATE {}"])
+@pytest.mark.parametrize(("fixture", "table"), [("gateway", "decision"), ("ledger", "journal")])
+def test_records_are_written_once(request, postgres, fixture, table, statement):
+    with pytest.raises(psycopg.IntegrityError, match="written once"):
+        postgres.sql(statement.format(table), request.getfixturevalue(fixture).location)
+
+
+@pytest.mark.parametrize(
+    ("statement", "error"),
+    [
+        ("UPDATE decision SET memo = 'forged' WHERE sequence = 2", "records 2 to 2 were altered"),
+        ("UPDATE counters SET committed = 9", "9 decisions were counted"),
+        ("UPDATE epoch SET number = 0", "has not started"),
+    ],
+)
+async def test_an_altered_gateway_is_not_served_but_can_be_read(postgres, gateway, statement, error):
+    postgres.sql(f"SET session_replication_role = replica; {statement}", gateway.location)
+    with pytest.raises(TamperDetected, match=error):
+        await gateway.open_gateway()
+    with gateway.read_gateway() as records:
+        assert bool(records.file_errors) == ("counters" in statement)
+
+
+@pytest.mark.parametrize(
+    ("statement", "error", "rows_max"),
+    [
+        ("UPDATE journal SET at_us = 0", "were altered", 99),
+        (
+            "UPDATE account SET posted = posted + CASE name WHEN 'bob' THEN 5 WHEN 'alice' THEN -5 ELSE 0 END",
+            "alice",
+            99,
+        ),
+        ("UPDATE hold_batch SET holds = replace(holds, 'INR', 'USD')", "holds was altered", 99),
+        ("UPDATE account SET held = 0", "account alice has", 2),
+    ],
+)
+async def test_an_altered_ledger_is_not_served(postgres, ledger, monkeypatch, statement, error, rows_max):
+    monkeypatch.setattr(bank, "_FULL_CHECK_ROWS_MAX", rows_max)
+    await (await ledger.open_bank("HDFC")).close()
+    postgres.sql(f"SET session_replication_role = replica; {statement}", ledger.location)
+    with pytest.raises(TamperDetected, match=error):
+        await ledger.open_bank("HDFC")
+
+
+# -- migrations and plans -------------------------------------------------------
+
+
+@pytest.fixture
+def migrations(tmp_path, monkeypatch):
+    monkeypatch.setattr(schema, "_MIGRATIONS", shutil.copytree(schema._MIGRATIONS, tmp_path / "migrations"))
+    return schema._MIGRATIONS
+
+
+async def test_a_migration_runs_once_and_completely_or_not_at_all(postgres, gateway, migrations):
+    file, add = migrations / "gateway" / "9999_later.sql", "ALTER TABLE decision ADD COLUMN later text;"
+    file.write_text(f"{add} PERFORM 1 / 0;")
+    assert "division by zero" in await refusal(gateway.location)
+    with pytest.raises(SchemaVersionError, match="older schema"), gateway.read_gateway():
+        pass
+    file.write_text(f"{add} PERFORM pg_sleep(0.2);")
+    for follower in await asyncio.gather(*(gateway.follow(GATEWAY) for _ in range(3))):
+        await follower.close()
+    assert postgres.sql("SELECT count(*) FROM decision WHERE later IS NULL", gateway.location) == [(3,)]
+
+
+@pytest.mark.parametrize(("fixture", "table"), [("gateway", "decision"), ("ledger", "journal")])
+def test_the_column_of_a_later_field_has_the_default_of_that_field(request, postgres, fixture, table):
+    """Otherwise migrating would change the old records, and their node would refuse them as tampered with."""
+    location = request.getfixturevalue(fixture).location
+    first, *later = (file.read_text() for file in schema.migrations(fixture))
+    with postgres.connect(location) as old, old.transaction(force_rollback=True):
+        old.execute(f"CREATE SCHEMA old; SET search_path = old, interbank; {first}")
+        columns = ", ".join(column.name for column in old.execute(f"TABLE {table}").description)
+        old.execute(f"INSERT INTO {table} SELECT {columns} FROM interbank.{table}; {' '.join(later)}")
+        assert old.execute(f"TABLE {table} EXCEPT TABLE interbank.{table}").fetchall() == []
+
+
+def test_a_reader_returns_every_record_in_pages(gateway, monkeypatch):
+    monkeypatch.setattr(reader, "RECORDS_PAGE", 2)
+    with gateway.read_gateway() as records:
+        assert list(records.decisions()) == [[decision(1), decision(2)], [decision(3)]]
+        assert [each.number for each in records.chain.entries()] == [1, 2, 3]
+        assert [entry for entry, _ in records.chain.checkpoints()] == [1, 2, 3]
+
+
+GROW = """
+INSERT INTO chain_entry SELECT n, n, sha256(''), 1 FROM generate_series(9, 9000) AS n;
+INSERT INTO peer_checkpoint SELECT 'SBI', n, n, sha256('') FROM generate_series(9, 9000) AS n;
+"""
+GROW_GATEWAY = """
+INSERT INTO decision SELECT n, 1, decode(md5(n::text), 'hex'), 'a' || n % 2, 'A', 'b', 'B', 1, '', '', 2, 0, 0, 0
+FROM generate_series(9, 9000) AS n
+"""
+GROW_BANK = """
+INSERT INTO account SELECT 'a' || n, 'INR', 0, 0 FROM generate_series(9, 9000) AS n;
+INSERT INTO journal SELECT n, decode(md5(n::text), 'hex'), 'a', 1, 2, 0, 'a', 'b', 1, 'INR', 0
+FROM generate_series(9, 9000) AS n
+"""
+ROWS_READ = """
+SELECT (SELECT sum(seq_tup_read) FROM pg_stat_user_tables) + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes)
+"""
+
+
+@pytest.mark.parametrize("node", [GATEWAY, "HDFC"])
+async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgres, node):
+    location = postgres.create_database()
+
+    async def use():
+        await store.chain_head(), await store.chain_entry(50), await store.read_chain(50, 55)
+        await store.newest_checkpoint("AXIS"), await store.newest_checkpoint("SBI")
+        if node == GATEWAY:
+            await store.load_decisions([(bytes(16), "alice")]), await store.decisions_of(ID)
+            await store.read_decisions(50, 55), await store.newest_committed("A")
+            for user in ("a1", "b", "nobody"):
+                await store.history(user, 2**63 - 1, 5)
+        else:
+            await store.load_entries([(bytes(16), "alice")]), await store.entries_of(ID)
+            await store.read_entries(50, 55), await store.read_openings("", 5), await store.newest_posted()
+            await store.load_accounts(["a50"]), await store.own_accounts(), await store.read_accounts("a5", 5)
+
+    database = database_at(location)
+    async with await (database.open_gateway() if node == GATEWAY else database.open_bank(node)) as store:
+        if node == GATEWAY:
+            await commit_gateway(store, [decision(1)])
+        else:
+            await commit_ledger(store, entries=[DECLINED])
+        await use()
+        postgres.sql(GROW + (GROW_GATEWAY if node == GATEWAY else GROW_BANK), location)
+        await use()
+        postgres.sql("ANALYZE", location)
+        await use()
+    sessions = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'lease:%'"
+    await until(lambda: not postgres.sql(sessions))  # A session reports its statistics when it ends.
+    assert 50 < postgres.sql(ROWS_READ, location)[0][0] < 3000
