@@ -52,7 +52,7 @@ def status(*, watch: bool, output: str, folder: ClusterFolder) -> None:
     A bank's net position is what the other banks owe it (+) or what it owes them (-). The last
     line has the result of the gateway's latest check that the ledgers balance, which runs every
     few seconds. A narrow terminal shows fewer columns; `-o wide` shows all. Replicas are
-    marked leader or follower, and a node is down only if none of its replicas serves.
+    marked leader or follower, and a node is not down while a leader serves.
 
     \b
     Exit code: 0 if there is no problem, otherwise the sum of

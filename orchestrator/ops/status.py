@@ -82,6 +82,8 @@ def _other_replicas(node: Node, nodes: Nodes) -> list[Node]:
 def exit_code(nodes: Nodes) -> int:
     """Return the sum of the codes of all problems, or 0 if there are none."""
     serving = {node["node"] for node in nodes if node["is_ready"]}
+    # Followers are ready as long as they reach their leader, even if that cannot take payments.
+    serving -= {node["node"] for node in nodes if is_leader(node) and not node["is_ready"]}
     down = {node["role"] for node in nodes if node["node"] not in serving}
     problems = {
         GATEWAY_DOWN: "gateway" in down,
@@ -110,7 +112,7 @@ def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
 
 
 def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
-    if not node["is_ready"] and any(each["is_ready"] for each in others):
+    if not (node["is_ready"] or is_leader(node)) and any(each["is_ready"] for each in others):
         yield f"is not serving, so {node['node']} has one replica fewer"
     for leader in filter(is_leader, others) if node["is_responding"] else ():
         if node["users_digest"] != leader["users_digest"]:

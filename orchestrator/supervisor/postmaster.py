@@ -28,7 +28,6 @@ _SETTINGS = (
     "ssl=on",
     "dynamic_shared_memory_type=mmap",  # files in the data directory, so a killed server leaves none elsewhere
 )
-_ORPHAN_TIMEOUT_S = 2.0
 
 
 def find_programs() -> Path:
@@ -69,14 +68,13 @@ def _remove_leftovers(data: Path, path: Path) -> None:
 
     ``data`` is the directory as this user reaches it, and ``path`` its real path.
     """
-    servers = psutil.process_iter(["name", "cwd"])
-    users = [each for each in servers if each.info == {"name": "postgres", "cwd": str(path)}]
-    if read_state(data)[0] in (each.pid for each in users):
-        return  # PostgreSQL refuses to start a second server
-    for orphan in users:
-        with suppress(psutil.Error):
-            orphan.kill()
-    psutil.wait_procs(users, _ORPHAN_TIMEOUT_S)
+    wanted = {"name": "postgres", "cwd": str(path)}
+    while users := [each for each in psutil.process_iter(list(wanted)) if each.info == wanted]:
+        if read_state(data)[0] in (each.pid for each in users):
+            return  # PostgreSQL refuses to start a second server
+        for orphan in users:
+            with suppress(psutil.Error):
+                orphan.kill()
     (data / "postmaster.pid").unlink(missing_ok=True)
 
 

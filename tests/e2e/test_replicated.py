@@ -3,11 +3,13 @@
 import json
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from subprocess import PIPE
 
 import psutil
 import pytest
 
-from tests.e2e.load import Customers
+from interbank import Client
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
@@ -53,12 +55,20 @@ def test_a_killed_leader_is_replaced_and_restarted(cluster):
 
 @pytest.mark.parametrize("node", ["HDFC", "gateway"])
 def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
+    def pay_during_restart(_):
+        states = set()
+        while restart.poll() is None:
+            states.add(client.pay("alice@HDFC", "bob@ICICI", "0.01", "INR").outcome)
+        return states
+
     leader = cluster.leader(node)
-    with Customers(cluster.folder) as customers:
-        lines = cluster.run("restart", node, "-o", "json").stdout.splitlines()
-        customers.pay_more(20)
-    assert [json.loads(line)["node"] == leader for line in lines] == [False, True]
-    assert customers.failures == []
+    client = Client(cluster.config.addresses["gateway"], cluster.config.folder.certs, "shell")
+    with client, ThreadPoolExecutor() as pool:
+        client.login("alice", "alice123")
+        with cluster.begin("restart", node, "-o", "json", stdout=PIPE) as restart:
+            assert list(pool.map(pay_during_restart, range(4))) == [{"committed"}] * 4
+            assert [json.loads(line)["node"] == leader for line in restart.stdout] == [False, True]
+    assert restart.returncode == 0
 
 
 def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):

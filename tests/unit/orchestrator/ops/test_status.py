@@ -284,6 +284,10 @@ def test_a_node_with_one_serving_replica_needs_attention_but_is_not_down():
     assert exit_code([replica(1, is_ready=False), replica(2, is_ready=False)]) == 1
 
 
+def test_a_ready_follower_does_not_hide_a_leader_that_cannot_serve():
+    assert exit_code([replica(1), replica(2, leads=True, is_ready=False)]) == 1
+
+
 def test_the_counters_are_the_leaders_not_the_last_ones_of_a_frozen_leader():
     frozen = replica(2, is_responding=False, is_ready=False, counters={"balance_check": "WRONG"})
     leader = replica(1, leads=True, counters={"balance_check": "balanced"})
