@@ -80,6 +80,18 @@ bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTI
 bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.fairness $(OPTIONS)
 
+bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
+	$(PY) -m tests.benchmarks.replicas $(OPTIONS)
+
+.venv-failover/.stamp: requirements/failover.txt
+	$$(./cluster --which-python) -m venv --clear .venv-failover
+	.venv-failover/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
+	touch $@
+
+.PHONY: bench-replicas failover
+failover: setup .venv-failover/.stamp ## 100 faults on three hosts with Patroni; needs root; FAULTS=n, SEED=n, OPTIONS=--help
+	$(PY) -m tests.failover --faults $(or $(FAULTS),100) --seed $(or $(SEED),1) $(OPTIONS)
+
 torture: setup ## 500 kills under load, each round checked; resumes where it stopped; CYCLES=n, SEED=n
 	nice $(PY) -m orchestrator.chaos.soak --cycles $(or $(CYCLES),500) --seed $(or $(SEED),1) --report $(or $(REPORT),torture)
 
@@ -121,9 +133,10 @@ lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml requirements/fuzz.in -c requirements/runtime.txt -o requirements/fuzz.txt
 	$(COMPILE) requirements/bench.in -c requirements/runtime.txt -o requirements/bench.txt
 	$(COMPILE) requirements/envoy.in -o requirements/envoy.txt
+	$(COMPILE) requirements/failover.in -c requirements/runtime.txt -o requirements/failover.txt
 
 wheel: setup ## build the wheels of the server and of the client library into dist/
 	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./nodes/client
 
 clean: ## remove everything generated here except certs, logs and state
-	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-envoy .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-envoy .venv-failover .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -56,8 +56,8 @@ from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTime
 BANKS = ("HDFC", "ICICI", "SBI")
 _TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))
 _READER_USERS = ("reader-0", "reader-1")
-_OUTBOX_USERS = ("outbox-0", "outbox-1")
-_HOT_USER, _HOT_WORKERS = "hot", 3
+OUTBOX_USERS = ("outbox-0", "outbox-1")
+HOT_USER, _HOT_WORKERS = "hot", 3
 _DUPLICATE_USER, _DUPLICATE_WORKERS = "duplicate", 4
 _OPENING_MINOR = 1_000_000_000
 _HOT_OPENING_MINOR = 10_000
@@ -248,8 +248,8 @@ class RunResult:
 
 def cluster_spec(banks: Sequence[str], *, is_replicated: bool = False) -> ClusterSpec:
     """Return the temporary cluster for a run, which has a user for each kind of worker."""
-    users = (*_TRANSFER_USERS, *_READER_USERS, *_OUTBOX_USERS, _DUPLICATE_USER)
-    balances = {**dict.fromkeys(users, _OPENING_MINOR), _HOT_USER: _HOT_OPENING_MINOR}
+    users = (*_TRANSFER_USERS, *_READER_USERS, *OUTBOX_USERS, _DUPLICATE_USER)
+    balances = {**dict.fromkeys(users, _OPENING_MINOR), HOT_USER: _HOT_OPENING_MINOR}
     # Not even a slow machine leaves a node silent for so long, so a node that counts as hung has a bug.
     settings = "profile: test\nliveness: {hung_after: 30s}"
     opening = {user: f"{minor / 100:.2f}" for user, minor in balances.items()}
@@ -279,8 +279,8 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
         history = History()
         if not user:  # the folder of a temporary cluster is kept after an error
             cleanup.callback(history.save, cluster.folder.root / "history.jsonl")
-        workload = Workload(_make_workers(cluster, history, schedule.seed, banks, user))
-        outboxes = OutboxClients(cluster, () if user else _OUTBOX_USERS)
+        workload = Workload(make_workers(cluster, history, schedule.seed, banks, user))
+        outboxes = OutboxClients(cluster, () if user else OUTBOX_USERS)
         for clients in (outboxes, workload):
             cleanup.callback(clients.close)
             clients.start()
@@ -306,7 +306,7 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
     with postgres.running(cluster.config):
         verdicts = checker.check_databases(*databases, attempts, is_complete=not user, transaction_logs=logs)
     verdicts += [
-        *checker.check_history(attempts, history.reads, may_lack_funds=user or _HOT_USER, errors=errors),
+        *checker.check_history(attempts, history.reads, may_lack_funds=user or HOT_USER, errors=errors),
         checker.check_exits([line.fields for line in read_last(folder.logs, ["supervisor"], since, _MAX_EVENTS)]),
         checker.check_injections(len(events), [f"{each.step}: {each.error}" for each in events if each.error]),
     ]
@@ -314,11 +314,11 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
     return RunResult(schedule, events, verdicts, stats, history, folder.config)
 
 
-def _make_workers(
-    cluster: ClusterHandle, history: History, seed: int, banks: Sequence[str], user: str
+def make_workers(
+    cluster: ClusterHandle, history: History, seed: int, banks: Sequence[str], user: str = ""
 ) -> list[Worker]:
     """Return the workers. With ``user``, only those that need no accounts of their own, all as that user."""
-    hot_user, duplicate_user, connect = user or _HOT_USER, user or _DUPLICATE_USER, cluster.connect
+    hot_user, duplicate_user, connect = user or HOT_USER, user or _DUPLICATE_USER, cluster.connect
 
     def request(payer: str, payee: str, amount_minor: int) -> PaymentRequest:
         return replace(new_request(payer, payee, amount_minor), currency=cluster.config.currency)

@@ -50,6 +50,13 @@ class System:
         self.name = name
         self.committed = 0
         self._processes = [psutil.Process(pid) for pid in pids]
+        self._spent_s, self._measured = dict.fromkeys(pids, 0.0), 0
+
+    def take_cpu_us(self) -> dict[int, float]:
+        """Return each process's CPU time per payment, by pid, in the slices since the last call."""
+        cpu_us = {pid: spent_s * 1e6 / self._measured for pid, spent_s in self._spent_s.items()}
+        self._spent_s, self._measured = dict.fromkeys(cpu_us, 0.0), 0
+        return cpu_us
 
     @contextmanager
     def load(self, config: GeneratorConfig, slice_s: float) -> Iterator[Callable[[], Slice]]:
@@ -71,25 +78,30 @@ class System:
         samples = callers(for_s)
         to_s = time.monotonic()
         time.sleep(_SETTLE_S)
-        cpu_s = self._cpu_s() - cpu_before_s
+        spent_s = {pid: cpu_s - cpu_before_s[pid] for pid, cpu_s in self._cpu_s().items()}
         self._count(samples)
         window = samples.window(from_s, to_s)
         if not window.payments:
             raise CommandError(f"{self.name}: no payment in a slice of {for_s:g} s")
-        return Slice(window.payments_per_s, percentile(window.latencies_ms, 50), cpu_s * 1e6 / window.payments)
+        self._spent_s = {pid: total_s + spent_s[pid] for pid, total_s in self._spent_s.items()}
+        self._measured += window.payments
+        cpu_us = sum(spent_s.values()) * 1e6 / window.payments
+        return Slice(window.payments_per_s, percentile(window.latencies_ms, 50), cpu_us)
 
     def _count(self, samples: Samples) -> None:
         self.committed += samples.outcomes[COMMITTED]
         if others := [f"{count:,} {each}" for each, count in samples.outcomes.items() if each != COMMITTED]:
             raise CommandError(f"{self.name}: {'; '.join(others)}")
 
-    def _cpu_s(self) -> float:
-        total_s = 0.0
-        for process in (each for parent in self._processes for each in (parent, *parent.children())):
-            with suppress(psutil.NoSuchProcess):  # its parent now has its time
-                spent = process.cpu_times()
-                total_s += spent.user + spent.system + spent.children_user + spent.children_system
-        return total_s
+    def _cpu_s(self) -> dict[int, float]:
+        """Return the CPU time of each process with its children."""
+        totals_s = dict.fromkeys(self._spent_s, 0.0)
+        for parent in self._processes:
+            for process in (parent, *parent.children()):
+                with suppress(psutil.NoSuchProcess):  # its parent now has its time
+                    spent = process.cpu_times()
+                    totals_s[parent.pid] += spent.user + spent.system + spent.children_user + spent.children_system
+        return totals_s
 
 
 def alternate(contestants: Mapping[str, Callable[[], Slice]], rounds: int) -> dict[str, list[Slice]]:

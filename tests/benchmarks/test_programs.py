@@ -14,6 +14,7 @@ from tests.support.tools import skip_for_lack_of
 pytestmark = pytest.mark.cluster
 
 BENCH_PYTHON = ROOT / ".venv-bench/bin/python"
+HAS_POSTGRES = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
 
 
 def run(python, module, options):
@@ -31,9 +32,7 @@ def run(python, module, options):
 
 
 def test_the_peers_serve_plain_calls_and_batches_and_the_empty_server_also_the_library():
-    if not BENCH_PYTHON.exists() or not (
-        shutil.which("initdb") or [*Path("/usr/lib/postgresql").glob("*/bin/initdb")]
-    ):
+    if not BENCH_PYTHON.exists() or not HAS_POSTGRES:
         skip_for_lack_of("PostgreSQL, and the environment that `make bench-peers` installs")
     titles, messages = run(BENCH_PYTHON, "peers", "--load library --load batch-64")
     assert titles == ["128 callers, client library", "batches of 64"]
@@ -48,3 +47,11 @@ def test_a_history_is_compared_with_none_and_each_node_has_its_peak_memory():
     titles, messages = run(sys.executable, "history", "--payments 1000")
     assert titles == ["payments/s", "peak MB, gateway", "peak MB, BANK01", "peak MB, BANK02"]
     assert messages.count("money OK") == 2
+
+
+def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
+    if not HAS_POSTGRES:
+        skip_for_lack_of("PostgreSQL")
+    titles, messages = run(sys.executable, "replicas", "--only rate")
+    assert titles[:3] == [f"64 callers, {each}" for each in ("SQLite", "PostgreSQL", "PostgreSQL, two replicas")]
+    assert messages.count("money OK") == 3

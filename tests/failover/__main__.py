@@ -1,0 +1,123 @@
+"""The command: set up the hosts, inject faults under load, judge, and report."""
+
+import json
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+
+import click
+
+from orchestrator.chaos.harness.cluster import TempCluster
+from orchestrator.chaos.harness.outbox_client import OutboxClients
+from orchestrator.chaos.harness.workload import Attempt, History, Workload
+from orchestrator.chaos.run import OUTBOX_USERS, cluster_spec, make_workers
+from orchestrator.config.cluster_yaml import role_name
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.supervisor.postmaster import find_programs
+from orchestrator.supervisor.up import prepare
+from tests.benchmarks.slices import errors_as_messages
+from tests.benchmarks.table import format_table
+from tests.failover.faults import BANKS, KINDS, Deployment, Event, describe_cluster, make_schedule
+from tests.failover.hosts import create_hosts, run_isolated
+from tests.failover.judge import format_spread, judge, measure_gaps
+from tests.failover.patroni import Patroni
+
+_PROGRAMS = {"etcd": "etcd-server", "ip": "iproute2", "nft": "nftables", "unshare": "util-linux"}
+"""Each with its Debian package."""
+_PAUSE_S = 0.03
+"""Between the payments of each client. A saturated machine would cause takeovers of its own."""
+_DRAIN_TIMEOUT_S = 60.0
+
+
+def _run(folder: Path, schedule: Sequence[str], seed: int, *, is_synchronous: bool) -> bool:
+    """Run the schedule and print the report. Return whether every check has passed."""
+    hosts = create_hosts(folder)
+    patroni = Patroni(hosts, folder, find_programs(), is_synchronous=is_synchronous)
+    patroni.wait_until_healthy()
+    for node in (GATEWAY, *BANKS):
+        patroni.create_database(role_name(node))
+    cluster = TempCluster(cluster_spec(BANKS), folder)
+    cluster.folder.config.write_text(json.dumps(describe_cluster(hosts, patroni), indent=1))
+    prepare(cluster.config)
+    history = History()
+    deployment = Deployment(cluster.config, hosts, patroni, history, Random(seed))
+    deployment.heal()
+
+    workload = Workload(make_workers(cluster, history, seed, BANKS), _PAUSE_S)
+    outboxes = OutboxClients(cluster, OUTBOX_USERS)
+    events: list[Event] = []
+    errors = []
+    with ExitStack() as cleanup:
+        cleanup.callback(history.save, folder / "history.jsonl")
+        cleanup.callback(deployment.stop)
+        for clients in (outboxes, workload):
+            cleanup.callback(clients.close)
+            clients.start()
+        try:
+            for number, kind in enumerate(schedule, 1):
+                history.wait_for_commits(BANKS, history.now_s(), _DRAIN_TIMEOUT_S)
+                events.append(event := deployment.inject(kind))
+                click.echo(f"{event.at_s:6.1f} s  {number}/{len(schedule)}  {kind}: {event.target}", err=True)
+                deployment.heal()
+        except CommandError as error:
+            errors.append(f"fault {number}, {kind}: {error}")
+        errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
+
+    click.echo(_format_gaps(events, history.attempts) + "\n")
+    verdicts = judge(cluster.config, [*history.attempts, *outboxes.attempts()], history.reads, errors)
+    for each in verdicts:
+        click.echo(f"{'ok    ' if each.is_passed else 'FAILED'} {each.claim} ({each.examined:,} examined)")
+        click.echo("".join(f"         {finding}\n" for finding in each.findings), nl=False)
+    return all(each.is_passed for each in verdicts)
+
+
+def _format_gaps(events: Sequence[Event], attempts: Sequence[Attempt]) -> str:
+    gaps = dict(zip(events, measure_gaps(attempts, [event.at_s for event in events]), strict=True))
+    lines = []
+    for kind in KINDS:
+        if own := [event for event in events if event.kind == kind]:
+            failovers = {event: event.failover_s for event in own if event.failover_s is not None}
+            beyond = [gaps[event] - failover_s for event, failover_s in failovers.items()]
+            columns = [gaps[event] for event in own], list(failovers.values()), beyond
+            lines.append([kind, str(len(own)), *(cell for each in columns for cell in format_spread(each))])
+    heading = ["fault", "times", "s to the next payment", "max", "Patroni's failover", "max", "difference", "max"]
+    return format_table(heading, lines)
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--faults", type=click.IntRange(1), default=100, help="The number of faults.")
+@click.option("--seed", type=int, default=1, help="Selects their order and targets, and the payments.")
+@click.option("--only", type=click.Choice(list(KINDS)), multiple=True, help="Only this kind; may be repeated.")
+@click.option("--asynchronous", is_flag=True, help="Replicate asynchronously, to see the run fail.")
+@click.option("--scratch", type=click.Path(exists=True), default="/var/tmp", help="Where to put all files.")
+@click.option("--isolated", type=click.Path(path_type=Path), hidden=True)
+@errors_as_messages()
+def main(
+    *, faults: int, seed: int, only: tuple[str, ...], asynchronous: bool, scratch: str, isolated: Path | None
+) -> None:
+    """Pay on three hosts with Patroni while leaders, databases and hosts fail; then check the databases."""
+    if isolated:
+        schedule = make_schedule(only or list(KINDS), faults, Random(seed))
+        sys.exit(0 if _run(isolated, schedule, seed, is_synchronous=not asynchronous) else 1)
+    if sys.platform != "linux" or os.geteuid() != 0:
+        raise CommandError("the hosts are network namespaces, so this needs Linux and root: sudo make failover")
+    if missing := [package for program, package in _PROGRAMS.items() if not shutil.which(program)]:
+        raise CommandError(f"programs are missing: apt-get install {' '.join(missing)}")
+    find_programs()
+    folder = Path(tempfile.mkdtemp(prefix="failover-", dir=scratch)).absolute()
+    command = [sys.executable, "-m", "tests.failover", *sys.argv[1:], f"--isolated={folder}"]
+    with ExitStack() as cleanup, sigterm_as_ctrl_c():
+        cleanup.callback(shutil.rmtree, folder)
+        if run_isolated(command):
+            cleanup.pop_all()
+            raise CommandError(f"failed with seed {seed}; the logs and databases are in {folder}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,50 @@
+"""The verdict on a run, from the databases and the clients' history alone."""
+
+import statistics
+from collections.abc import Sequence
+from math import inf
+from pathlib import Path
+
+from orchestrator.chaos.harness import checker
+from orchestrator.chaos.harness.checker import Verdict
+from orchestrator.chaos.harness.workload import COMMITTED, Attempt, ReadOp
+from orchestrator.chaos.run import HOT_USER
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.proxy.addresses import GATEWAY
+
+
+def judge(
+    config: ClusterConfig, attempts: Sequence[Attempt], reads: Sequence[ReadOp] = (), errors: Sequence[str] = ()
+) -> list[Verdict]:
+    """Check a cluster whose nodes are stopped. ``attempts`` has every payment that was ever requested."""
+    banks = {bank: config.database(bank) for bank in config.banks}
+    logs = [config.folder.transaction_log(member.name) for member in config.members_of(GATEWAY)]
+    unequal = (f"{path} differs from {logs[0]}" for path in logs if _read(path) != _read(logs[0]))
+    gateway = config.database(GATEWAY)
+    return [
+        *checker.check_databases(gateway, banks, attempts, is_complete=True, transaction_logs=logs),
+        checker.verdict("equal logs", "these files are equal byte for byte", len(logs), unequal),
+        *checker.check_history(attempts, reads, may_lack_funds=HOT_USER, errors=errors),
+    ]
+
+
+def _read(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""
+
+
+def measure_gaps(attempts: Sequence[Attempt], faults_s: Sequence[float]) -> list[float]:
+    """Return the seconds from each fault until a payment between two banks, first sent after it, had committed."""
+    begun_s: dict[str, float] = {}
+    for each in sorted(attempts, key=lambda each: each.sent_s):
+        begun_s.setdefault(each.request.payment_id, each.sent_s)
+    commits = [
+        (begun_s[each.request.payment_id], each.ended_s)
+        for each in attempts
+        if each.outcome == COMMITTED and len(set(each.banks)) == 2
+    ]
+    return [min((ended for begun, ended in commits if begun >= at_s), default=inf) - at_s for at_s in faults_s]
+
+
+def format_spread(seconds: Sequence[float]) -> list[str]:
+    """Return two cells of a table: the median and the maximum."""
+    return [f"{summarize(seconds):.1f}" if seconds else "" for summarize in (statistics.median, max)]
