@@ -45,14 +45,14 @@ def test_a_failpoint_fires_in_the_leader_and_the_shell_finishes_at_the_follower(
     point = "gateway.decision.before-dispatch"
     with cluster.begin("chaos", "crash", "gateway", "--at", point) as crash:
         wait_until(cluster.config.folder.failpoint_file("gateway").exists, "the failpoint is armed")
-        assert "committed" in cluster.shell("alice", "pay bob@HDFC 5 from ICICI").lower()
+        assert "Paid ₹5.00" in cluster.shell("alice", "pay bob@HDFC 5 from ICICI")
         assert crash.wait() == 0
 
 
 def test_a_network_fault_affects_every_replica_of_a_node(cluster):
     with (
         connect(cluster.config) as client,
-        cluster.begin("chaos", "cut", "gateway->*", stdout=subprocess.PIPE) as fault,
+        cluster.begin("chaos", "cut", "gateway->*", "-o", "json", stdout=subprocess.PIPE) as fault,
     ):
         fault.stdout.readline()
         try:
