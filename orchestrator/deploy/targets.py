@@ -9,6 +9,7 @@ import os
 import re
 import secrets
 from base64 import b64encode
+from functools import partial
 from pathlib import Path
 
 import yaml
@@ -160,8 +161,9 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
 def _containerize(config: ClusterConfig, hosts: dict[str, str]) -> tuple[ClusterConfig, list[Member]]:
     """Return the cluster with each member at its host name, and the members that get a container."""
     nodes = [node for node in config.nodes if node == GATEWAY or config.banks[node].runs == "here"]
-    ports = {"listen": f"0.0.0.0:{_GRPC_PORT}", "monitoring": f"0.0.0.0:{_MONITORING_PORT}"}
-    config = relocate(config, lambda member: ReplicaConfig(address=f"{hosts[member.name]}:{_GRPC_PORT}", **ports))
+    listen, monitoring = f"0.0.0.0:{_GRPC_PORT}", f"0.0.0.0:{_MONITORING_PORT}"
+    place = partial(ReplicaConfig, listen=listen, monitoring=monitoring)
+    config = relocate(config, lambda member: place(address=f"{hosts[member.name]}:{_GRPC_PORT}"))
     return config, [member for node in nodes for member in config.members_of(node)]
 
 

@@ -1,0 +1,426 @@
+"""The exports for systemd, Compose and Kubernetes.
+
+No container is started. Each export is checked by its target's own program, and its command lines are run as plain
+processes, with mounts replaced by folders and host names by ports.
+"""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from base64 import b64decode
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+import yaml
+
+from orchestrator.config.ports import reserve_port
+from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment
+from tests.support.timing import wait_until
+from tests.support.tools import require_programs, skip_for_lack_of
+
+pytestmark = pytest.mark.cluster
+
+TARGETS = ("systemd", "compose", "kubernetes")
+MEMBERS = ("gateway-1", "gateway-2", "hdfc-1", "hdfc-2", "icici")
+DATABASE_HOST = "db.example.org"
+
+
+def run(*command, **options):
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False, **options)
+
+
+def assert_succeeds(done):
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+class Source(RunningCluster):
+    """A cluster that has never been up: the gateway and HDFC with two replicas each, and ICICI on SQLite."""
+
+    def __init__(self, folder, databases=None):
+        super().__init__(folder)
+        self.ports = {member: reserve_port() for member in MEMBERS}
+        nodes = {name: self._process(name) for name in MEMBERS}
+        for node in ("gateway", "hdfc"):
+            default = f"postgresql://{node}@{DATABASE_HOST}/{node}", f"secret of {node}"
+            url, password = (databases or {}).get(node, default)
+            (folder / f"{node}.password").write_text(password)
+            (folder / f"{node}.password").chmod(0o600)
+            replicas = [nodes[f"{node}-1"], nodes[f"{node}-2"]]
+            nodes[node] = {"database": url, "password_file": f"{node}.password", "lease_duration": "5s"}
+            nodes[node]["replicas"] = replicas
+        self.config = {"gateway": nodes["gateway"], "banks": {"HDFC": nodes["hdfc"], "ICICI": nodes["icici"]}}
+        users = [
+            {**user, "accounts": {"HDFC": "100.00", "ICICI": "100.00"}}
+            for user in json.loads((folder / "users.json").read_text())["users"][:2]
+        ]
+        (folder / "users.json").write_text(json.dumps({"users": users}))
+
+    def _process(self, name):
+        return {"address": f"127.0.0.1:{self.ports[name]}", "monitoring": f"127.0.0.1:{reserve_port()}"}
+
+    def export(self, target, expect=0):
+        (self.folder / "cluster.yaml").write_text(yaml.safe_dump(self.config))
+        options = ["--python", sys.executable] if target == "systemd" else []
+        self.result = self.run("export", target, *options, expect=expect)
+        return self.folder / target
+
+
+@pytest.fixture(scope="module")
+def exported(tmp_path_factory):
+    source = Source(tmp_path_factory.mktemp("source"))
+    source.config["gateway"]["database"] += "?application_name=a%20$b"
+    for target in TARGETS:
+        source.export(target)
+    return source.folder
+
+
+def broken_copy(path, folder, old, new):
+    assert old in path.read_text()
+    (folder / path.name).write_text(path.read_text().replace(old, new))
+    return folder / path.name
+
+
+# What each target would start
+
+
+class Started(NamedTuple):
+    host: str
+    """The name by which others reach it; empty if it has an address of cluster.yaml."""
+    port: int
+    arguments: list[str]
+    mounts: dict[str, Path]
+    probe: str
+
+
+def flag(arguments, name):
+    return arguments[arguments.index(name) + 1]
+
+
+def load_compose(folder):
+    require_programs("docker-compose")
+    return json.loads(assert_succeeds(run("docker-compose", "config", "--format", "json", cwd=folder)))
+
+
+def load_manifests(folder):
+    documents = yaml.safe_load_all(
+        "\n---\n".join((folder / f"{n}.yaml").read_text() for n in ("secrets", "nodes"))
+    )
+    return {(document["kind"], document["metadata"]["name"]): document for document in documents}
+
+
+def start_systemd(source, host):
+    require_programs("systemd-sysusers")
+    if os.getuid():
+        skip_for_lack_of("root, to install units")
+    (host / "etc").mkdir()
+    for script in sorted(source.export("systemd").glob("*/install")):
+        assert_succeeds(run(script, env={**os.environ, "DESTDIR": str(host)}))
+    for path in sorted(host.glob("etc/systemd/system/*.service")):
+        unit = dict(re.findall(r"^(\w+)=(.*)", path.read_text(), re.MULTILINE))
+        _, *arguments = shlex.split(unit["ExecStart"].replace("%%", "%").replace("$$", "$"))
+        key = (host / flag(arguments, "--key").lstrip("/")).stat()
+        assert f"\n{unit['User']}:x:{key.st_gid}:" in "\n" + (host / "etc/group").read_text()
+        assert key.st_mode & 0o777 == 0o640
+        state = f"/var/lib/{unit['StateDirectory']}"
+        mounts = {"/etc/interbank": host / "etc/interbank", state: host / path.stem}
+        yield Started("", 0, arguments, mounts, f"{flag(arguments, '--monitoring')}/readyz")
+
+
+def start_compose(source, host):
+    for name, service in load_compose(source.export("compose"))["services"].items():
+        mounts = {volume["target"]: host / volume["source"] for volume in service["volumes"]}
+        arguments = [argument.replace("$$", "$") for argument in service["command"]]
+        key = (mounts["/etc/interbank"] / Path(flag(arguments, "--key")).name).stat()
+        assert service["user"] == f"{key.st_uid}:{key.st_gid}"
+        assert key.st_uid != 0
+        (port,) = service["ports"]
+        assert flag(arguments, "--listen") == f"0.0.0.0:{port['target']}"
+        probe = re.search(r"http://127.0.0.1(.*)'", service["healthcheck"]["test"][-1])[1]
+        yield Started(name, int(port["published"]), arguments, mounts, name + probe)
+
+
+def start_kubernetes(source, host):
+    manifests = load_manifests(source.export("kubernetes"))
+    for spec in (document["spec"] for (kind, _), document in manifests.items() if kind == "StatefulSet"):
+        name, pod = spec["serviceName"], spec["template"]["spec"]
+        # A bank is ready only once the gateway has reached it, and a follower only once there is a leader.
+        assert manifests["Service", name]["spec"]["publishNotReadyAddresses"]
+        assert spec["podManagementPolicy"] == "Parallel"
+        (container,), secret = pod["containers"], pod["volumes"][0]["secret"]
+        (host / name).mkdir()
+        for file, content in manifests["Secret", secret["secretName"]]["data"].items():
+            (host / name / file).write_bytes(b64decode(content))
+            (host / name / file).chmod(0o400 if os.getuid() else secret["defaultMode"])  # root's, in a pod
+        probe = container["readinessProbe"]["httpGet"]
+        probe_port = next(port["containerPort"] for port in container["ports"] if port["name"] == probe["port"])
+        for ordinal in range(spec["replicas"]):
+            pod_name = f"{name}-{ordinal}"
+            volumes = {"files": host / name, "data": host / pod_name}
+            mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
+            arguments = [each.replace("$(POD_NAME)", pod_name).replace("$$", "$") for each in container["args"]]
+            member = name.removeprefix("bank-") + (f"-{ordinal + 1}" if spec["replicas"] > 1 else "")
+            dns = f"{pod_name}.{name}.payments.svc"
+            # At its port of cluster.yaml, as with `kubectl port-forward`.
+            yield Started(dns, source.ports[member], arguments, mounts, f"{dns}:{probe_port}{probe['path']}")
+
+
+@contextmanager
+def process(*command, **options):
+    with subprocess.Popen(command, **options) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+def fetch(url):
+    with suppress(OSError), build_opener(ProxyHandler({})).open(f"http://{url}", timeout=5) as response:
+        return response.read().decode()
+    return ""
+
+
+@pytest.mark.parametrize("start", [start_systemd, start_compose, start_kubernetes], ids=TARGETS)
+def test_the_exported_command_lines_make_a_cluster_that_pays_and_passes_an_audit(start, postgres, tmp_path):
+    locations = {node: postgres.create_database() for node in ("gateway", "hdfc")}
+    database_host = re.search("@([^:]+)", locations["hdfc"].url)[1]
+    databases = {
+        node: (location.url.replace(f"@{database_host}", f"@{DATABASE_HOST}"), location.password_file.read_text())
+        for node, location in locations.items()
+    }
+    source = Source(tmp_path / "source", databases)
+    (tmp_path / "host").mkdir()
+    nodes = list(start(source, tmp_path / "host"))
+    names = {DATABASE_HOST: database_host}
+    for node in (node for node in nodes if node.host):
+        names[f"{node.host}:50052"] = f"127.0.0.1:{node.port}"
+        names[f"{node.host}:9464"] = f"127.0.0.1:{reserve_port()}"
+
+    def translate(node, text):
+        mapping = names | {path: str(folder) for path, folder in node.mounts.items()}
+        text = text.replace("0.0.0.0", node.host)
+        return re.sub("|".join(map(re.escape, mapping)), lambda match: mapping[match[0]], text)
+
+    with ExitStack() as stack:
+        children = []
+        for node in nodes:
+            for folder in node.mounts.values():
+                folder.mkdir(exist_ok=True)
+            paths = re.findall(r"(?:^|[ =])(/[^ &]*)", " ".join(node.arguments))
+            assert all(path.startswith(tuple(node.mounts)) for path in paths), paths
+            arguments = [translate(node, argument) for argument in node.arguments]
+            children.append(stack.enter_context(process(sys.executable, *arguments, env=environment(), cwd="/")))
+
+        def is_ready():
+            assert [child.poll() for child in children] == [None] * len(MEMBERS)
+            return all(fetch(translate(node, node.probe)) for node in nodes)
+
+        wait_until(is_ready, "every readiness probe")
+        assert "Paid ₹1.00" in source.shell("alice", "pay bob@ICICI 1.00 from HDFC")
+        assert json.loads(source.run("audit", "-o", "json").stdout)["findings"] == []
+        assert "1.00" in source.run("settlement").stdout
+        (scraping,) = source.folder.glob("*/prometheus.yaml")
+        targets = yaml.safe_load(scraping.read_text())["scrape_configs"][0]["static_configs"][0]["targets"]
+        metrics = "".join(fetch(f"{names.get(target, target)}/metrics") for target in targets)
+        assert len(re.findall(r"^interbank_node_ready\S* 1", metrics, re.MULTILINE)) == len(MEMBERS)
+
+
+# What an export contains
+
+
+def files_by_node(exported, target):
+    if target == "kubernetes":
+        secrets = {
+            name: each for (kind, name), each in load_manifests(exported / target).items() if kind == "Secret"
+        }
+        return {name: [*map(b64decode, secret["data"].values())] for name, secret in secrets.items()}
+    folders = {path.parent.name: path for path in exported.glob("systemd/*/files")}
+    folders = folders if target == "systemd" else {path.name: path for path in exported.glob("compose/files/*")}
+    return {name: [path.read_bytes() for path in folder.iterdir()] for name, folder in folders.items()}
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_a_node_gets_its_own_secrets_and_no_others(exported, target):
+    paths = [*exported.glob("certs/*/*.key"), *exported.glob("*.password"), exported / "users.json"]
+    secrets = {path.read_bytes(): path.name for path in paths}
+    expected = {
+        "gateway": {"gateway.key", "token.key", "gateway.password", "users.json"},
+        "hdfc": {"HDFC.key", "hdfc.password"},
+        "icici": {"ICICI.key"},
+    }
+    found = {
+        re.sub(r"^bank-|-\d", "", name): {file for secret, file in secrets.items() if secret in b"".join(contents)}
+        for name, contents in files_by_node(exported, target).items()
+    }
+    assert found == expected
+    assert (exported / target).stat().st_mode & 0o077 == 0
+    for path in (exported / target).rglob("*"):
+        assert path.is_dir() or path.parent.match("files") or path.parent.match("files/*") or (
+            b"secret of" not in path.read_bytes()
+        )  # fmt: skip
+
+
+def test_a_second_export_has_renewed_certificates_revocations_and_new_accounts(tmp_path):
+    source = Source(tmp_path)
+    files = source.export("compose") / "files/icici"
+    before = {path.name: path.read_bytes() for path in files.iterdir()}
+    (tmp_path / "certs/bank/ICICI.crt").unlink()
+    (tmp_path / "users.json").write_text((tmp_path / "users.json").read_text().replace('"bob"', '"robert"'))
+    source.run("certs", "revoke", "shell")
+    source.export("compose")
+    changed = {name for name, content in before.items() if (files / name).read_bytes() != content}
+    assert changed == {"ICICI.crt", "ICICI.key", "revoked.json", "accounts.json"}
+
+
+@pytest.mark.parametrize(
+    ("target", "database", "error"),
+    [
+        ("systemd", "supervised", "the database of HDFC needs the supervisor or Compose"),
+        ("kubernetes", "supervised", "the database of HDFC needs the supervisor or Compose"),
+        ("compose", "postgresql://hdfc@localhost/hdfc", "the database of HDFC is on localhost"),
+        ("systemd", "postgresql://hdfc@db/hdfc?sslrootcert=lost.crt", "lost.crt"),
+    ],
+)
+def test_a_database_that_the_target_cannot_use_is_an_error_and_nothing_is_exported(
+    target, database, error, tmp_path
+):
+    source = Source(tmp_path)
+    source.config["postgres"] = {"address": "localhost:5433"}
+    source.config["banks"]["HDFC"]["database"] = database
+    del source.config["banks"]["HDFC"]["password_file"]
+    assert not source.export(target, expect=1).exists()
+    assert error in source.result.stderr
+
+
+def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_bank(tmp_path):
+    source = Source(tmp_path)
+    source.config["banks"]["HDFC"]["runs"] = "elsewhere"
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state/ICICI.db").touch()
+    manifests = load_manifests(source.export("kubernetes"))
+    assert {name for kind, name in manifests if kind == "Secret"} == {"gateway", "bank-icici"}
+    assert "HDFC" in json.loads(b64decode(manifests["Secret", "gateway"]["data"]["banks.json"]))
+    assert "ICICI has data in" in source.result.stderr
+
+
+def test_compose_gives_a_supervised_database_a_server_that_only_its_node_can_reach(tmp_path):
+    source = Source(tmp_path)
+    source.config["postgres"] = {"address": "localhost:5433"}
+    source.config["banks"]["HDFC"]["database"] = "supervised"
+    del source.config["banks"]["HDFC"]["password_file"]
+    services = load_compose(source.export("compose"))["services"]
+    server = services["hdfc_db"]
+    peers = {name for name, service in services.items() if service["networks"].keys() & server["networks"].keys()}
+    assert peers == {"hdfc_db", "hdfc-1", "hdfc-2"}
+    user = server["environment"]["POSTGRES_USER"]
+    assert flag(services["hdfc-1"]["command"], "--database").startswith(
+        f"postgresql://{user}@hdfc_db:5432/{user}?"
+    )
+    password_file = tmp_path / "compose/files/hdfc/password"
+    mounts = {volume["target"]: volume["source"] for volume in server["volumes"]}
+    assert mounts[server["environment"]["POSTGRES_PASSWORD_FILE"]] == str(password_file)
+    password = password_file.read_text()
+    shutil.rmtree(tmp_path / "compose")
+    source.export("compose")
+    assert password_file.read_text() == password, "the server's volume has the first one"
+
+
+# The targets' own checks
+
+
+def test_systemd_accepts_the_units_and_rates_them_as_hardened(exported, tmp_path):
+    require_programs("systemd-analyze")
+    verify = ("systemd-analyze", "verify", "--recursive-errors=no")
+    security = ("systemd-analyze", "security", "--offline=true", "--threshold=20")
+    units = [shutil.copy(unit, tmp_path) for unit in sorted(exported.glob("systemd/*/*.service"))]
+    assert len(units) == len(MEMBERS)
+    assert_succeeds(run(*verify, *units))
+    assert_succeeds(run(*security, *units))
+    unit = exported / "systemd/gateway-1/interbank-gateway-1.service"
+    assert "ProtectHom" in run(*verify, broken_copy(unit, tmp_path, "ProtectHome", "ProtectHom")).stderr
+    assert run(*verify, broken_copy(unit, tmp_path, "Restart=on-failure", "Restart=often")).returncode
+    assert run(*security, broken_copy(unit, tmp_path, "\nSystemCallFilter", "\n#")).returncode
+
+
+def test_compose_accepts_the_project(exported, tmp_path):
+    require_programs("docker-compose")
+    path, check = exported / "compose/compose.yaml", ("config", "--quiet")
+    done = run("docker-compose", "--file", path, *check)
+    assert (done.returncode, done.stderr) == (0, "")
+    broken = broken_copy(path, tmp_path, "icici-data: {}", "")
+    assert "undefined volume" in run("docker-compose", "--file", broken, *check).stderr
+
+
+@pytest.fixture
+def kubectl(exported, tmp_path):
+    require_programs("etcd", "kube-apiserver", "kubectl")
+    etcd, peer, port = f"http://127.0.0.1:{reserve_port()}", f"http://127.0.0.1:{reserve_port()}", reserve_port()
+    (tmp_path / "tokens.csv").write_text("token,admin,admin,system:masters\n")
+    pair = exported / "certs/gateway/gateway"  # any will do
+
+    def call(*arguments):
+        server = (f"--server=https://127.0.0.1:{port}", "--token=token", "--insecure-skip-tls-verify")
+        return run("kubectl", *server, *arguments, env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)})
+
+    with (
+        process(
+            "etcd", f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}",
+            f"--listen-peer-urls={peer}", cwd=tmp_path,
+        ),
+        process(
+            "kube-apiserver", f"--etcd-servers={etcd}", f"--secure-port={port}", "--bind-address=127.0.0.1",
+            "--advertise-address=192.0.2.1", "--cert-dir=.", "--token-auth-file=tokens.csv",
+            "--service-cluster-ip-range=10.0.0.0/24", "--service-account-issuer=https://localhost",
+            f"--service-account-key-file={pair}.crt", f"--service-account-signing-key-file={pair}.key",
+            cwd=tmp_path,
+        ) as server,
+    ):  # fmt: skip
+        wait_until(lambda: server.poll() is not None or not call("get", "--raw=/readyz").returncode, "the API")
+        yield call
+
+
+def test_a_kubernetes_api_server_accepts_the_manifests_as_restricted(exported, kubectl, tmp_path):
+    folder = exported / "kubernetes"
+    apply = ("apply", "--server-side", "--validate=strict", "--warnings-as-errors")
+    assert_succeeds(kubectl(*apply, "-f", folder / "namespace.yaml"))
+    apply += ("--dry-run=server",)
+    applied = assert_succeeds(kubectl(*apply, "-f", folder / "secrets.yaml", "-f", folder / "nodes.yaml"))
+    assert re.findall(r"poddisruptionbudget.policy/(\S+)", applied) == ["gateway", "bank-hdfc"]
+    for old, new, error in [
+        ("runAsNonRoot: true", "runAsNonRoot: false", 'violate PodSecurity "restricted'),
+        ("podManagementPolicy", "podPolicy", "podPolicy"),
+    ]:
+        done = kubectl(*apply, "-f", broken_copy(folder / "nodes.yaml", tmp_path, old, new))
+        assert done.returncode
+        assert error in done.stderr
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_prometheus_accepts_the_configuration_and_finds_its_rules(exported, target, tmp_path):
+    require_programs("promtool")
+    path = exported / target / "prometheus.yaml"
+    assert "rules found" in assert_succeeds(run("promtool", "check", "config", path))
+    assert run("promtool", "check", "config", shutil.copy(path, tmp_path)).returncode, "alerts.yaml is not there"
+
+
+def test_what_the_dockerfile_copies_is_a_complete_program_for_the_user_of_the_manifests(exported, tmp_path):
+    dockerfile = (ROOT / "Dockerfile").read_text()
+    allowed = re.findall("^!(.*)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
+    for source, target in re.findall(r"^COPY (\S+) /(\S+)", dockerfile, re.MULTILINE):
+        assert source in allowed
+        if (ROOT / source).is_dir():
+            shutil.copytree(ROOT / source, tmp_path / target)
+    paths = [f"{tmp_path}{path}" for path in re.search(r"PYTHONPATH=(\S+)", dockerfile)[1].split(":")]
+    # -S skips the .pth file that points to the checkout.
+    variables = {"PYTHONPATH": ":".join([*paths, *(path for path in sys.path if path.endswith("site-packages"))])}
+    for module in ("nodes.gateway", "nodes.bank", "orchestrator"):
+        assert_succeeds(run(sys.executable, "-S", "-P", "-m", module, "--help", env=variables))
+    pod = load_manifests(exported / "kubernetes")["StatefulSet", "gateway"]["spec"]["template"]["spec"]
+    assert "\nUSER {runAsUser}:{fsGroup}\n".format(**pod["securityContext"]) in dockerfile
