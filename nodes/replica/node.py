@@ -19,6 +19,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.core.lease import LeaseTimer
+from nodes.core.records import GATEWAY
 from nodes.replica.forwarding import forward_to
 from nodes.replica.router import Route, Router
 from nodes.replica.service import ReplicaService
@@ -35,6 +36,7 @@ _POLL_INTERVAL_S = 0.1
 _RECONNECT_INTERVAL_S = 0.25
 _TAKEOVER_S = 2.0
 """How long calls wait for a new leader, beyond the duration of the lease."""
+_DRAIN_NOTICE_S = 0.5
 _SHUTDOWN_GRACE_S = 2.5
 
 
@@ -140,6 +142,10 @@ class Node(ABC, Generic[NodeStore]):
 
     async def _stop_server(self) -> None:
         """Refuse new calls, and let those in flight finish."""
+        if self._router is not None and self._name == GATEWAY:
+            # A call that is on its way when the server stops is cancelled. Let clients move elsewhere first.
+            self._server.report_stopping()
+            await asyncio.sleep(_DRAIN_NOTICE_S)
         self._forwarded.close_streams()
         await self._server.stop(_SHUTDOWN_GRACE_S)
 
@@ -172,9 +178,10 @@ class Node(ABC, Generic[NodeStore]):
                 except LeaseLost as error:
                     self._replica.is_leader, self._replica.leader_address = False, ""
                     self._log.warning("lease_lost", details=str(error))
-            if router.route is not None:
-                router.route.interrupt(only_streams=True)
-            await self._stop_server()
+            if not self._replica.is_leader:
+                if router.route is not None:
+                    router.route.interrupt(only_streams=True)
+                await self._stop_server()
         finally:
             await self._link.close()
 

@@ -120,9 +120,13 @@ class NodeServer:
         await server.start()
         self._log.info("listening", address=self._listen, port=self.port, serial=self.tls.serial)
 
+    def report_stopping(self) -> None:
+        """Answer health checks with NOT_SERVING from now on, but keep serving."""
+        self._health.shut_down()
+
     async def stop(self, grace_s: float) -> None:
         """Report NOT_SERVING, give calls in flight up to ``grace_s`` seconds to finish, then stop."""
-        self._health.shut_down()
+        self.report_stopping()
         if self._server is not None:
             await self._server.stop(grace_s)
         self._logging.close()

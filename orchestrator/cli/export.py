@@ -53,7 +53,12 @@ _image_option = click.option("--image", default="interbank", show_default=True, 
 @output_option
 @folder_option
 def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFolder) -> None:
-    """Write a unit and its files for each node and replica into DIR (default: ./systemd)."""
+    """Write a unit and its files for each node and replica into DIR (default: ./systemd).
+
+    \b
+    Examples:
+      cluster export systemd --python /srv/interbank/.venv/bin/python
+    """
     from orchestrator.deploy.targets import export_systemd
 
     advice = "Copy each folder in it to its node's host, and run its `install` there as root."
@@ -66,7 +71,12 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
 @output_option
 @folder_option
 def compose(*, target: Path | None, image: str, output: str, folder: ClusterFolder) -> None:
-    """Write a Docker Compose project into DIR (default: ./compose)."""
+    """Write a Docker Compose project into DIR (default: ./compose).
+
+    \b
+    Examples:
+      cluster export compose && cd compose && docker compose up --detach
+    """
     from orchestrator.deploy.targets import export_compose
 
     advice = "Run `docker compose up --detach` there."
@@ -80,7 +90,12 @@ def compose(*, target: Path | None, image: str, output: str, folder: ClusterFold
 @output_option
 @folder_option
 def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, folder: ClusterFolder) -> None:
-    """Write Kubernetes manifests into DIR (default: ./kubernetes)."""
+    """Write Kubernetes manifests into DIR (default: ./kubernetes).
+
+    \b
+    Examples:
+      cluster export kubernetes --image registry.example.org/interbank:1
+    """
     from orchestrator.deploy.targets import export_kubernetes
 
     if not re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
@@ -140,7 +155,7 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
     \b
     Examples:
       cluster export SBI && scp -rp SBI sbi.example.org:
-      cluster export SBI /mnt/sbi
+      cluster export bank SBI /mnt/sbi
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.export import export_bank

@@ -124,7 +124,8 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
             list(watch)
         with pytest.raises(grpc.RpcError) as rejected:
             operator_pb2_grpc.NodeServiceStub(live).GetStatus(operator_pb2.GetStatusRequest(), timeout=5)
-        assert disconnected.value.code() is rejected.value.code() is grpc.StatusCode.PERMISSION_DENIED
+        assert "no longer trusted" in disconnected.value.details()
+        assert rejected.value.code() is grpc.StatusCode.PERMISSION_DENIED
     assert not load.failures
     assert not log_events(nodes, "gateway", "bank_unavailable")
     credentials = grpc.ssl_channel_credentials(

@@ -12,7 +12,8 @@ details are a google.rpc.Status in the trailer grpc-status-details-bin.
 Connect with mutual TLS. For every RPC except Login, send the metadata entry
 "authorization: Bearer <token>", with a token that Login issued to the same
 client certificate. Configure a keepalive ping every 10 s; without it, a client
-can wait for minutes on a dead connection. More than one ping in 5 s is rejected.
+can wait for minutes on a dead connection. If the gateway has replicas, any of them takes
+any call: ping every second, and move to another. More than two pings a second are rejected.
 
 payment_id is the idempotency key. To pay exactly once, store the request with its
 payment_id before you first send it. Then send that same request, each time with a
