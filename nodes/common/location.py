@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs
 
 _SCHEMES = ("postgresql://", "postgres://")
 _EXAMPLE = "postgresql://USER@HOST:5432/DATABASE"
@@ -31,10 +31,13 @@ def parse_postgres_url(text: str) -> str:
     """Return ``text``. Raises ValueError, which does not repeat it, unless it is a URL without a password."""
     if not text.startswith(_SCHEMES) or not text.isprintable():
         raise ValueError(f"must be a URL such as {_EXAMPLE}")
-    userinfo, _, rest = text.partition("://")[2].rpartition("@")
-    if ":" in userinfo or {"password", "sslpassword"} & parse_qs(rest.partition("?")[2]).keys():
+    # As libpq does, end the user at an @ before the first slash. An @ in the path means a password with a slash.
+    authority, _, rest = text.partition("://")[2].partition("/")
+    path, _, query = rest.partition("?")
+    has_password = ":" in authority.rpartition("@")[0] or (":" in authority and "@" in path)
+    if has_password or {"password", "sslpassword"} & parse_qs(query).keys():
         raise ValueError("must not contain the password: put it into a file, or into the variable PGPASSWORD")
-    if not urlsplit("/" + rest.partition("/")[2]).path.strip("/"):
+    if not path:
         raise ValueError(f"must name the database, as in {_EXAMPLE}")
     return text
 

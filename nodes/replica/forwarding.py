@@ -27,6 +27,7 @@ from nodes.common.tasks import cancel_all, first_to_end
 from nodes.replica.router import Route, RouteLost, Router, idempotency_of
 from nodes.rpc.context import FORWARDED_FOR_KEY, peer_host
 from nodes.rpc.errors import STATUS_KEY, RpcError
+from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY
 from nodes.rpc.interceptors.base import Call, find_method, require_decoded
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer
 
@@ -50,19 +51,22 @@ class LeaderError(RpcError):
         return self._status
 
 
-async def forward_to(address: str, tls: Tls, router: Router) -> NoReturn:
+async def forward_to(address: str, fencing_token: str, tls: Tls, router: Router) -> NoReturn:
     """Give ``router`` a route to the leader at ``address`` whenever that can be reached, until cancelled."""
     while True:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the latter from writing to an ended call
             async with dial(address, tls, tls.identity) as channel:
-                await _LeaderClient(channel, lambda: dial(address, tls, tls.identity)).run(router)
+                await _LeaderClient(channel, lambda: dial(address, tls, tls.identity), fencing_token).run(router)
         await asyncio.sleep(_REDIAL_INTERVAL_S)
 
 
 class _LeaderClient:
     """One connection to the leader."""
 
-    def __init__(self, channel: grpc.aio.Channel, open_channel: Callable[[], grpc.aio.Channel]) -> None:
+    def __init__(
+        self, channel: grpc.aio.Channel, open_channel: Callable[[], grpc.aio.Channel], fencing_token: str
+    ) -> None:
+        self._fencing_token = fencing_token
         self._channel = channel
         self._open_channel = open_channel
         self._stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward()
@@ -77,7 +81,7 @@ class _LeaderClient:
                 await first_to_end(self._write(), self._read())
 
     async def _forward(self, call: Call) -> Message | None:
-        metadata = _forwarded_metadata(call)
+        metadata = [*_forwarded_metadata(call), (FENCING_TOKEN_KEY, self._fencing_token)]
         try:
             if call.requests is not None:
                 await self._forward_stream(call, metadata)

@@ -173,9 +173,11 @@ class Node(ABC, Generic[NodeStore]):
                 self._replica.leases_taken += 1
                 self._log.info("lease_taken")
                 await self._link.close()
+                self._server.trust_followers(store.holder)
                 try:
                     await self._run_term(store, stop)
                 except LeaseLost as error:
+                    self._server.trust_followers("")
                     self._replica.is_leader, self._replica.leader_address = False, ""
                     self._log.warning("lease_lost", details=str(error))
             if not self._replica.is_leader:
@@ -241,7 +243,7 @@ class _LeaderLink:
             await self.close()
             self._target = target
             if address:
-                self._task = spawn_or_die(forward_to(address, self._server.tls, self._router))
+                self._task = spawn_or_die(forward_to(address, holder, self._server.tls, self._router))
 
     async def close(self) -> None:
         if self._task is not None:

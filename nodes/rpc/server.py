@@ -145,6 +145,11 @@ class NodeServer:
         assert self._authentication is not None
         return self._authentication.verify_certificate(call)
 
+    def trust_followers(self, fencing_token: str) -> None:
+        """Accept calls that replicas forward with this token, or none if it is empty. Call it after `start`."""
+        assert self._authentication is not None
+        self._authentication.fencing_token = fencing_token
+
     def set_ready(self, is_ready: bool) -> None:
         """Answer health checks with SERVING or NOT_SERVING."""
         self._health.set_ready(is_ready)

@@ -115,6 +115,8 @@ class Store(ABC):
 
     commits: int
     """The number of transactions committed since the store was opened, not counting `fence`."""
+    holder = ""
+    """The fencing token of its lease, if it has one. Only those who can read the database know it."""
 
     async def fence(self) -> None:  # noqa: B027 - a lock on a file cannot be lost
         """Confirm that this store held the lease during all earlier reads, and that what they read is durable.

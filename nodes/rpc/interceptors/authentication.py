@@ -4,11 +4,13 @@ The TLS handshake has checked the certificate's signature. Every call checks the
 outlives revocations and a resumed TLS session skips the certificate altogether (RFC 8446, section 2.2). On an open
 stream the token is checked again for each message, and the certificate whenever revocations or CAs change.
 
-A call may come through a proxy, which passes on its caller's certificate. That is believed only from another
-replica of this node, and at the gateway from the proxy's identity, which may speak only for clients.
+A call may come through a proxy, which passes on its caller's certificate. Certificates are public, so that is
+believed only from the gateway's proxy, for clients, and from another replica of this node, for anybody but the
+gateway. A replica must also present the fencing token of the lease, so that a node's key alone is not enough.
 """
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable, Mapping
 
@@ -18,10 +20,12 @@ from interbank.errors import CERTIFICATE_FIELD
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from nodes.rpc.context import FORWARDED_FOR_KEY, Caller, Metadata, Principal, forwarded_host
-from nodes.rpc.errors import PermissionDenied, Unauthenticated
+from nodes.rpc.errors import PermissionDenied, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.authorization import DENY_ALL, AccessRule
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_peer
+
+FENCING_TOKEN_KEY = "x-fencing-token"  # noqa: S105 - the name of metadata
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
@@ -32,6 +36,8 @@ class AuthenticationInterceptor(Interceptor):
 
     def __init__(self, tls: Tls, rules: Mapping[str, AccessRule], authenticate: Authenticate | None) -> None:
         super().__init__()
+        self.fencing_token = ""
+        """That of the lease which this process holds; empty if it holds none."""
         self._tls = tls
         self._has_ca_changed = False
         self._rules = rules
@@ -58,7 +64,7 @@ class AuthenticationInterceptor(Interceptor):
         for call, scope in self._streams.items():
             try:
                 self.verify_certificate(call)
-            except PermissionDenied:
+            except (PermissionDenied, Unavailable):
                 if not scope.expired():
                     scope.reschedule(0)
 
@@ -79,17 +85,22 @@ class AuthenticationInterceptor(Interceptor):
         call.caller = Caller(identity, thumbprint, self._authenticate(token, thumbprint), token)
 
     def verify_certificate(self, call: Call) -> Identity:
-        """Return who is calling, directly or through a proxy. Raises `PermissionDenied`."""
+        """Return who is calling, directly or through a proxy. Raises `PermissionDenied` or `Unavailable`."""
         sender = self._verify_peer(call, call.proxy or call.peer)
         if call.proxy is None and (sender.kind is PeerKind.PROXY or sender == self._tls.identity):
             self._read_forwarded(call)
         if call.proxy is None:
             return sender
         identity = self._verify_peer(call, call.peer)
-        if sender.kind is PeerKind.PROXY and (
-            identity.kind is not PeerKind.CLIENT or self._tls.identity.kind is not PeerKind.GATEWAY
-        ):
-            raise PermissionDenied("the proxy may call only the gateway, and only for clients")
+        if sender.kind is PeerKind.PROXY:
+            is_allowed = identity.kind is PeerKind.CLIENT and self._tls.identity.kind is PeerKind.GATEWAY
+        else:
+            token = str(dict(call.metadata).get(FENCING_TOKEN_KEY, "")).encode()
+            if not token or not secrets.compare_digest(token, self.fencing_token.encode()):
+                raise Unavailable("this replica does not hold that lease", retry_after_s=0.1)
+            is_allowed = identity.kind is not PeerKind.GATEWAY
+        if not is_allowed:
+            raise PermissionDenied(f"{sender.path} may not forward calls of {identity.path} to this node")
         return identity
 
     def _read_forwarded(self, call: Call) -> None:

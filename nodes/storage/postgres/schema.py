@@ -95,8 +95,8 @@ async def read_owner(connection: Connection, node: str | None = None) -> tuple[s
     cluster_id, owner, version = rows[0][:3] if rows else ("none", "", 0)
     if cluster_id != location.cluster_id:
         raise DatabaseError(
-            f"{location} belongs to another cluster (id {cluster_id}, not {location.cluster_id}): give each node"
-            " a database of its own"
+            f"{location} belongs to another cluster: give each node a database of its own or, if that cluster is"
+            f" this one, write its id {cluster_id} into certs/ca/cluster-id"
         )
     if node and _kind(node) != _kind(owner):
         raise DatabaseError(f"{location} is not the database of a {_kind(node)}, but of {owner}: correct the URL")

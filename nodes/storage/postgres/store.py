@@ -41,7 +41,7 @@ class PostgresStore(Store):
         self.commits = 0
         self._connection = connection
         self._node = node
-        self._holder = holder
+        self.holder = holder
         self._told = 0
         """The highest sequence of a decision that is known to be durable. The next write publishes it."""
         self._newest_id = b""
@@ -87,7 +87,7 @@ class PostgresStore(Store):
         parameters = [each for _, given in writes for each in given]
         statement = _fenced(*[text for text, _ in writes])
         self._renewed_at_s = time.monotonic()
-        is_held = await connection.value(statement, self._told, self._holder, needs_standby, *parameters)
+        is_held = await connection.value(statement, self._told, self.holder, needs_standby, *parameters)
         # Afterwards too: emptying the setting acknowledges the commits that were waiting, without a warning.
         if needs_standby and not await connection.value(f"SELECT {_HAS_STANDBY}"):
             self._lose(NO_STANDBY)
@@ -118,7 +118,7 @@ class PostgresStore(Store):
     async def close(self) -> None:
         try:
             with suppress(DatabaseError):  # Then the lease expires instead.
-                await self._connection.execute(_RESIGN, self._told, self._holder)
+                await self._connection.execute(_RESIGN, self._told, self.holder)
         finally:
             self._renewer.cancel()
             await self._connection.close()

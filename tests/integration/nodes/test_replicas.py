@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from interbank.names import PeerKind
+from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from interbank.v1 import payment_pb2_grpc, replica_pb2_grpc
 from orchestrator.config.ports import reserve_port
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
 from tests.support.timing import wait_until
@@ -23,14 +23,14 @@ REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 class ReplicatedNodes(RunningNodes):
     def __init__(self, folder, postgres):
         super().__init__(folder)
-        self._locations = {node: postgres.create_database() for node in REPLICAS}
+        self.locations = {node: postgres.create_database() for node in REPLICAS}
         for node, names in REPLICAS.items():
             self.addresses |= {name: f"127.0.0.1:{reserve_port()}" for name in names}
             self.addresses[node] = ",".join(self.addresses[name] for name in names)
 
     def options(self, name):
         options = super().options(name)
-        if location := self._locations.get(node_of(name)):
+        if location := self.locations.get(node_of(name)):
             options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
         if node_of(name) == "gateway":
             options += [f"--transactions={self.folder / name}.json", "--payment-timeout=20s"]
@@ -145,6 +145,25 @@ def test_only_a_replica_may_speak_for_another_certificate(nodes):
         with nodes.channel(name, nodes.leafs["SBI"], PeerKind.BANK) as channel:
             stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward(iter([]))
             assert code_of(list, stream) in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE)
+
+
+def test_a_banks_key_speaks_for_the_operator_only_with_the_lease_and_never_for_the_gateway(nodes, postgres):
+    def call(name, claimed, token):
+        forged = [("x-forwarded-client-cert", f'Cert="{quote(claimed.certificate.read_bytes())}"')]
+        with nodes.channel(name, nodes.leafs[node_of(name)], PeerKind.BANK) as channel:
+            stub, metadata = bank_pb2_grpc.BankServiceStub(channel), [*forged, ("x-fencing-token", token)]
+            if claimed is nodes.operator_files:
+                return stub.ListInDoubt(bank_pb2.ListInDoubtRequest(), metadata=metadata)
+            return next(stub.Transact(iter([]), metadata=metadata))
+
+    leader, _ = nodes.roles("HDFC")
+    [(token,)] = postgres.sql("SELECT holder FROM lease", nodes.locations["HDFC"])
+    assert not call(leader, nodes.operator_files, token).holds
+    assert code_of(call, leader, nodes.leafs["gateway"], token) is grpc.StatusCode.PERMISSION_DENIED
+    for name in (leader, "SBI"):
+        for claimed in (nodes.operator_files, nodes.leafs["gateway"]):
+            for guess in ("", "0" * len(token)):
+                assert code_of(call, name, claimed, guess) is grpc.StatusCode.UNAVAILABLE
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
