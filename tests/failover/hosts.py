@@ -34,8 +34,9 @@ def run_isolated(command: Sequence[str]) -> int:
             return process.wait()
         except KeyboardInterrupt:
             # The kernel kills all others with process 1, and lets it exit last.
-            kill_all([child.pid for child in psutil.Process(process.pid).children()])
-            process.wait()
+            children = psutil.Process(process.pid).children()
+            process.kill()
+            psutil.wait_procs(children, timeout=10)
             raise
 
 

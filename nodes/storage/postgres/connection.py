@@ -75,17 +75,21 @@ class Connection:
         self.error_type: type[DatabaseError] | None = None
         """If set, it is raised for every failure."""
         self.sqlstate = ""
+        self.server = {"host": driver.info.host, "hostaddr": driver.info.hostaddr, "port": str(driver.info.port)}
+        """The parameters of libpq that select this server among those of the URL."""
         self._driver = driver
         self._cursor = psycopg.AsyncRawCursor(driver)
         self._lock = asyncio.Lock()
         driver.add_notice_handler(self._on_notice)
 
     @classmethod
-    async def open(cls, location: PostgresLocation, schema: str, name: str, timeout_s: float) -> Self:
-        """Connect to the primary. ``name`` is shown in pg_stat_activity. Raises `DatabaseError`."""
+    async def open(
+        cls, location: PostgresLocation, schema: str, name: str, timeout_s: float, **server: Any
+    ) -> Self:
+        """Connect to the primary, or to `server`. ``name`` shows in pg_stat_activity. Raises `DatabaseError`."""
         try:
             given: dict[str, Any] = conninfo_to_dict(location.url)
-            parameters = {**_DEFAULTS, **given, "application_name": name, "client_encoding": "UTF8"}
+            parameters = {**_DEFAULTS, **given, **server, "application_name": name, "client_encoding": "UTF8"}
             driver = await _Driver.connect(autocommit=True, **parameters, **_read_password(location))
         except psycopg.Error as error:
             cause = " ".join(str(error).rpartition("All failures were:")[2].split())

@@ -51,7 +51,9 @@ class PostgresFollower(Follower):
     async def take_lease(self, seen: Lease, address: str) -> PostgresStore | None:
         location, name, holder = self._connection.location, f"lease:{self._node}", secrets.token_hex(16)
         async with AsyncExitStack() as unless_taken:
-            connection = await Connection.open(location, self._schema, name, FOLLOWER_TIMEOUT_S)
+            # Not through the URL's list again, in which a lost host would cost another connect_timeout.
+            server = self._connection.server
+            connection = await Connection.open(location, self._schema, name, FOLLOWER_TIMEOUT_S, **server)
             unless_taken.push_async_callback(connection.close)
             await prepare(connection, self._schema, self._node)  # It may be another server by now.
             await connection.execute("SET lock_timeout = '500ms'", prepare=False)
