@@ -90,7 +90,7 @@ class Connection:
         try:
             given: dict[str, Any] = conninfo_to_dict(location.url)
             parameters = {**_DEFAULTS, **given, **server, "application_name": name, "client_encoding": "UTF8"}
-            driver = await _Driver.connect(autocommit=True, **parameters, **_read_password(location))
+            driver = await _connect_to_any(parameters | _read_password(location))
         except psycopg.Error as error:
             cause = " ".join(str(error).rpartition("All failures were:")[2].split())
             remedy = next((text for pattern, text in _REMEDIES.items() if re.search(pattern, cause)), None)
@@ -156,6 +156,32 @@ class Connection:
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "WARNING":
             self.end(f"the server warned: {notice.message_primary}")
+
+
+async def _connect_to_any(parameters: dict[str, Any]) -> _Driver:
+    """Try all hosts at once. In turn, as in libpq, a lost host would delay a failover by its timeout."""
+    hosts, ports = (str(parameters.get(key, "")).split(",") for key in ("host", "port"))
+    ports *= len(hosts) if len(ports) == 1 else 1
+    if len(hosts) == 1 or len(hosts) != len(ports) or "hostaddr" in parameters:
+        return await _Driver.connect(autocommit=True, **parameters)
+    attempts = [
+        asyncio.create_task(_Driver.connect(autocommit=True, **parameters | {"host": host, "port": port}))
+        for host, port in zip(hosts, ports, strict=True)
+    ]
+    driver, errors = None, []
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            try:
+                return (driver := await attempt)
+            except psycopg.OperationalError as error:
+                errors.append(str(error))
+        raise psycopg.OperationalError("; ".join(sorted(errors)))
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+        for other in await asyncio.gather(*attempts, return_exceptions=True):
+            if isinstance(other, _Driver) and other is not driver:
+                await other.close()
 
 
 def _read_password(location: PostgresLocation) -> dict[str, Any]:
