@@ -42,6 +42,11 @@ def set_parent_death_signal() -> None:
             os._exit(0)
 
 
+def descriptor_path(descriptor: int) -> Path:
+    """Return a path to an open directory that needs no access to the directories above it. Only Linux has one."""
+    return Path(f"/proc/self/fd/{descriptor}")
+
+
 def call_on_exit(pid: int, callback: Callable[[], None]) -> None:
     """Run ``callback`` on the running event loop once the child ``pid`` has exited. The child is not reaped."""
     import asyncio

@@ -4,7 +4,7 @@ It becomes the owner of the data directory, clears away what a killed server has
 program. So the process that the daemon started is the postmaster, and it ends with its parent.
 
 PostgreSQL refuses to run as root, and the user that runs it instead cannot enter state/ or the folders above. It
-therefore reaches its data directory through an inherited descriptor, as /proc/self/fd/N, and nothing else.
+therefore reaches its data directory through an inherited descriptor, and nothing else.
 """
 
 import os
@@ -19,7 +19,7 @@ import click
 import psutil
 
 from nodes.common.errors import print_error
-from nodes.common.platform import set_parent_death_signal
+from nodes.common.platform import IS_LINUX, descriptor_path, set_parent_death_signal
 from orchestrator.output.errors import CommandError
 
 _SETTINGS = (
@@ -82,6 +82,8 @@ def _become_owner(data: Path) -> Path:
     """Give up root for the owner of ``data``, and return the path by which that user reaches it."""
     if os.geteuid() != 0:
         return data
+    if not IS_LINUX:
+        raise CommandError("PostgreSQL does not run as root: run the cluster as another user")
     descriptor, owner = os.open(data, os.O_RDONLY), data.stat()
     os.set_inheritable(descriptor, True)
     os.chdir("/")
@@ -89,7 +91,7 @@ def _become_owner(data: Path) -> Path:
     os.setgid(owner.st_gid)
     os.setuid(owner.st_uid)
     set_parent_death_signal()  # a change of user clears it
-    return Path(f"/proc/self/fd/{descriptor}")
+    return descriptor_path(descriptor)
 
 
 @click.command()

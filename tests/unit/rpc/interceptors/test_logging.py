@@ -36,9 +36,9 @@ async def test_a_stream_has_a_line_for_each_message_and_none_for_each_payment(ga
         for _ in range(3):
             await exchange(stream, 50)
         request_id = dict(tuple(await stream.initial_metadata()))[REQUEST_ID_KEY]
+    assert [line["request_id"] for line in await gateway.lines("stream_closed")] == [request_id]
     assert [line["payments"] for line in await gateway.lines("stream_request")] == [50] * 3
     assert [line["results"] for line in await gateway.lines("stream_response")] == [50] * 3
-    assert [line["request_id"] for line in await gateway.lines("stream_closed")] == [request_id]
 
 
 async def test_a_denied_call_is_logged_with_its_error(gateway):
