@@ -3,6 +3,7 @@
 A unary call has one line, ``rpc``, written when it ends, with its request, response, status and duration. A stream
 has ``stream_opened`` and ``stream_closed``, and a ``stream_request`` or ``stream_response`` line with the item
 counts of each message that has items. Sensitive fields are masked (`nodes.telemetry.logs.describe`).
+A forwarded call has the proxy or replica that presented its certificate in ``via``.
 
 Lines are formatted and written every 20 ms, so that no caller waits for them. A process that crashes or is killed
 loses the lines of that time. ``ts`` is the time of the event, so a line may follow a younger one of another kind.
@@ -83,6 +84,8 @@ class LoggingInterceptor(Interceptor):
         pending, self._pending = self._pending, []
         for at_us, call, format_line in pending:
             if line := format_line():
+                if call.proxy is not None:
+                    line["via"] = caller_name(call.proxy)
                 peer = caller_name(call.peer)
                 self._log.info(
                     **line, rpc=call.method, peer=peer, request_id=call.request_id, ts=format_time(at_us)

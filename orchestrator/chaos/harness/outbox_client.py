@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -58,6 +59,8 @@ class OutboxClients:
         """Let all processes send their backlog and exit; return a line for each one that failed at any time."""
         for process in self._processes.values():
             assert process.stdin is not None
+            with suppress(BrokenPipeError):
+                process.stdin.write(b"drain\n")
             process.stdin.close()
         for user, process in self._processes.items():
             try:
@@ -135,11 +138,11 @@ def main(folder: Path, user: str) -> None:
     sender = threading.Thread(target=_send_payments, args=(cluster, outbox, user, saver), daemon=True)
     saver.start()
     sender.start()
-    sys.stdin.read()
+    should_drain = bool(sys.stdin.read())  # not if the parent was killed: the cluster has ended with it
     has_crashed = not (saver.is_alive() and sender.is_alive())
     stopping.set()
     saver.join()
-    sender.join(_DRAIN_TIMEOUT_S)
+    sender.join(_DRAIN_TIMEOUT_S if should_drain else 0)
     sys.exit(1 if has_crashed or outbox.waiting(user) else 0)
 
 

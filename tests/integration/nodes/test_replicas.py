@@ -164,6 +164,10 @@ def test_a_banks_key_speaks_for_the_operator_only_with_the_lease_and_never_for_t
         for claimed in (nodes.operator_files, nodes.leafs["gateway"]):
             for guess in ("", "0" * len(token)):
                 assert code_of(call, name, claimed, guess) is grpc.StatusCode.UNAVAILABLE
+    log = nodes.folder / "SBI.log"
+    wait_until(
+        lambda: any(line.get("via", "").endswith("bank/SBI") for line in read_lines(log)), "the forger's name"
+    )
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
