@@ -64,7 +64,7 @@ class Query(Struct):
     """``run`` has the state to itself once all earlier events are durable. ``reply`` delivers its result."""
 
     run: Callable[[BankState], Awaitable[None]]
-    reply: Callable[[], None] = lambda: None
+    reply: Callable[[], None]
 
 
 Event = StreamOpened | Received | Query

@@ -79,7 +79,7 @@ class Query(Struct):
     """``run`` has the state to itself once all earlier events are durable. ``reply`` delivers its result."""
 
     run: Callable[[GatewayState], Awaitable[None]]
-    reply: Callable[[], None] = lambda: None
+    reply: Callable[[], None]
 
 
 class Tick(Struct):

@@ -84,7 +84,9 @@ class PaymentEngine(BankListener):
         self.epoch = state.coordinator.epoch
         self.connections: dict[str, BankConnection] = {}
         self.divergence = DivergenceCheck(self._disconnect_banks)
-        self.snapshots = SnapshotManager(state.coordinator, state.chain, self.connections, self._tick)
+        self.snapshots = SnapshotManager(
+            state.coordinator, state.chain, self.connections, self._tick, self.confirm_lease
+        )
         self.durations = LatencyHistogram()
         self.committed, self.declined, self.in_flight = counters.committed, counters.declined, 0
         self._state = state

@@ -9,7 +9,7 @@ Source: Chandy and Lamport, Distributed Snapshots (1985).
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
@@ -46,7 +46,10 @@ class Snapshot(NamedTuple):
 
 
 class SnapshotManager(SnapshotBarrier):
-    """Takes snapshots, one at a time. ``wake_engine`` makes the engine run a batch, and so send the barrier."""
+    """Takes snapshots, one at a time. ``wake_engine`` makes the engine run a batch, and so send the barrier.
+
+    ``confirm_lease`` returns only if this replica was still the leader when it was called.
+    """
 
     def __init__(
         self,
@@ -54,9 +57,11 @@ class SnapshotManager(SnapshotBarrier):
         chain: HashChain,
         connections: Mapping[str, BankConnection],
         wake_engine: Callable[[], None],
+        confirm_lease: Callable[[], Awaitable[None]],
     ) -> None:
         super().__init__(coordinator, chain, connections)
         self._wake_engine = wake_engine
+        self._confirm_lease = confirm_lease
         self._lock = asyncio.Lock()
 
     async def take(self, *, retain_state: bool = False) -> Snapshot:
@@ -83,4 +88,5 @@ class SnapshotManager(SnapshotBarrier):
             self.abort()
         if error:
             raise SnapshotUnavailable(error)
+        await self._confirm_lease()  # a successor's decisions would not respect this barrier
         return Snapshot(self.number, self.head, banks)

@@ -56,6 +56,9 @@ class PlainGatewayStore:
             decision.payment.key: decision for decision in self.disk.decisions if decision.payment.key in requested
         }
 
+    async def fence(self) -> None:
+        """Do nothing: the model has no replicas."""
+
     async def commit(self, changes: GatewayChanges) -> None:
         """Commit a batch."""
         after = (*self.disk.decisions, *changes.decisions)
@@ -96,6 +99,9 @@ class PlainBankStore:
             if key in requested and (key not in found or found[key].epoch < entry.epoch):
                 found[key] = entry
         return found
+
+    async def fence(self) -> None:
+        """Do nothing: the model has no replicas."""
 
     async def commit(self, changes: LedgerChanges, _chain: ChainPage) -> None:
         """Commit a batch."""

@@ -16,9 +16,16 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 
 In one schedule out of four, streams deliver in order, as TCP does. Those schedules also take snapshots.
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17, listed in invariants.py. Each batch of a node is checked before its
-messages are sent, each reader against the disk, and the disks after each phase. At the end no client may be
-waiting, and no money may be held.
+In one out of four, each node has two replicas over a shared database, with these faults as well:
+
+- a follower takes the lease at any time; the deposed leader wakes later, within its step or its start-up, reads
+  its successor's rows, and still receives messages
+- a write is lost, arrives late, or is visible without being acknowledged; that includes taking the lease
+- a failover takes back unacknowledged writes, and the old primary may keep answering reads
+
+WHAT IS CHECKED. Invariants I1 to I14, I17 and I18, listed in invariants.py. Each batch of a node is checked
+before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
+may be waiting, and no money may be held.
 
 HOW TO RUN IT. The same seed gives exactly the same events. The simulator must catch every mutant (a deliberate
 bug), and reach every row of the protocol's state tables.
@@ -34,14 +41,17 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     schedule.py                         one schedule and its two phases
     events.py                           the ordinary events
     node_faults.py, shell_faults.py     the faults, with a table of weights at the top of each
+    replica_faults.py                   the same for schedules with replicas
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
     process.py                          a node's queue, its step in progress, and the store that suspends
+    replicas.py, database.py            the competition for a lease, and the shared database with its failovers
     gateway.py, bank.py                 the simulated nodes: receive, process a batch, send
     shell.py, callers.py                the clients; the schedule continues while a shell waits
     invariants.py, oracle.py            the invariants, and the independent readers of the disks
     observer.py                         watches each batch and message, and keeps the evidence
     gateway_checks.py, bank_checks.py   what a node may do in a batch, and what it must not omit
     snapshot_checks.py                  what a consistent snapshot must contain
+    told_checks.py                      what a deposed leader or a follower may still say
     store_checks.py                     the stores' query results, and the detection of stale copies
     coverage.py                         the rows of the state tables
     mutants.py, mutation.py             the deliberate bugs, and the code that applies them
@@ -57,6 +67,8 @@ product's own code. The rest has a stand-in, and is tested in tests/unit and tes
     token verification          `bank._is_authorized` replaces `nodes.bank.authorization`; the rule is real
     a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
+    PostgreSQL and its store    database.py, over the SQLite store; the lease's timer is real
+    the election, forwarding    replicas.py; a forwarded call is a message that is delayed or lost
 
 HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and its subject. #01 is a payment id.
 
@@ -76,6 +88,10 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
     suspend or readmit USER        USER loses the right to pay, or regains it
     scenario: NAME                 the next events belong together; NAME is that of their method
     request snapshot, snapshot     a snapshot is requested; its outcome
+    take, renew, resign REPLICA    a replica takes the lease, renews it, or gives it up
+    wake NODE; down deposed NODE   a leader that has lost the lease continues; it notices, and its term ends
+    write NODE HOW; late write     a write to a shared database fails; a late one arrives
+    failover NODE WHAT STALE       the standby is promoted; STALE is whether the old primary stays up
     faults stop                    the liveness phase begins
 
 HOW TO EXTEND IT. A new invariant is a function in invariants.py, listed in `SAFETY` or `LIVENESS`, or a check of

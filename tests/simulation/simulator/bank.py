@@ -8,20 +8,19 @@ from nodes.bank import batch as bank_batch
 from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened
 from nodes.bank.engine import snapshot_to_proto
 from nodes.core import authorization
-from nodes.core.models import Prepare
+from nodes.core.ledger import Account
+from nodes.core.models import Prepare, TransactionKey
 from nodes.gateway.banks.handshake import Challenge
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.simulation.simulator.network import GATEWAY, USERS, Message
 from tests.simulation.simulator.oracle import require
-from tests.simulation.simulator.process import Process, SuspendingStore, finish
+from tests.simulation.simulator.process import Process, Result, finish
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 TOKEN_EXPIRES_US = 2**62
-
-Reader = Callable[[BankState], Coroutine[Any, Any, None]]
 
 
 class Stream(NamedTuple):
@@ -29,6 +28,8 @@ class Stream(NamedTuple):
 
     epoch: int
     lost_before: int
+    journal_length: int
+    """How much of the journal any replica had reported when the message arrived."""
 
 
 async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse:
@@ -47,11 +48,13 @@ async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse
 class Bank(Process):
     """Queues messages, processes them in batches, and sends the responses. It can crash before any send."""
 
-    def __init__(self, name: str, world: "World") -> None:
-        super().__init__(name, world)
-        self.store = SqliteBankStore(world.disks[name].connection)
-        store: Any = SuspendingStore(self.store, world)
-        self.state = finish(bank_batch.load_state(name, store))
+    query_type = Query
+
+    def __init__(self, state: BankState, store: SqliteBankStore, world: "World") -> None:
+        super().__init__(state.participant.bank, world)
+        self.state, self.store = state, store
+        self.keeps_stream = False
+        """Whether it is deposed, and the gateway's stream still leads to it."""
         self.ledger = self.state.participant.ledger
         self.ledger._CACHED_ACCOUNTS_MAX = world.cached_accounts
         self._lost_streams = 0
@@ -78,39 +81,57 @@ class Bank(Process):
     def lose_stream(self) -> None:
         """Record that the stream is gone. Responses to earlier messages on it go nowhere."""
         self._lost_streams += 1
+        self.keeps_stream = False
+
+    def owns_stream_of(self, _: Message) -> bool:
+        """Return whether a message on a stream reaches this deposed leader."""
+        return self.keeps_stream
 
     def _stream(self, epoch: int) -> Any:
-        return Stream(epoch, self._lost_streams)
+        return Stream(epoch, self._lost_streams, self._count_reported())
+
+    def _count_reported(self) -> int:
+        return self._world.observer.checked_entries.get(self.name, 0)
 
     # -- readers ----------------------------------------------------------------
 
-    def query(self, run: Reader) -> None:
-        """Queue a function that runs between two batches."""
-        self.inbox.append(Query(run))
-
-    def query_first(self, run: Reader) -> None:
+    def query_first(
+        self, run: Callable[[BankState], Coroutine[Any, Any, Result]], reply: Callable[[Result], None]
+    ) -> None:
         """Like `query`, but at once if no step is suspended, as if the queued events had arrived later."""
         if self.step is None:
-            finish(run(self.state))
+            reply(finish(run(self.state)))
         else:
-            self.query(run)
+            self.query(run, reply)
 
     def ask(self) -> None:
         """Inquire about all in-doubt transactions."""
 
-        async def inquire(state: BankState) -> None:
-            if in_doubt := state.participant.in_doubt():
+        async def list_in_doubt(state: BankState) -> list[TransactionKey]:
+            return state.participant.in_doubt()
+
+        def inquire(in_doubt: list[TransactionKey]) -> None:
+            if in_doubt:
                 self._world.network.send(self.name, GATEWAY, "inquire", in_doubt)
 
-        self.query_first(inquire)
+        self.query_first(list_in_doubt, inquire)
 
     def read(self) -> None:
         """Queue a reader of the balances, the holds and the chain head."""
+        observer, reported = self._world.observer, self._count_reported()
 
-        async def read(state: BankState) -> None:
-            self._world.observer.bank_read(self, await state.store.load_accounts(USERS))
+        async def read(state: BankState) -> list[Account]:
+            loaded = await state.store.load_accounts(USERS)
+            if self.is_deposed:
+                return observer.told.list_doubtful(self.name, loaded)
+            observer.bank_read(self, loaded)
+            return []
 
-        self.query(read)
+        def respond(doubtful: list[Account]) -> None:
+            observer.told.check_current(self, reported)
+            require(not doubtful, f"I18 {self.name} shows only durable balances", doubtful)
+
+        self.query(read, respond)
 
     # -- one batch --------------------------------------------------------------
 
@@ -118,7 +139,8 @@ class Bank(Process):
         if not events:
             return
         world, now_us = self._world, self._world.now_ms * 1000
-        world.coverage.count_bank_batch(self.ledger, self.store, events)
+        if not self.is_deposed:
+            world.coverage.count_bank_batch(self.ledger, self.store, events)
         unanswered = [event for event in events if not isinstance(event, Query)]
         held, responses = dict(self.ledger.holds), list[Response]()
 

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from interbank.errors import ClientError, NotFound, PermissionDenied
 from interbank.models import PaymentView
 from interbank.v1 import bank_pb2 as pb
-from nodes.bank.batch import BankState
 from nodes.core import authorization
 from nodes.core.coordinator import Answer, Request
 from nodes.core.models import (
@@ -32,7 +31,7 @@ from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.network import BANKS, GATEWAY, Message
 from tests.simulation.simulator.oracle import require
-from tests.simulation.simulator.process import Process, SuspendingStore, finish
+from tests.simulation.simulator.process import Process
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -40,6 +39,8 @@ if TYPE_CHECKING:
 TIMEOUT_MS = 2000
 BOOTED_MS = 7_000_000
 """The monotonic clock at the beginning of a schedule, when the wall clock is at 0."""
+STARTED = "started"
+"""The label of a request whose payment was in flight or decided when it arrived."""
 _SOME_TIME = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -100,12 +101,11 @@ class BankChannel:
 class Gateway(Process):
     """Queues events, processes them in batches, and sends the results. It can crash before any send."""
 
-    def __init__(self, world: "World") -> None:
+    query_type = gateway_batch.Query
+
+    def __init__(self, state: GatewayState, store: SqliteGatewayStore, world: "World") -> None:
         super().__init__(GATEWAY, world)
-        self.store = SqliteGatewayStore(world.disks[GATEWAY].connection)
-        store: Any = SuspendingStore(self.store, world)
-        limits = {"timeout_ms": TIMEOUT_MS, "capacity": world.capacity, "bank_capacity": world.bank_capacity}
-        self.state = finish(gateway_batch.begin_epoch(store, **limits))
+        self.state, self.store = state, store
         self.coordinator = self.state.coordinator
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
         self.divergence = DivergenceCheck()
@@ -129,7 +129,8 @@ class Gateway(Process):
                 payment.payer, authorization.fingerprint(payment), self._world.now_ms * 1000
             )
             self._requests_received += 1
-            self.inbox.append(gateway_batch.Begin([Request(payment, call, token)]))
+            label = STARTED if self._world.observer.told.is_started(payment.key) else ""
+            self.inbox.append(gateway_batch.Begin([Request(payment, call, token, label)]))
 
     def look_up(self, message: Message) -> None:
         """Return the state of a payment to a client, as `PaymentService.GetPayment` does."""
@@ -150,36 +151,44 @@ class Gateway(Process):
             self._find(payment.key, lambda _: None)
 
     def _find(self, key: PaymentKey, reply: Callable[[PaymentView | None], None]) -> None:
-        requests_before = self._requests_received
+        requests_before, told = self._requests_received, self._world.observer.told
+        was_started = told.is_started(key)
 
-        async def find(state: GatewayState) -> None:
+        async def find(state: GatewayState) -> PaymentView | None:
             found = None
             if pending := state.coordinator.in_flight.get(key):
                 found = _view(pending.payment, Outcome.PENDING, Reason.NONE)
             elif decision := (await state.store.load_decisions([key])).get(key):
                 found = _view(decision.payment, decision.outcome, decision.reason)
-            self._world.observer.gateway_read(self, key, found)
+            if not self.is_deposed:
+                self._world.observer.gateway_read(self, key, found)
             is_current = self._requests_processed >= requests_before
             require(is_current, "I17 a lookup takes all earlier requests into account", key)
+            return found
+
+        def respond(found: PaymentView | None) -> None:
+            if self._world.replicas:
+                told.check_lookup(key, found.outcome if found else None, was_started=was_started)
             reply(found)
 
-        self.inbox.append(gateway_batch.Query(find))
+        self.query(find, respond)
 
     def start_handshake(self, bank: str) -> None:
         """Compare the databases in three queries. Each waits in a node's queue, and is lost in a crash."""
 
-        async def challenge(state: GatewayState) -> None:
-            asked = await self.divergence.challenge(state, bank)
-            if process := self._world.banks[bank]:
-                process.query(partial(respond, asked))
+        def ask(asked: Challenge) -> None:
+            if process := self._world.reach(bank):
+                process.query(partial(compare, asked=asked), partial(check, asked))
 
-        async def respond(asked: Challenge, state: BankState) -> None:
-            self.inbox.append(gateway_batch.Query(partial(check, asked, await compare(state, asked))))
+        def check(asked: Challenge, response: pb.CompareHeadsResponse) -> None:
+            run = partial(self.divergence.check, bank=bank, challenge=asked, response=response)
+            self.query(run, self._world.observer.handshake_completed)
 
-        async def check(asked: Challenge, response: pb.CompareHeadsResponse, state: GatewayState) -> None:
-            self._world.observer.handshake_completed(await self.divergence.check(state, bank, asked, response))
+        self.query(partial(self.divergence.challenge, bank=bank), ask)
 
-        self.inbox.append(gateway_batch.Query(challenge))
+    def owns_stream_of(self, message: Message) -> bool:
+        """Return whether a message on a stream reaches this deposed leader."""
+        return message.body[0] == self.coordinator.epoch
 
     def receive_opening(self, message: Message) -> None:
         """Receive the first message of a bank's stream, which lists its in-doubt transactions."""
@@ -197,7 +206,8 @@ class Gateway(Process):
         """Receive a bank's response on the stream, with the head of its chain."""
         epoch, snapshot, head, votes, contradictions = message.body
         self.state.chain.add_checkpoint(message.sender, head)
-        self._world.observer.head_received(GATEWAY, message.sender, head)
+        if not self.is_deposed:
+            self._world.observer.head_received(GATEWAY, message.sender, head)
         if snapshot is not None and epoch == self.coordinator.epoch:
             # Responses on a stream of the previous gateway process are ignored.
             self.barrier.acknowledge(message.sender, snapshot)
@@ -226,9 +236,14 @@ class Gateway(Process):
     def _end_snapshot(self, retain_state: bool, banks: list[pb.BankSnapshot], error: str) -> None:
         self.is_snapshotting = False
         self._world.trace("snapshot", self.barrier.number, error or "taken")
-        if not error:
-            number = self.coordinator.epoch, self.barrier.number
-            self._world.observer.snapshots.finish(number, self.barrier.head, banks, retain_state=retain_state)
+        if error:
+            return
+        number, snapshots = (self.coordinator.epoch, self.barrier.number), self._world.observer.snapshots
+        report = partial(snapshots.finish, number, self.barrier.head, banks, retain_state=retain_state)
+        if self._world.replicas:
+            self.query(lambda state: state.store.chain_head(), lambda _: report())  # for its fence
+        else:
+            report()
 
     # -- one batch --------------------------------------------------------------
 
@@ -244,7 +259,8 @@ class Gateway(Process):
     async def _process_batch(self, events: list[gateway_batch.Event]) -> None:
         world, coordinator = self._world, self.coordinator
         now = gateway_batch.Now(BOOTED_MS + world.now_ms, world.now_ms * 1000)
-        world.coverage.count_gateway_batch(coordinator, self.store, events, now.monotonic_ms)
+        if not self.is_deposed:
+            world.coverage.count_gateway_batch(coordinator, self.store, events, now.monotonic_ms)
         requests = sum([isinstance(event, gateway_batch.Begin) for event in events])
         unavailable = {bank for bank, is_connected in coordinator.connected.items() if not is_connected}
         before = StateBefore({*coordinator.in_flight}, unavailable, self.count_waiting() + requests, world.now_ms)

@@ -22,6 +22,7 @@ checks of I4.
     I15  a node has one supervisor and one process (tests/unit/orchestrator)
     I16  logs, status and command lines contain no secret (tests/integration/security)
     I17  no reader sees, and no message carries, what is not durable; a lookup finds every started payment
+    I18  whatever a replica tells a client, a bank or an operator is true, and no failover takes it back
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.
@@ -167,6 +168,10 @@ def i8_reported_outcomes_are_durable(evidence: Evidence) -> None:
         require(
             recorded == decision, "I8 a reported outcome is on the gateway's disk", (asked, decision, recorded)
         )
+    for transaction in evidence.observer.told.aborts:
+        recorded = evidence.decisions.get(transaction.key)
+        is_committed = recorded is not None and recorded.is_committed and recorded.epoch == transaction.epoch
+        require(not is_committed, "I18 a transaction that was reported as aborted never commits", recorded)
 
 
 def i9_accounts_match_the_journal(evidence: Evidence) -> None:

@@ -31,7 +31,7 @@ CURRENCIES = {"INR": (USERS, BANKS), "USD": ((DOLLAR_USER,), ("HDFC", "SBI"))}
 CALLERS = "callers"
 """All clients without a shell."""
 
-_CALLS = ("pay", "look_up", "answer")
+CALLS = ("pay", "look_up", "answer")
 _ON_STREAMS = ("open", "receive", "receive_opening", "receive_response")
 
 
@@ -73,7 +73,7 @@ class Network:
         if not self.in_transit:
             return None
         at = max(self._rng.randrange(len(self.in_transit)) for _ in range(self.reordering))
-        is_in_order = self._is_in_order(self.in_transit[at])
+        is_in_order = self.is_in_order(self.in_transit[at])
         if is_in_order:
             at = self._oldest_on_stream(self.in_transit[at])
         message = self.in_transit[at]
@@ -82,7 +82,7 @@ class Network:
         draw = self._rng.random()
         # A call arrives at most once, since gRPC does not retry on its own. A client that wants it twice sends it
         # twice.
-        if is_in_order or draw >= self.duplication_rate or message.kind in _CALLS:
+        if is_in_order or draw >= self.duplication_rate or message.kind in CALLS:
             self._remove(at)
         return message if is_in_order or draw < 1 - self.loss_rate else None
 
@@ -91,17 +91,18 @@ class Network:
         if message not in self.in_transit or self._is_blocked(message):
             return False
         at = self.in_transit.index(message)
-        if self._is_in_order(message) and self._oldest_on_stream(message) != at:
+        if self.is_in_order(message) and self._oldest_on_stream(message) != at:
             return False
         self._remove(at)
         return True
 
     def _remove(self, at: int) -> None:
         message = self.in_transit.pop(at)
-        if message.kind not in _CALLS and message.kind != "open" and not self._is_in_order(message):
+        if message.kind not in CALLS and message.kind != "open" and not self.is_in_order(message):
             self.delivered.append(message)
 
-    def _is_in_order(self, message: Message) -> bool:
+    def is_in_order(self, message: Message) -> bool:
+        """Return whether a message travels on a stream that keeps its order."""
         return self.is_fifo and message.kind in _ON_STREAMS
 
     def _oldest_on_stream(self, message: Message) -> int:
@@ -127,7 +128,7 @@ class Network:
 
     def lose_calls(self) -> None:
         """Lose all calls in transit: no connection keeps bytes for this long (`interbank.outbox`)."""
-        self.in_transit = [message for message in self.in_transit if message.kind not in _CALLS]
+        self.in_transit = [message for message in self.in_transit if message.kind not in CALLS]
 
     def heal(self) -> None:
         """Stop losing, duplicating, delaying and reordering messages."""

@@ -38,6 +38,7 @@ from tests.simulation.simulator.oracle import (
 )
 from tests.simulation.simulator.process import finish
 from tests.simulation.simulator.snapshot_checks import SnapshotChecks
+from tests.simulation.simulator.told_checks import ToldChecks
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -75,6 +76,7 @@ class Observer:
         self.last_checkpoint: dict[tuple[str, str], tuple[int, bytes]] = {}
         """By (peer, node): the newest checkpoint (number, hash) that the peer has of the node's chain."""
         self.snapshots = SnapshotChecks(world)
+        self.told = ToldChecks(world)
         self.saved_payments: list[Payment] = []
         """Payments that a shell has confirmed as saved."""
         self.cancelled: set[tuple[str, str]] = set()
@@ -134,7 +136,10 @@ class Observer:
         result: gateway_batch.BatchResult,
     ) -> None:
         """Check what the gateway has decided and is about to send."""
-        GatewayBatchChecks(gateway, before, events, result, self._world).check()
+        if gateway.is_deposed:
+            self.told.check_deposed_gateway(gateway, result)
+        else:
+            GatewayBatchChecks(gateway, before, events, result, self._world).check()
 
     def bank_processed(
         self,
@@ -145,6 +150,10 @@ class Observer:
         now_us: int,
     ) -> None:
         """Check what a bank has done and is about to send. ``held`` has its holds from before the batch."""
+        if bank.is_deposed:
+            for response in answers:
+                self.told.check_deposed_bank(bank, response)
+            return
         for event in events:
             if isinstance(event, bank_batch.Received) and event.head:
                 self.head_received(bank.name, GATEWAY, event.head)

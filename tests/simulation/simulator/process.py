@@ -12,13 +12,17 @@ from types import coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from nodes.storage.interface import BankStore, GatewayStore
+from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from tests.simulation.simulator.disk import Disk
+from tests.simulation.simulator.network import GATEWAY
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 Result = TypeVar("Result")
 
-_ASYNC = {name for store in (GatewayStore, BankStore) for name, _ in getmembers(store, iscoroutinefunction)}
+ASYNC_METHODS = {name for each in (GatewayStore, BankStore) for name, _ in getmembers(each, iscoroutinefunction)}
 _READ_FACTOR = 0.25
 """How often other calls suspend, relative to commits."""
 
@@ -32,6 +36,11 @@ def finish(step: Coroutine[Any, Any, Result]) -> Result:
         return end.value
 
 
+def open_store(node: str, disk: Disk) -> Any:
+    """Return the real store of a node."""
+    return (SqliteGatewayStore if node == GATEWAY else SqliteBankStore)(disk.connection)
+
+
 class SuspendingStore:
     """Wraps a store. Each call may suspend before it has any effect, and again after it has had its effect."""
 
@@ -41,7 +50,11 @@ class SuspendingStore:
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._store, name)
-        return partial(self._call, name, method) if self._world.suspension_rate and name in _ASYNC else method
+        # The fence of a file does nothing.
+        may_suspend = (
+            self._world.suspension_rate and name in ASYNC_METHODS and (name != "fence" or self._world.replicas)
+        )
+        return partial(self._call, name, method) if may_suspend else method
 
     async def _call(self, name: str, method: Callable[..., Awaitable[Result]], *arguments: object) -> Result:
         world = self._world
@@ -62,6 +75,8 @@ def _suspend(where: str) -> Generator[str, None, None]:
 class Process(ABC):
     """A node's engine. It loses its memory, and the step in progress, when it crashes."""
 
+    query_type: Callable[..., object]
+
     def __init__(self, name: str, world: "World") -> None:
         self.name = name
         self.inbox: list[Any] = []
@@ -74,8 +89,22 @@ class Process(ABC):
         """Whether events are queued, or a step is suspended."""
         return bool(self.inbox or self.step)
 
+    @property
+    def is_deposed(self) -> bool:
+        """Whether it has lost the lease. Only the schedule and the checks know that."""
+        return self._world.process(self.name) is not self
+
+    def query(self, run: Callable[[Any], Awaitable[Result]], reply: Callable[[Result], None]) -> None:
+        """Queue a function that runs between two batches. ``reply`` gets its result after the fence."""
+        results: list[Result] = []
+
+        async def keep_result(state: object) -> None:
+            results.append(await run(state))
+
+        self.inbox.append(self.query_type(keep_result, lambda: reply(results[0])))
+
     def work(self) -> None:
-        """Continue the suspended step, if any, and then process the queue. Raises `Killed`."""
+        """Continue the suspended step, if any, and then process the queue. Raises `Killed` or `LeaseLost`."""
         if self.step is not None:
             self._continue(self.step)
         if self.step is None:

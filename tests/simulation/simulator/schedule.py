@@ -20,12 +20,15 @@ from tests.simulation.simulator.invariants import check_liveness, check_safety
 from tests.simulation.simulator.network import BANKS, GATEWAY, USERS
 from tests.simulation.simulator.node_faults import NodeFaults
 from tests.simulation.simulator.oracle import Violation, require
+from tests.simulation.simulator.replica_faults import ReplicaFaults
 from tests.simulation.simulator.shell_faults import ShellFaults
 from tests.simulation.simulator.store_checks import check_stores
 from tests.simulation.simulator.world import World, make_readable
 
 _COPIED_EVERY = 8
 """One schedule in this many checks and copies the disks in the middle of the safety phase."""
+_REPLICATED_EVERY = 4
+"""One in this many has replicas. It is never a copied one: the copy could have rows that are taken back."""
 
 
 class Result(NamedTuple):
@@ -50,7 +53,7 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     tables was reached, which takes a sixth of the time.
     """
     started_s = time.process_time()
-    world = World(seed, log, is_observed=is_observed)
+    world = World(seed, log, is_observed=is_observed, is_replicated=seed % _REPLICATED_EVERY == 2)
     violation, noticed = "", 0
     world.is_copied = seed % _COPIED_EVERY == 0
     try:
@@ -102,6 +105,12 @@ _PROFILES = (
     Profile(steps=200, nodes=1, shells=0.7, users=3),
 )
 """Most schedules are short and focused, because a rare bug needs several faults to hit the same payment."""
+_REPLICATED_PROFILES = (
+    *[Profile(steps=25, nodes=0.5, shells=0, users=0)] * 16,
+    *[Profile(steps=40, nodes=0.1, shells=4, users=1)] * 3,
+    Profile(steps=100, nodes=1, shells=1.5, users=3),
+)
+"""These have fewer steps, because more of them are long scenarios."""
 
 
 class SafetyPhase:
@@ -110,7 +119,7 @@ class SafetyPhase:
     def __init__(self, world: World, profile: Profile | None = None) -> None:
         self._world = world
         rng = world.rng
-        profile = self._profile = profile or rng.choice(_PROFILES)
+        profile = self._profile = profile or rng.choice(_REPLICATED_PROFILES if world.replicas else _PROFILES)
         world.network.loss_rate = rng.choice([0, 0.02, 0.2])
         world.network.duplication_rate = rng.choice([0, 0.05, 0.2, 0.5])
         world.network.reordering = rng.choice([1, 1, 3])
@@ -127,6 +136,7 @@ class SafetyPhase:
             (profile.nodes, nodes.weighted_events()),
             (profile.nodes * world.network.is_fifo, nodes.snapshot_events()),
             (profile.shells, shells.weighted_events()),
+            (1, ReplicaFaults(world, base).weighted_events() if world.replicas else []),
         )
         weighted = [
             (event, share * weight * rng.choice(factors))
@@ -150,7 +160,9 @@ class SafetyPhase:
         self._first()
         while self._upcoming:
             self.step()
-        world.crash_rate = world.suspension_rate = 0.0
+        world.crash_rate = world.suspension_rate = world.write_failure_rate = 0.0
+        for replicas in world.replicas.values():
+            replicas.stop_faults()
 
     def _schedule_next(self, *events: Event) -> None:
         """Replace the next events by these."""

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 SnapshotId = tuple[int, int]
 """(the gateway's epoch, the number of the snapshot in that epoch)."""
+KeptAccounts = tuple[dict[str, Sums] | None, ...]
+"""(the previous snapshot as it was shown, that snapshot as it reads now, the new snapshot)."""
 
 
 class BankAtBarrier(NamedTuple):
@@ -59,7 +61,9 @@ class SnapshotChecks:
 
     def record_barrier(self, number: SnapshotId, head: ChainHead) -> None:
         """Record the number of decisions when a barrier is sent."""
-        self._decided[number] = len(self._world.observer.decided)
+        gateway = self._world.gateway
+        is_deposed = gateway is None or gateway.coordinator.epoch != number[0]
+        self._decided[number] = head.last_sequence if is_deposed else len(self._world.observer.decided)
         require(head.last_sequence == self._decided[number], "I13 a snapshot names its last decision", head)
 
     def answer(self, bank: str, epoch: int, snapshot: bank_batch.LedgerSnapshot) -> None:
@@ -95,18 +99,23 @@ class SnapshotChecks:
             _check_dues(name, bank, before)
             _check_holds(name, bank, before)
             if process := self._world.banks[name]:
-                process.query_first(partial(self._check_accounts, name, bank))
+                process.query_first(
+                    partial(self._read_kept, name, bank), partial(self._check_accounts, name, bank)
+                )
 
-    async def _check_accounts(self, name: str, bank: BankAtBarrier, state: bank_batch.BankState) -> None:
+    async def _read_kept(self, name: str, bank: BankAtBarrier, state: bank_batch.BankState) -> KeptAccounts:
+        previous, shown = self._shown.get(name, (None, None))
+        found = await _read_accounts(name, previous, state) if previous else None
+        return shown, found, await _read_accounts(name, bank.kept.accounts, state) if bank.kept.accounts else None
+
+    def _check_accounts(self, name: str, bank: BankAtBarrier, read: KeptAccounts) -> None:
         """Check the accounts kept for an audit against the journal and holds of that moment.
 
         The previous snapshot must still read the same, since an auditor may read it late.
         """
-        if name in self._shown:
-            previous, shown = self._shown[name]
-            found = await _read_accounts(name, previous, state)
-            require(found in (None, shown), f"I13 a snapshot of {name} is unchanged by the next one", found)
-        if bank.kept.accounts and (accounts := await _read_accounts(name, bank.kept.accounts, state)) is not None:
+        shown, found, accounts = read
+        require(found in (None, shown), f"I13 a snapshot of {name} is unchanged by the next one", found)
+        if bank.kept.accounts and accounts is not None:
             kept, folded = without_empty(accounts), fold(bank.journal, bank.kept.holds)
             claim = f"I1 the accounts of {name} at a snapshot match its journal and holds"
             require(kept == folded, claim, (kept, folded))

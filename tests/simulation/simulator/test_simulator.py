@@ -124,5 +124,15 @@ def test_schedules_reach_all_intended_situations():
         "disconnected",
         "the snapshot was aborted",
         "inquire during snapshot",
+        "wait gateway after fence",
+        "wait gateway-1 after begin_epoch",
+        "write gateway lost",
+        "write HDFC unacknowledged",
+        "late write gateway",
+        "failover gateway takes back True",
+        "failover ICICI takes back False",
+        "down deposed gateway",
+        "down deposed HDFC",
+        "resign",
     ):
         assert needed in text, needed

@@ -6,7 +6,7 @@ from ast import literal_eval
 from math import inf
 from random import Random
 from types import ModuleType
-from typing import Protocol
+from typing import Any, Protocol
 
 import apsw
 
@@ -14,6 +14,8 @@ from interbank.outbox import IN_FLIGHT_MAX_S
 from nodes.bank import batch as bank_batch
 from nodes.bank import snapshot as accounts_snapshot
 from nodes.core import participant
+from nodes.gateway import batch as gateway_batch
+from nodes.storage.interface import LeaseLost
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import history_index, migrate
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -21,11 +23,12 @@ from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.callers import Callers
 from tests.simulation.simulator.coverage import Coverage
 from tests.simulation.simulator.disk import Disk, Killed, make_image
-from tests.simulation.simulator.gateway import Gateway
+from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, GATEWAY, NODES, USERS, Message, Network
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import require
-from tests.simulation.simulator.process import Process, finish
+from tests.simulation.simulator.process import Process, SuspendingStore, finish, open_store
+from tests.simulation.simulator.replicas import ReplicaSet
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
 
 OPENING_MINOR = 300
@@ -50,7 +53,7 @@ _IMAGES = {GATEWAY: make_image(lambda connection: migrate(connection, "gateway")
 _IMAGES |= {name: _make_bank_image(name) for name in BANKS}
 _IMAGES[OUTBOX] = OUTBOX_IMAGE
 SPARE_DISKS = {node: Disk(_IMAGES[node]) for node in NODES}
-"""For checks that examine a copy of a node's disk."""
+"""For a stale primary, and for checks that examine a copy of a node's disk."""
 _unused: list[dict[str, Disk]] = []
 """Disks of finished worlds, for reuse."""
 
@@ -72,7 +75,9 @@ class Phase(Protocol):
 class World:
     """The cluster and its clients."""
 
-    def __init__(self, seed: int, log: list[str] | None = None, *, is_observed: bool = False) -> None:
+    def __init__(
+        self, seed: int, log: list[str] | None = None, *, is_observed: bool = False, is_replicated: bool = False
+    ) -> None:
         self.rng = Random(seed)
         self.phase: Phase
         self.now_ms = 0
@@ -101,11 +106,16 @@ class World:
         """The probability that a process crashes, in each batch, while it waits, and before each send."""
         self.suspension_rate = 0.0
         """The probability that a store suspends before a commit, and again after it."""
+        self.write_failure_rate = 0.0
+        """The probability that a write to a shared database is not acknowledged."""
+        self.stray_rate = 0.0
+        """The probability that a message reaches a deposed leader."""
         self.paused: set[str] = set()
         """Nodes that receive messages but do nothing."""
         self.suspended: set[str] = set()
         """Users who may not pay."""
         self.network = Network(self.rng)
+        self.network.is_fifo |= is_replicated and self.rng.random() < 0.3
 
         self.digest = hashlib.blake2b(digest_size=16)
         self.events = 0
@@ -120,11 +130,19 @@ class World:
         self.is_copied = False
         self.copies: dict[str, bytes] = {}
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
-        self.gateway: Gateway | None = Gateway(self)
-        self.banks: dict[str, Bank | None] = {name: Bank(name, self) for name in BANKS}
+        self._start_nodes(is_replicated)
         self.shells = {user: Shell(user, self) for user in USERS}
         self.callers = Callers(self)
         self._clients = {CALLERS: self.callers, **self.shells}
+
+    def _start_nodes(self, is_replicated: bool) -> None:
+        self.replicas = {node: ReplicaSet(node, self) for node in NODES if is_replicated}
+        self.gateway: Gateway | None = None
+        self.banks: dict[str, Bank | None] = dict.fromkeys(BANKS)
+        self._is_new = True
+        for node in NODES:
+            self.start(node)
+        self._is_new = False
 
     def end(self) -> None:
         """Release the disks. Nothing in this world may be used afterwards."""
@@ -183,7 +201,8 @@ class World:
 
     def maybe_arm_crash(self, name: str) -> None:
         """With probability ``crash_rate``, crash a process at some statement of its next transaction."""
-        if self.crash_rate and self.rng.random() < self.crash_rate:
+        # A shared database outlives the process, and has failures of its own.
+        if self.crash_rate and name not in self.replicas and self.rng.random() < self.crash_rate:
             statement = self.rng.randrange(9)
             self.trace("arm crash", name, statement)
             self.disks[name].arm(statement)
@@ -201,68 +220,127 @@ class World:
     def process_batch(self, node: str) -> None:
         """Have a node continue its step and process its queue, until its store suspends. It may crash."""
         process = self.process(node)
-        if process is None or node in self.paused or not (process.has_work or node == GATEWAY):
-            return
+        if process is not None and node not in self.paused and (process.has_work or node == GATEWAY):
+            self.run(process)
+
+    def run(self, process: Gateway | Bank) -> None:
+        """Like `process_batch`, for any process."""
+        node = process.name
         self.trace("batch", node, len(process.inbox))
         self.maybe_arm_crash(node)
         try:
             process.work()
             self.disks[node].disarm()
-        except Killed:
-            self.kill(node)
+        except (Killed, LeaseLost):
+            self.end_process(process)
+
+    def end_process(self, process: Gateway | Bank) -> None:
+        """End the term of a process, which may be deposed."""
+        if not process.is_deposed:
+            self.kill(process.name)
+            return
+        self.trace("down deposed", process.name)
+        if isinstance(process, Bank) and process.keeps_stream:
+            self.break_stream(process.name)
+        self._discard(process)
 
     def kill(self, node: str) -> None:
         """End a process. Everything that was not on its disk is lost."""
         self.trace("down", node)
         self.disks[node].roll_back()
-        if (process := self.process(node)) and process.step:
+        if process := self.process(node):
+            self._discard(process)
+        self.depose(node)
+        if node != GATEWAY and self.network.is_fifo:
+            self.break_stream(node)
+
+    def _discard(self, process: Process) -> None:
+        if process.step:
             process.step.close()
+        if self.replicas:
+            self.replicas[process.name].end_term(process)
+
+    def depose(self, node: str) -> None:
+        """Record that the process of a node, if it has one, no longer holds the lease."""
         self.paused.discard(node)
         if node == GATEWAY:
             self.gateway = None
-        else:
-            self.banks[node] = None
-            if self.network.is_fifo:
-                self.break_stream(node)
+        elif bank := self.banks[node]:
+            bank.keeps_stream, self.banks[node] = self.network.is_fifo, None
+
+    def list_deposed(self, node: str) -> list[Any]:
+        """Return the former leaders of a node that are still running."""
+        return self.replicas[node].list_deposed() if self.replicas else []
+
+    def reach(self, bank: str) -> Bank | None:
+        """Return the process that a call to a bank reaches, which may be a deposed one."""
+        deposed = self.list_deposed(bank)
+        return self.rng.choice([*deposed, self.banks[bank]]) if deposed else self.banks[bank]
 
     def break_stream(self, bank: str) -> None:
         """Lose everything in transit on a bank's stream. The gateway notices."""
         self.network.drop(GATEWAY, bank)
-        process = self.banks[bank]
-        if process is not None and self.network.is_fifo:
-            process.lose_stream()
-        if self.gateway is not None:
-            self.gateway.lose_stream(bank)
+        for process in (self.banks[bank], *self.list_deposed(bank)):
+            if process is not None and self.network.is_fifo:
+                process.lose_stream()
+        for gateway in (self.gateway, *self.list_deposed(GATEWAY)):
+            if gateway is not None:
+                gateway.lose_stream(bank)
 
     def start(self, node: str) -> None:
-        """Start a process from its disk. It may crash before it serves."""
+        """Start a process from its disk, or have a follower take over. It may crash before it serves."""
         self.trace("start", node)
+        if self.replicas:
+            self.replicas[node].elect()
+            return
         self.maybe_arm_crash(node)
         try:
-            if node == GATEWAY:
-                self.gateway = Gateway(self)
-                self.observer.gateway_started(self.gateway)
-            else:
-                bank = self.banks[node] = Bank(node, self)
-                self.observer.bank_started(bank)
-                opened = finish(bank_batch.open_accounts(bank.state, _OPENING_MINOR, "INR", self.now_ms * 1000))
-                require(not opened, f"I1 {node} opens no account a second time", opened)
+            self.lead(finish(self.boot(node, open_store(node, self.disks[node]))))
             self.disks[node].disarm()
         except Killed:
             self.kill(node)
-            return
-        for bank_name in BANKS if node == GATEWAY else (node,):
-            self.open_stream(bank_name)
 
-    def open_stream(self, bank: str) -> None:
-        """Have the gateway open its stream to a bank, and run the divergence check."""
-        if self.gateway is not None:
-            self.gateway.start_handshake(bank)
-            self.network.send(GATEWAY, bank, "open", self.gateway.coordinator.epoch)
+    async def boot(self, node: str, store: Any) -> Any:
+        """Load the state of a node, and return its process."""
+        suspending: Any = SuspendingStore(store, self)
+        if node != GATEWAY:
+            return Bank(await bank_batch.load_state(node, suspending), store, self)
+        limits = {"timeout_ms": TIMEOUT_MS, "capacity": self.capacity, "bank_capacity": self.bank_capacity}
+        return Gateway(await gateway_batch.begin_epoch(suspending, **limits), store, self)
+
+    def lead(self, process: Gateway | Bank) -> None:
+        """Make a new process the one that serves its node. All but the first are checked, and connect."""
+        node = process.name
+        if isinstance(process, Gateway):
+            self.gateway = process
+        else:
+            self.banks[node] = process
+        if self._is_new:
+            return
+        if isinstance(process, Gateway):
+            self.observer.gateway_started(process)
+        else:
+            self.observer.bank_started(process)
+            opened = finish(bank_batch.open_accounts(process.state, _OPENING_MINOR, "INR", self.now_ms * 1000))
+            require(not opened, f"I1 {node} opens no account a second time", opened)
+        # The gateway may learn of a bank's new leader only later.
+        if node == GATEWAY or not self.list_deposed(node) or self.happens(0.5):
+            for bank_name in BANKS if node == GATEWAY else (node,):
+                self.open_stream(bank_name)
+
+    def open_stream(self, bank: str, gateway: Gateway | None = None) -> None:
+        """Have the gateway, or a deposed one, open its stream to a bank and run the divergence check."""
+        if gateway := gateway or self.gateway:
+            if any(process.keeps_stream for process in self.list_deposed(bank)):
+                self.break_stream(bank)
+            gateway.start_handshake(bank)
+            self.network.send(GATEWAY, bank, "open", gateway.coordinator.epoch)
 
     def deliver(self, message: Message) -> None:
         """Hand a message to its receiver. If that is a node that is down, the message is lost."""
         self.trace("deliver", *message)
+        if message.to in self.replicas and not self.replicas[message.to].route(message):
+            return
         receiver = self._clients.get(message.to) or self.process(message.to)
         if message.kind == "answer":
             self.observer.client_received(*message.body)

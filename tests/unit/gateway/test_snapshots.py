@@ -33,7 +33,11 @@ class Gateway:
         self.coordinator = Coordinator(epoch=1, last_sequence=0, timeout_ms=1000)
         self.coordinator.connected |= dict.fromkeys(BANKS, True)
         self.before_batch = lambda: None
-        self.manager = SnapshotManager(self.coordinator, self.chain, self.connections, self._wake)
+        self.has_lease = asyncio.Event()
+        self.has_lease.set()
+        self.manager = SnapshotManager(
+            self.coordinator, self.chain, self.connections, self._wake, self.has_lease.wait
+        )
 
     def _wake(self):
         self.before_batch()
@@ -135,3 +139,13 @@ async def test_a_bank_may_disconnect_after_it_acknowledges(gateway):
     gateway.manager.bank_disconnected("SBI")
     gateway.acknowledge("HDFC")
     assert (await taking).number == 1
+
+
+async def test_a_snapshot_is_returned_only_once_the_lease_is_confirmed(gateway):
+    gateway.has_lease.clear()
+    task = await gateway.start()
+    gateway.acknowledge(*BANKS)
+    await run_ready_tasks()
+    assert not task.done()
+    gateway.has_lease.set()
+    assert (await task).number == 1
