@@ -164,10 +164,8 @@ async def _connect_to_any(parameters: dict[str, Any]) -> _Driver:
     ports *= len(hosts) if len(ports) == 1 else 1
     if len(hosts) == 1 or len(hosts) != len(ports) or "hostaddr" in parameters:
         return await _Driver.connect(autocommit=True, **parameters)
-    attempts = [
-        asyncio.create_task(_Driver.connect(autocommit=True, **parameters | {"host": host, "port": port}))
-        for host, port in zip(hosts, ports, strict=True)
-    ]
+    servers: list[dict[str, Any]] = [{"host": host, "port": port} for host, port in zip(hosts, ports, strict=True)]
+    attempts = [asyncio.create_task(_Driver.connect(autocommit=True, **parameters | each)) for each in servers]
     driver, errors = None, []
     try:
         for attempt in asyncio.as_completed(attempts):
