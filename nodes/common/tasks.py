@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Coroutine
 
+_CANCEL_AGAIN_S = 0.5
+
 
 async def first_to_end(*coroutines: Coroutine[None, None, None]) -> None:
     """Run the coroutines concurrently until one ends, cancel the others, and raise its exception if it failed."""
@@ -16,7 +18,21 @@ async def first_to_end(*coroutines: Coroutine[None, None, None]) -> None:
 
 
 async def cancel_all(*tasks: "asyncio.Task[object]") -> None:
-    """Cancel the tasks, and wait until all have ended."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    """Cancel the tasks, and wait until all have ended.
+
+    If a gRPC call fails at the moment of the cancellation, it raises its own error instead, and a task that
+    retries would continue. So a task that is still running is cancelled again.
+    """
+    timer: asyncio.TimerHandle
+
+    def cancel() -> None:
+        nonlocal timer
+        for task in tasks:
+            task.cancel()
+        timer = asyncio.get_running_loop().call_later(_CANCEL_AGAIN_S, cancel)
+
+    cancel()
+    try:
+        await asyncio.gather(*tasks, return_exceptions=True)
+    finally:
+        timer.cancel()

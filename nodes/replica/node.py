@@ -179,7 +179,8 @@ class Node(ABC, Generic[NodeStore]):
                 except LeaseLost as error:
                     self._server.trust_followers("")
                     self._replica.is_leader, self._replica.leader_address = False, ""
-                    self._log.warning("lease_lost", details=str(error))
+                    if not stop.is_set():  # or the term has closed its store itself
+                        self._log.warning("lease_lost", details=str(error))
             if not self._replica.is_leader:
                 if router.route is not None:
                     router.route.interrupt(only_streams=True)
