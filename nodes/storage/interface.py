@@ -336,10 +336,8 @@ class Database(ABC):
     All methods raise `DatabaseError`, also if the database is in use or has an unknown schema.
     """
 
-    @property
-    def is_shared(self) -> bool:
-        """Whether replicas can share it, which means that it implements `follow`."""
-        return type(self).follow is not Database.follow
+    is_shared = False
+    """Whether replicas can share it, which means that it implements `follow`."""
 
     async def follow(self, node: str) -> Follower:
         """Connect as a replica of ``node``, a bank's name or ``gateway``.

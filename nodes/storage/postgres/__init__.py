@@ -35,6 +35,8 @@ ALTER SCHEMA {schema} RENAME TO {kept};
 class PostgresDatabase(Database):
     """The database at ``location``. Its synchronous methods block until the server responds or times out."""
 
+    is_shared = True
+
     def __init__(self, location: PostgresLocation, schema_name: str = "interbank") -> None:
         self.location = location
         self._schema = schema_name
