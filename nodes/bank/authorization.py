@@ -13,7 +13,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodes.core.authorization import TokenClaims, is_authorized
-from nodes.core.models import Prepare
+from nodes.core.models import BY_OPERATOR, Prepare
 from nodes.core.validation import ProtocolError
 from nodes.security.signing_keys import key_id, public_key_from_pem
 from nodes.security.tokens import LEEWAY_S, decode_token
@@ -44,7 +44,7 @@ class TokenVerifier:
         self._verify.cache_clear()
 
     def authorize(self, prepare: Prepare) -> bool:
-        """Return whether the payer ordered exactly this payment, with a valid customer's token."""
+        """Return whether its initiator ordered exactly this payment, with a valid token."""
         authorization = prepare.authorization
         if authorization is None:
             return False
@@ -56,7 +56,7 @@ class TokenVerifier:
             claims = decode_token(token, self._cluster, self._keys)
         except jwt.PyJWTError:
             return None
-        if claims.role != Role.CUSTOMER:
+        if claims.role != Role.CUSTOMER and claims.user != BY_OPERATOR:
             return None
         not_before_s, expires_at_s = claims.not_before - LEEWAY_S, claims.expires_at + LEEWAY_S
         return TokenClaims(claims.user, not_before_s * _US_PER_S, expires_at_s * _US_PER_S)

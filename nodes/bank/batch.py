@@ -17,8 +17,8 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainHead, HashChain
-from nodes.core.ledger import Entry, Hold, Ledger
-from nodes.core.models import Contradiction, DecisionMessage, Outcome, PaymentKey, Prepare, TransactionKey, Vote
+from nodes.core.ledger import Hold, Ledger
+from nodes.core.models import Contradiction, DecisionMessage, Outcome, Prepare, TransactionKey, Vote
 from nodes.core.participant import Participant
 from nodes.core.records import GATEWAY
 from nodes.core.settlement import Clearing, clearing_of
@@ -108,7 +108,7 @@ async def process_batch(
     """Process ``events``, and ``send`` each response once durable. After an exception, discard the state."""
     for segment in _split_at_barriers(events):
         messages = [event for event in segment if isinstance(event, Received)]
-        state.participant.start_batch(await _load(state, messages), now_us)
+        await _load(state, messages, now_us)
         responses = [_apply(state.participant, event) for event in segment if not isinstance(event, Query)]
         # Only the heads up to the barrier: a backup must not checkpoint an entry that its gateway's copy lacks.
         for message in messages:
@@ -179,10 +179,10 @@ def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
         yield events[start:]
 
 
-async def _load(state: BankState, messages: list[Received]) -> dict[PaymentKey, Entry]:
-    """Cache the accounts that the messages need, and return the stored journal entries of their payments.
+async def _load(state: BankState, messages: list[Received], now_us: int) -> None:
+    """Start a batch with the accounts, journal entries and follow-ups that the messages need.
 
-    A decision on a held payment needs neither.
+    A decision on a held payment needs none of them.
     """
     ledger = state.participant.ledger
     payments = [prepare.payment for message in messages for prepare in message.prepares]
@@ -192,11 +192,15 @@ async def _load(state: BankState, messages: list[Received]) -> dict[PaymentKey, 
     not_held = [key for key in decided if key not in ledger.holds]
     if not_held:
         failpoint("bank.decision.without-hold")
-    keys = [(each.payment_id, each.payer) for each in payments] + not_held
+    keys = [each.key for each in payments] + not_held
     recorded = await state.store.load_entries(keys) if keys else {}
     if recorded:
         failpoint("bank.message.duplicate")
-    return recorded
+    followups = {}
+    if references := {each.reference for each in payments if each.reference}:
+        recorded |= await state.store.load_entries(references)
+        followups = await state.store.load_followups(references)
+    state.participant.start_batch(recorded, now_us, followups)
 
 
 def _apply(participant: Participant, event: StreamOpened | Received) -> Response:

@@ -132,7 +132,9 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             account=f"{account.name}@{self._name}",
             posted_minor=account.posted,
             held_minor=account.held,
+            reserved_minor=account.reserved,
             available_minor=account.available,
+            status=payment_pb2.AccountStatus.ValueType(account.status),
             currency=account.currency,
         )
         return pb.GetBalancesResponse(balances=[balance])

@@ -6,19 +6,22 @@ In reading order:
     coordinator     the gateway's side: idempotency, vote counting, timeouts, decisions
     participant     a bank's side: votes on prepares and applies decisions
     ledger          a bank's accounts, holds and double-entry journal
+    followups       refunds, and the capture, void and expiry of an authorization
+    totals          running totals of the decision log
+    limits          users' limits and banks' net debit caps
     authorization   the evidence that a payer ordered a payment
     validation      checks on client requests and on messages between nodes
     heuristic       operator decisions on transactions that are stuck in doubt
     hash_chain      tamper evidence for each node's records
-    settlement      net positions between banks
+    settlement      settlement windows, and net positions between banks
     records         a node's records as audit and recovery read them
 
 Nothing here reads a clock, draws random numbers, or opens a socket or a file. Both sides process
 events in *batches*. The driver of the rules (`nodes.gateway.batch`, `nodes.bank.batch`) has five duties,
 and the protocol is correct only if it keeps all of them:
 
-1. **Load first.** Pass in the stored record for each key in the batch: the rules see the database only
-   through their arguments.
+1. **Load first.** Pass in the stored record for each key and reference in the batch, and the follow-ups
+   of each reference: the rules see the database only through their arguments.
 2. **Commit before sending.** Make the records of a batch durable in one database transaction (group
    commit) before any reply, vote or decision leaves. Only prepares may leave earlier: they depend on
    nothing but the epoch, which is already durable. While the commit is in progress the rules' state is ahead of

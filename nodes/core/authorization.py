@@ -1,5 +1,8 @@
 """Payer authorization: the evidence that the payer ordered exactly this payment.
 
+For a kind that the payer does not order (`nodes.core.models.Kind`), its initiator must provide the same.
+An operator's token is signed for one request. An expiry has no token: the bank checks the stored deadline.
+
 A bug in the gateway could make it ask a bank for a payment that nobody ordered. The gateway therefore
 records three things when a request arrives, before any other code handles it: the payer's token, a
 fingerprint of the requested fields, and the time. Every prepare carries them, and the bank checks them
@@ -13,7 +16,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-from nodes.core.models import PayerAuthorization, Payment, Record
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, ORDERED_BY_PAYER, Kind, PayerAuthorization, Payment, Record
 
 _encode = msgpack.Encoder().encode
 
@@ -33,18 +36,35 @@ def fingerprint(payment: Payment) -> int:
     recompute it. A checksum is enough for that, at a third of the cost of a hash.
     """
     payer, payee = (payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)
-    amount = payment.amount_minor, payment.currency
-    return crc32(_encode((payment.payment_id, payer, payee, amount, payment.kind, payment.reference)))
+    amount = 0 if payment.is_remainder else payment.amount_minor, payment.currency
+    terms = payment.kind, payment.reference, payment.initiator, payment.expires_at_us
+    return crc32(_encode((payment.payment_id, payer, payee, amount, terms)))
 
 
 def is_authorized(payment: Payment, authorization: PayerAuthorization, claims: TokenClaims | None) -> bool:
-    """Return whether the payer ordered this payment with a token that was valid at the time.
+    """Return whether somebody who may order this payment did so, with a token that was valid at the time.
 
     ``claims`` are those of ``authorization.token``, or None if it failed verification.
     """
-    return (
+    if authorization.fingerprint != fingerprint(payment) or not _may_order(payment):
+        return False
+    return payment.initiator == BY_GATEWAY or (
         claims is not None
-        and claims.user == payment.payer
+        and claims.user == (payment.initiator or payment.payer)
         and claims.not_before_us <= authorization.accepted_at_us <= claims.expires_at_us
-        and authorization.fingerprint == fingerprint(payment)
     )
+
+
+def _may_order(payment: Payment) -> bool:
+    initiator = payment.initiator
+    if payment.kind in ORDERED_BY_PAYER:
+        return not initiator
+    match payment.kind:
+        case Kind.CAPTURE:
+            return initiator == payment.payee
+        case Kind.VOID:
+            return initiator in (payment.payee, BY_OPERATOR)
+        case Kind.EXPIRY:
+            return initiator == BY_GATEWAY
+        case _:
+            return initiator == BY_OPERATOR

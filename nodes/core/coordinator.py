@@ -7,6 +7,9 @@ The states of one payment:
     ==========  =========================  =====================================================
     (none)      begin                      -> PENDING; send a prepare to each bank
     (none)      begin, bank unavailable    rejected, not started (likewise at capacity)
+    (none)      begin, a rule is broken    -> DECLINED(the reason); no bank is asked
+    (none)      begin, it depends on a     -> PENDING; the prepares wait until the other
+                follow-up in flight        follow-up is decided, because a decline is final
     PENDING     the same request again     the caller waits for the same outcome
     PENDING     vote yes, others awaited   the vote is counted
     PENDING     vote yes, the last one     -> COMMITTED
@@ -36,12 +39,15 @@ Sources: Mohan and Lindsay 1983, section 3 (presumed abort); Gray and Lamport 20
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, tzinfo
 from functools import partial
 from itertools import takewhile
+from types import MappingProxyType
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from nodes.core.followups import Followups, add_followup, check_deadline, check_followup, refundable_minor
 from nodes.core.heuristic import (
     RESOLVE_HINT,
     InDoubtStatus,
@@ -51,6 +57,7 @@ from nodes.core.heuristic import (
     check_resolution,
     in_doubt_status,
 )
+from nodes.core.limits import Limiter
 from nodes.core.models import (
     LOST_MEMO,
     UNKNOWN_USER,
@@ -68,6 +75,7 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
+from nodes.core.totals import Totals
 
 _CONTRADICTIONS_MAX = 100
 """Contradictions reported per bank and epoch. A faulty bank could produce any number."""
@@ -80,6 +88,9 @@ _REQUEST_FIELDS = {
     "payer_bank": "payer_account",
     "payee": "payee_account",
     "payee_bank": "payee_account",
+    "is_remainder": "amount_minor",
+    "duration_s": "duration",
+    "reference": "original_id",
 }
 """The fields of `Payment` that have another name in a client's request."""
 
@@ -170,6 +181,18 @@ class PendingPayment(Struct):
     deadline_ms: int
     payer_voted_at_us: int = 0
     payee_voted_at_us: int = 0
+    is_started: bool = False
+    """Whether its prepares have been sent."""
+
+
+class _Original(Struct):
+    """A transaction whose follow-ups are in flight. ``payment`` is None unless it committed."""
+
+    payment: Payment | None
+    committed: Followups | None
+    started_minor: int = 0
+    waiting: dict[PaymentKey, PendingPayment] = {}
+    """In order of arrival. One waits only while another is started."""
 
 
 class Coordinator:
@@ -180,10 +203,10 @@ class Coordinator:
 
     ``capacity`` limits the payments in flight, and ``bank_capacity`` those that await one bank's vote, so
     an unresponsive bank cannot block payments between the others. The gateway can decide the default
-    numbers well within the timeout.
+    numbers well within the timeout. ``totals`` are as of ``last_sequence``, with days in ``time_zone``.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         *,
         epoch: int,
@@ -191,9 +214,14 @@ class Coordinator:
         timeout_ms: int,
         capacity: int = 50_000,
         bank_capacity: int = 20_000,
+        totals: Totals | None = None,
+        time_zone: tzinfo = UTC,
     ) -> None:
         self.epoch = epoch
         self.last_sequence = last_sequence
+        self.totals = totals or Totals(last_sequence)
+        self.limiter = Limiter(self.totals)
+        self.time_zone = time_zone
         self.in_flight: dict[PaymentKey, PendingPayment] = {}
         """Oldest first, which is also the order of their deadlines."""
         self.connected: dict[str, bool] = {}
@@ -211,6 +239,9 @@ class Coordinator:
         self._bank_capacity = bank_capacity
         self._awaited: defaultdict[str, dict[PaymentKey, PendingPayment]] = defaultdict(dict)
         """The payments that await each bank's vote."""
+        self._originals: dict[PaymentKey, _Original] = {}
+        self._touched: set[PaymentKey] = set()
+        """The originals to forget at the end of this batch, if they have no follow-up in flight."""
         self._abandoned: defaultdict[str, int] = defaultdict(int)
         """The number of payments abandoned because of each bank."""
         self._reported: dict[str, set[tuple[TransactionKey, str]]] = {}
@@ -232,18 +263,29 @@ class Coordinator:
         """Set the time of this batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
         self._now_ms = monotonic_ms
         self._now_us = wall_us
+        self.totals.set_clock(wall_us, self.time_zone)
 
     def take_effects(self) -> Effects:
         """End the batch and return its output."""
         effects, self._effects = self._effects, Effects()
+        self.totals.sequence = self.last_sequence
+        while self._touched:
+            if not self._originals[key := self._touched.pop()].started_minor:
+                del self._originals[key]
         return effects
 
     # -- events -----------------------------------------------------------------
 
-    def begin(self, request: Request, recorded: Mapping[PaymentKey, Decision]) -> None:
+    def begin(
+        self,
+        request: Request,
+        recorded: Mapping[PaymentKey, Decision],
+        followups: Mapping[PaymentKey, Followups] = MappingProxyType({}),
+    ) -> None:
         """Handle a client's request: replay its outcome, join it in flight, reject it, or start it.
 
-        ``recorded`` holds the stored decision under the payment's idempotency key, if there is one.
+        ``recorded`` holds the stored decisions under the payment's idempotency key and under its reference, and
+        ``followups`` the stored follow-ups of that reference.
         """
         payment = request.payment
         key = payment.key
@@ -269,9 +311,12 @@ class Coordinator:
         prepare, banks = Prepare(payment, self.epoch, request.authorization), payment.banks
         pending = PendingPayment(key, payment, prepare, banks, len(banks), [request], self._now_us, deadline_ms)
         self.in_flight[key] = pending
-        for bank in banks:
-            self._awaited[bank][key] = pending
-            self._effects.prepares[bank].append(prepare)
+        if payment.reference is None:
+            self._start(pending)
+        else:
+            original = self._original(payment.reference, recorded, followups)
+            original.waiting[key] = pending
+            self._start_followups(original)
 
     def count_vote(self, bank: str, vote: Vote, arrived_at_us: int) -> None:
         """Count a vote of ``bank``. Late, duplicate and unknown votes are ignored."""
@@ -297,7 +342,8 @@ class Coordinator:
         """Decline every payment in flight whose deadline has passed."""
         # Collect them in one pass: a dict finds its first item by skipping all removed items before it.
         for late in list(takewhile(lambda pending: pending.deadline_ms <= self._now_ms, self.in_flight.values())):
-            self._decide(late, Outcome.DECLINED, Reason.BANK_UNAVAILABLE)
+            if late.key in self.in_flight:  # The end of one follow-up can decide another.
+                self._decide(late, Outcome.DECLINED, Reason.BANK_UNAVAILABLE)
 
     def answer_inquiry(
         self, bank: str, transactions: Iterable[TransactionKey], recorded: Mapping[PaymentKey, Decision]
@@ -375,6 +421,8 @@ class Coordinator:
         if recorded is None:
             self.last_sequence += 1
             effects.decisions[key] = replace(decision, sequence=self.last_sequence)
+            if commit:
+                self._count_committed(decision.payment)
         for bank, state in banks.items():
             if state is TransactionState.PREPARED and self.connected.get(bank):
                 effects.decision_messages[bank].append(DecisionMessage(*key, epoch, commit))
@@ -434,10 +482,58 @@ class Coordinator:
                 return BankUnavailable(bank)
         raise AssertionError("both banks are connected")
 
+    def _start(self, pending: PendingPayment) -> None:
+        """Send the prepares, or decline the payment if it exceeds a limit."""
+        if reason := self.limiter.admit(pending.payment):
+            self._decide(pending, Outcome.DECLINED, reason)
+            return
+        pending.is_started = True
+        for bank in pending.banks:
+            self._awaited[bank][pending.key] = pending
+            self._effects.prepares[bank].append(pending.prepare)
+
+    def _original(
+        self, key: PaymentKey, recorded: Mapping[PaymentKey, Decision], followups: Mapping[PaymentKey, Followups]
+    ) -> _Original:
+        """Return the state of a reference. What is in memory includes this batch, and the store does not."""
+        self._touched.add(key)
+        if key not in self._originals:
+            decision = recorded.get(key)
+            payment = decision.payment if decision and decision.is_committed else None
+            self._originals[key] = _Original(payment, followups.get(key))
+        return self._originals[key]
+
+    def _start_followups(self, original: _Original) -> None:
+        """Start or decline the waiting follow-ups in order, up to one whose outcome depends on those in flight."""
+        while original.waiting:
+            pending = next(iter(original.waiting.values()))
+            payment = pending.payment
+            if payment.is_remainder and original.payment:
+                payment = replace(payment, amount_minor=refundable_minor(original.payment, original.committed))
+            reason = check_followup(payment, original.payment, original.committed)
+            if not reason and original.started_minor:
+                at_most = add_followup(original.committed, payment.kind, original.started_minor)
+                if check_followup(payment, original.payment, at_most):
+                    return
+            del original.waiting[pending.key]
+            pending.payment, pending.prepare = payment, replace(pending.prepare, payment=payment)
+            if reason := reason or check_deadline(payment.kind, original.payment, self._now_us):
+                self._decide(pending, Outcome.DECLINED, reason)
+            else:
+                self._start(pending)
+                original.started_minor += payment.amount_minor if pending.is_started else 0
+
+    def _count_committed(self, payment: Payment) -> None:
+        self.totals.add(payment)
+        if payment.reference and (original := self._originals.get(payment.reference)):
+            original.committed = add_followup(original.committed, payment.kind, payment.amount_minor)
+
     def _decide(self, pending: PendingPayment, outcome: Outcome, reason: Reason, *, declined_by: str = "") -> None:
         self._remove(pending)
         self.last_sequence += 1
         effects, payment = self._effects, pending.payment
+        if outcome is _COMMITTED:
+            self._count_committed(payment)
         decision = effects.decisions[pending.key] = Decision(
             self.last_sequence,
             self.epoch,
@@ -449,13 +545,23 @@ class Coordinator:
             pending.payer_voted_at_us,
             pending.payee_voted_at_us,
         )
-        message = DecisionMessage(payment.payment_id, payment.payer, self.epoch, outcome is _COMMITTED)
-        for bank in pending.banks:
+        message = DecisionMessage(payment.payment_id, pending.key[1], self.epoch, outcome is _COMMITTED)
+        for bank in pending.banks if pending.is_started else ():
             if bank != declined_by and self.connected.get(bank):
                 effects.decision_messages[bank].append(message)
         answer = Decided(decision, replayed=False)
         for request in pending.waiters:
             self._answer(request, answer)
+        if payment.reference:
+            self._end_followup(pending, payment.reference)
+
+    def _end_followup(self, pending: PendingPayment, reference: PaymentKey) -> None:
+        original = self._originals[reference]
+        self._touched.add(reference)
+        original.waiting.pop(pending.key, None)
+        if pending.is_started:
+            original.started_minor -= pending.payment.amount_minor
+            self._start_followups(original)
 
     def _abandon(self, pending: PendingPayment, bank: str) -> None:
         """End a transaction whose payment ``bank`` has already committed: the gateway's database is stale.
@@ -470,9 +576,13 @@ class Coordinator:
         self.report_contradiction(bank, Contradiction(*pending.key, self.epoch, received, "no decision"))
         for request in pending.waiters:
             self._answer(request, RecordConflict(bank))
+        if pending.payment.reference:
+            self._end_followup(pending, pending.payment.reference)
 
     def _remove(self, pending: PendingPayment) -> None:
         del self.in_flight[pending.key]
+        if pending.is_started:
+            self.limiter.release(pending.payment)
         if pending.votes_due:
             for bank in pending.banks:
                 self._awaited[bank].pop(pending.key, None)
@@ -483,6 +593,11 @@ class Coordinator:
 
 def _check_idempotency(original: Payment, retry: Payment) -> IdempotencyConflict | None:
     """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
+    # The gateway determines these fields, and another person may repeat an operator's request.
+    if retry.is_remainder:
+        retry = replace(retry, amount_minor=original.amount_minor)
+    if retry.expires_at_us or retry.actor:
+        retry = replace(retry, expires_at_us=original.expires_at_us, actor=original.actor)
     if original.memo == LOST_MEMO:
         retry = as_inferred(retry)
     if original.payee == UNKNOWN_USER:

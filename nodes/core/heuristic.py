@@ -14,10 +14,14 @@ import json
 from collections.abc import Mapping
 from enum import IntEnum
 
+from msgspec.structs import replace
+
 from interbank.sanitize import escape_unprintable
 from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
     LOST_MEMO,
+    ORDERED_BY_PAYER,
+    THE_BANK,
     UNKNOWN_USER,
     Decision,
     Outcome,
@@ -137,20 +141,38 @@ def infer_payment(key: PaymentKey, records: Mapping[str, Entry | Hold]) -> Payme
     """Reconstruct a payment from its banks' records, by bank.
 
     The memo is `LOST_MEMO`, and other fields that banks do not store have their defaults. The payee
-    is `UNKNOWN_USER` without a record from the payee's bank.
+    is `UNKNOWN_USER` if a party cannot be named for lack of its bank's record.
     """
     bank, first = next(iter(records.items()))
+    payment_id, payer = key
     payer_bank = counterparty_bank(first.debit_account) or bank
     payee_bank = counterparty_bank(first.credit_account) or bank
-    payee = records[payee_bank].credit_account if payee_bank in records else UNKNOWN_USER
+    payee = _party(records[payee_bank].credit_account) if payee_bank in records else UNKNOWN_USER
+    initiator = "" if first.kind in ORDERED_BY_PAYER else payer
+    if initiator and payer_bank in records:
+        payer = _party(records[payer_bank].debit_account)
+    elif initiator:
+        payer = payee = UNKNOWN_USER
     amount = first.amount_minor, first.currency
-    return Payment(
-        *key, payer_bank, payee, payee_bank, *amount, LOST_MEMO, kind=first.kind, reference=first.reference
+    return replace(
+        Payment(payment_id, payer, payer_bank, payee, payee_bank, *amount, LOST_MEMO, first.kind, first.reference),
+        initiator=initiator,
+        expires_at_us=first.expires_at_us,
+        released_minor=first.released_minor,
     )
+
+
+def _party(account: str) -> str:
+    return THE_BANK if account.startswith("@") else account
 
 
 def as_inferred(payment: Payment) -> Payment:
     """Return what `infer_payment` restores of a payment: the fields that its banks store."""
-    accounts = payment.payer_bank, payment.payee, payment.payee_bank
     amount = payment.amount_minor, payment.currency
-    return Payment(*payment.key, *accounts, *amount, LOST_MEMO, kind=payment.kind, reference=payment.reference)
+    accounts = payment.payer, payment.payer_bank, payment.payee, payment.payee_bank
+    return replace(
+        Payment(payment.payment_id, *accounts, *amount, LOST_MEMO, payment.kind, payment.reference),
+        initiator=payment.initiator,
+        expires_at_us=payment.expires_at_us,
+        released_minor=payment.released_minor,
+    )

@@ -12,8 +12,11 @@ Across all banks, the clearing accounts sum to zero when nothing is in flight.
 A balance is credits minus debits. A *hold* reserves an amount for a transaction, and neither account can
 spend it until the decision. Placing a hold checks two limits, so posting it cannot fail:
 
-    posted - held       at least zero for a customer, and at least -`BALANCE_MAX` otherwise
-    posted + incoming   at most `BALANCE_MAX`
+    posted - held - reserved   at least zero for a customer, and at least -`BALANCE_MAX` otherwise
+    posted + incoming          at most `BALANCE_MAX`
+
+*reserved* is the sum of a customer's open authorizations. Unlike a hold, it results from committed entries and
+lasts for days. The money stays in the account until it is captured.
 
 Holds are sums, not locks: any number of transactions can hold money of one account at the same time. *held* is
 stored with the account, so that the database can reject an overdraft too. *incoming* is derived from the holds,
@@ -24,16 +27,44 @@ Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum
 from functools import lru_cache
 from types import MappingProxyType
 
 from msgspec import Struct
 
 from interbank.money import format_amount
-from nodes.core.models import Kind, Outcome, PaymentKey, Reason, Record, TransactionRecord
+from nodes.core.models import (
+    ENDINGS,
+    RELEASES,
+    TRANSFERS,
+    Kind,
+    Outcome,
+    PaymentKey,
+    Reason,
+    Record,
+    TransactionRecord,
+)
 
 BALANCE_MAX = 2**63 - 1
 """The largest balance that a database can store, in minor units."""
+
+_PAYMENT = Kind.PAYMENT
+
+
+class AccountStatus(IntEnum):
+    """ACTIVE <-> FROZEN, and ACTIVE -> CLOSED. The values are those of interbank.v1.AccountStatus."""
+
+    ACTIVE = 1
+    FROZEN = 2
+    CLOSED = 3
+
+
+_STATUS_AFTER = {
+    Kind.FREEZE: AccountStatus.FROZEN,
+    Kind.UNFREEZE: AccountStatus.ACTIVE,
+    Kind.CLOSE: AccountStatus.CLOSED,
+}
 
 
 class Account(Struct, gc=False):
@@ -43,6 +74,8 @@ class Account(Struct, gc=False):
     currency: str
     posted: int = 0
     held: int = 0
+    reserved: int = 0
+    status: AccountStatus = AccountStatus.ACTIVE
 
     @property
     def is_customer(self) -> bool:
@@ -52,7 +85,7 @@ class Account(Struct, gc=False):
     @property
     def available(self) -> int:
         """The amount that can be spent."""
-        return self.posted - self.held
+        return self.posted - self.held - self.reserved
 
 
 class Hold(TransactionRecord, frozen=True):
@@ -65,12 +98,21 @@ class Hold(TransactionRecord, frozen=True):
     at_us: int
     kind: Kind = Kind.PAYMENT
     reference: PaymentKey | None = None
+    expires_at_us: int = 0
+    released_minor: int = 0
+
+    @property
+    def held_minor(self) -> int:
+        """What it holds in the debit account. Money that an authorization has reserved is not held again."""
+        if self.kind in RELEASES or (self.kind is Kind.CAPTURE and self.debit_account[:1] != "@"):
+            return 0
+        return self.amount_minor
 
 
 class Entry(TransactionRecord, frozen=True):
     """A journal entry: the outcome of a transaction at this bank, written once.
 
-    A committed entry moves the amount. A declined entry moves nothing, and has a ``reason`` if this bank
+    `post_to` gives the effect of a committed entry. A declined one has none, and has a ``reason`` if this bank
     voted no. An opening balance has an empty payment id, the account's owner as its payer, and epoch 0.
     ``sequence`` increases without gaps. Times are in microseconds since 1970, by the bank's clock.
     """
@@ -87,6 +129,24 @@ class Entry(TransactionRecord, frozen=True):
     """When the hold that it posts was placed."""
     kind: Kind = Kind.PAYMENT
     reference: PaymentKey | None = None
+    expires_at_us: int = 0
+    released_minor: int = 0
+
+
+def post_to(debit: Account, credit: Account, record: Hold | Entry) -> None:
+    """Apply the effect of a committed transaction of any kind to its two accounts."""
+    kind, amount_minor = record.kind, record.amount_minor
+    if kind in TRANSFERS:
+        debit.posted -= amount_minor
+        credit.posted += amount_minor
+    if kind is _PAYMENT or not debit.is_customer:
+        return
+    if kind is Kind.AUTHORIZATION:
+        debit.reserved += amount_minor
+    elif kind in ENDINGS:
+        debit.reserved -= amount_minor + record.released_minor
+    elif debit.status is not AccountStatus.CLOSED:
+        debit.status = _STATUS_AFTER.get(kind, debit.status)
 
 
 class LedgerChanges(Record, frozen=True):
@@ -121,8 +181,13 @@ class Ledger:
         self.holds: dict[PaymentKey, Hold] = {hold.key: hold for hold in holds}
         self.incoming: dict[str, int] = {}
         """The sum of the holds that credit an account, for each account that has any."""
+        self.referring: dict[PaymentKey, int] = {}
+        """The sum of the holds that refer to a transaction, for each transaction that has any."""
+        self.closing: set[str] = set()
+        """The accounts whose closing is prepared. They accept nothing else."""
         for hold in self.holds.values():
             self.incoming[hold.credit_account] = self.incoming.get(hold.credit_account, 0) + hold.amount_minor
+            self._index(hold, 1)
         self.last_sequence = last_sequence
         self._changed: dict[str, Account] = {}
         self._placed: dict[PaymentKey, Hold] = {}
@@ -146,7 +211,11 @@ class Ledger:
 
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
         """Reserve the amount. The caller has checked the limits of both accounts."""
-        debit.held += hold.amount_minor
+        if hold.kind is _PAYMENT:
+            debit.held += hold.amount_minor
+        else:
+            debit.held += hold.held_minor
+            self._index(hold, 1)
         self.incoming[credit.name] = self.incoming.get(credit.name, 0) + hold.amount_minor
         self.accounts[debit.name] = self._changed[debit.name] = debit
         if credit.name not in self.accounts:
@@ -156,11 +225,12 @@ class Ledger:
 
     def release(self, hold: Hold) -> None:
         """Remove a hold without moving money."""
-        self._end_hold(hold, 0)
+        self._end_hold(hold)
 
     def post(self, hold: Hold) -> None:
-        """Remove a hold and move its amount."""
-        self._end_hold(hold, hold.amount_minor)
+        """Remove a hold and apply its effect."""
+        post_to(self.accounts[hold.debit_account], self.accounts[hold.credit_account], hold)
+        self._end_hold(hold)
 
     def record(self, entry: Entry) -> None:
         """Append the entry with the next sequence to the journal."""
@@ -174,16 +244,24 @@ class Ledger:
         self._changed, self._placed, self._released, self._entries = {}, {}, [], []
         self.own_accounts |= {account.name: account for account in accounts if not account.is_customer}
         if len(self.accounts) > self._CACHED_ACCOUNTS_MAX + 2 * len(self.holds):
-            held = {name: each for name, each in self.accounts.items() if each.held or name in self.incoming}
-            self.accounts = held | self.own_accounts
+            held = {name for hold in self.holds.values() for name in (hold.debit_account, hold.credit_account)}
+            self.accounts = {name: self.accounts[name] for name in held} | self.own_accounts
         return changes
 
-    def _end_hold(self, hold: Hold, posted_minor: int) -> None:
+    def _index(self, hold: Hold, sign: int) -> None:
+        if hold.reference and (held_minor := self.referring.pop(hold.reference, 0) + sign * hold.amount_minor):
+            self.referring[hold.reference] = held_minor
+        if hold.kind is Kind.CLOSE:
+            (self.closing.add if sign > 0 else self.closing.discard)(hold.debit_account)
+
+    def _end_hold(self, hold: Hold) -> None:
         debit, credit = self.accounts[hold.debit_account], self.accounts[hold.credit_account]
-        debit.held -= hold.amount_minor
-        debit.posted -= posted_minor
-        credit.posted += posted_minor
-        if still_incoming := self.incoming.pop(credit.name) - hold.amount_minor:
+        if hold.kind is _PAYMENT:
+            debit.held -= hold.amount_minor
+        else:
+            debit.held -= hold.held_minor
+            self._index(hold, -1)
+        if still_incoming := self.incoming.pop(credit.name, 0) - hold.amount_minor:
             self.incoming[credit.name] = still_incoming
         self._changed[debit.name] = debit
         self._changed[credit.name] = credit
@@ -223,7 +301,7 @@ def check_accounts(
     """
     held, missing = Counter[str](), set(journal_balances or ())
     for hold in holds:
-        held[hold.debit_account] += hold.amount_minor
+        held[hold.debit_account] += hold.held_minor
         missing |= {hold.debit_account, hold.credit_account}
     totals = dict(omitted_totals)
     for account in accounts:

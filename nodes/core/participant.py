@@ -24,17 +24,34 @@ Once its YES is durable, a bank never ends the transaction unilaterally. It keep
 it (`in_doubt`). Every check that could decline a payment precedes YES, so a commit cannot fail. A
 contradiction changes nothing and is reported.
 
+A bank checks a follow-up (`nodes.core.followups`) against its own journal, although the gateway has checked it.
+
 tests/unit/core/test_participant.py tests the table row by row.
 """
 
 from collections.abc import Collection, Mapping
+from types import MappingProxyType
 
 from msgspec.structs import replace
 
-from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, Ledger, clearing_account
+from nodes.core.followups import Followups, add_followup, check_deadline, check_followup
+from nodes.core.ledger import (
+    BALANCE_MAX,
+    Account,
+    AccountStatus,
+    Entry,
+    Hold,
+    Ledger,
+    clearing_account,
+    paid_in_account,
+)
 from nodes.core.models import (
+    ENDINGS,
+    RELEASES,
+    THE_BANK,
     Contradiction,
     DecisionMessage,
+    Kind,
     Outcome,
     Payment,
     PaymentKey,
@@ -47,8 +64,8 @@ from nodes.core.models import (
 )
 
 # In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
-# For the same reason, the path of a payment spells out its key instead of using the property.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
+_PAYMENT, _ACTIVE = Kind.PAYMENT, AccountStatus.ACTIVE
 
 
 class Participant:
@@ -62,6 +79,7 @@ class Participant:
         self.bank = bank
         self.ledger = ledger
         self._recorded: dict[PaymentKey, Entry] = {}
+        self._followups: dict[PaymentKey, Followups] = {}
         self._now_us = 0
 
     def missing_accounts(self, payments: Collection[Payment]) -> set[str]:
@@ -69,23 +87,32 @@ class Participant:
         bank = self.bank
         names = {payment.payer for payment in payments if payment.payer_bank == bank}
         names |= {payment.payee for payment in payments if payment.payee_bank == bank}
-        return names.difference(self.ledger.accounts)
+        return names.difference(self.ledger.accounts, [THE_BANK])
 
-    def start_batch(self, recorded: Mapping[PaymentKey, Entry], now_us: int) -> None:
-        """Set the newest stored journal entry for each key in the batch, and the wall-clock time."""
-        self._recorded = dict(recorded)
+    def start_batch(
+        self,
+        recorded: Mapping[PaymentKey, Entry],
+        now_us: int,
+        followups: Mapping[PaymentKey, Followups] = MappingProxyType({}),
+    ) -> None:
+        """Set the newest stored entry of each key and reference in the batch, the time, and their follow-ups."""
+        self._recorded, self._followups = dict(recorded), dict(followups)
         self._now_us = now_us
 
     def in_doubt(self) -> list[TransactionKey]:
         """Return the prepared transactions whose decision has not arrived, oldest first."""
         return [hold.transaction for hold in self.ledger.holds.values()]
 
-    def prepare(self, prepare: Prepare, *, is_authorized: bool) -> Vote | Contradiction | None:
+    def prepare(
+        self, prepare: Prepare, *, is_authorized: bool, is_replay: bool = False
+    ) -> Vote | Contradiction | None:
         """Vote on a prepare. Return None if a newer epoch already has a hold for the payment.
 
         ``is_authorized`` is the result of `nodes.bank.authorization`. Without it, no hold is placed.
+        ``is_replay`` is for `nodes.recovery`, which repeats a committed transaction. Only its funds are checked,
+        because an account may have been frozen between its vote and its decision.
         """
-        key = prepare.payment.payment_id, prepare.payment.payer
+        key = prepare.payment.key
         hold = self.ledger.holds.get(key)
         if hold is not None:
             if hold.epoch > prepare.epoch:
@@ -99,7 +126,7 @@ class Participant:
                 return _vote(prepare, VoteKind.COMMITTED)
             if entry.epoch >= prepare.epoch:
                 return _vote(prepare, VoteKind.NO if entry.reason else VoteKind.ABORTED, entry.reason)
-        return self._vote_first(prepare, is_authorized)
+        return self._vote_first(prepare, is_authorized, is_replay)
 
     def decide(self, message: DecisionMessage) -> Contradiction | None:
         """Apply a decision, or return the contradiction that prevents it. A duplicate is ignored."""
@@ -122,22 +149,67 @@ class Participant:
             return Contradiction(*hold.key, hold.epoch, "prepare with different fields", "held")
         return _vote(prepare, VoteKind.YES)
 
-    def _vote_first(self, prepare: Prepare, is_authorized: bool) -> Vote:
+    def _vote_first(self, prepare: Prepare, is_authorized: bool, is_replay: bool) -> Vote:
         # Check this first, so that an unauthorized caller learns nothing about the accounts.
         if not is_authorized:
             return self._vote_no(prepare, Reason.NOT_AUTHORIZED)
         payment, hold, ledger = prepare.payment, self._hold_for(prepare), self.ledger
         debit, credit = ledger.accounts.get(hold.debit_account), ledger.accounts.get(hold.credit_account)
-        # A clearing account is created by its first hold.
-        if debit is None and payment.payer_bank != self.bank:
+        # The bank's own accounts are created by their first hold.
+        if debit is None:
+            if hold.debit_account[:1] != "@":
+                return self._vote_no(prepare, Reason.PAYER_ACCOUNT_NOT_FOUND)
             debit = Account(hold.debit_account, hold.currency)
-        if credit is None and payment.payee_bank != self.bank:
+        if credit is None:
+            if hold.credit_account[:1] != "@":
+                return self._vote_no(prepare, Reason.PAYEE_ACCOUNT_NOT_FOUND)
             credit = Account(hold.credit_account, hold.currency)
-        reason = _decline_reason(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0))
-        if reason or debit is None or credit is None:
+        is_plain = payment.kind is _PAYMENT and debit.status is credit.status is _ACTIVE and not ledger.closing
+        reason = _NO_REASON
+        if not (is_plain or is_replay):
+            reason = self._check_reference(prepare, hold) or self._check_status(hold.kind, debit, credit)
+        if reason := reason or _check_funds(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0)):
             return self._vote_no(prepare, reason)
         ledger.place_hold(hold, debit, credit)
         return Vote(hold.payment_id, hold.payer, hold.epoch, _YES, _NO_REASON)
+
+    def _check_reference(self, prepare: Prepare, hold: Hold) -> Reason:
+        payment, reference = prepare.payment, hold.reference
+        if reference is None:
+            return Reason.NONE
+        original, earlier = self._recorded.get(reference), self._followups.get(reference)
+        if hold.kind is not Kind.SETTLEMENT:
+            accounts = [hold.debit_account, hold.credit_account]
+            if hold.kind is Kind.REFUND:
+                accounts.reverse()
+            # The entry of a declined transaction has no accounts.
+            if original is None or accounts != [original.debit_account, original.credit_account]:
+                return Reason.NOT_AUTHORIZED
+        accepted_at_us = prepare.authorization.accepted_at_us if prepare.authorization else 0
+        if hold.kind is Kind.EXPIRY and check_deadline(hold.kind, original, accepted_at_us):
+            return Reason.NOT_AUTHORIZED
+        if reason := check_followup(payment, original, earlier):
+            return reason
+        # The gateway waits for the follow-ups in flight, so these holds are in doubt from an earlier epoch.
+        held_minor = self.ledger.referring.get(reference)
+        if held_minor and check_followup(payment, original, add_followup(earlier, hold.kind, held_minor)):
+            return Reason.ABORTED_BY_BANK
+        return Reason.NONE
+
+    def _check_status(self, kind: Kind, debit: Account, credit: Account) -> Reason:
+        ledger = self.ledger
+        if kind in RELEASES:
+            return Reason.NONE
+        if debit.status is AccountStatus.CLOSED or debit.name in ledger.closing:
+            return Reason.ACCOUNT_CLOSED
+        if debit.status is AccountStatus.FROZEN and kind not in (Kind.FREEZE, Kind.UNFREEZE):
+            return Reason.ACCOUNT_FROZEN
+        if credit.status is not AccountStatus.ACTIVE or credit.name in ledger.closing:
+            return Reason.PAYEE_CANNOT_RECEIVE
+        # Holds and reservations are part of the posted balance.
+        if kind is Kind.CLOSE and (debit.posted or debit.name in ledger.incoming):
+            return Reason.ACCOUNT_NOT_EMPTY
+        return Reason.NONE
 
     def _vote_no(self, prepare: Prepare, reason: Reason) -> Vote:
         vote = _vote(prepare, VoteKind.NO, reason)
@@ -147,17 +219,21 @@ class Participant:
     def _hold_for(self, prepare: Prepare) -> Hold:
         payment, bank = prepare.payment, self.bank
         currency = payment.currency
+        debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
+        credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
         return Hold(
             payment.payment_id,
-            payment.payer,
+            payment.initiator or payment.payer,
             prepare.epoch,
-            payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency),
-            payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency),
+            debit or paid_in_account(currency),
+            credit or paid_in_account(currency),
             payment.amount_minor,
             currency,
             self._now_us,
             payment.kind,
             payment.reference,
+            payment.expires_at_us,
+            payment.released_minor,
         )
 
     # -- phase two --------------------------------------------------------------
@@ -167,6 +243,9 @@ class Participant:
             if message.epoch != hold.epoch:
                 return _contradiction(message, f"held by epoch {hold.epoch}")
             self.ledger.post(hold)
+            if reference := hold.reference:
+                earlier = self._followups.get(reference)
+                self._followups[reference] = add_followup(earlier, hold.kind, hold.amount_minor)
             self._record(_posted_entry(hold, self.ledger.last_sequence + 1, self._now_us))
         elif message.epoch >= hold.epoch:
             self.ledger.release(hold)
@@ -199,21 +278,19 @@ class Participant:
         self.ledger.record(entry)
 
 
-def _decline_reason(hold: Hold, debit: Account | None, credit: Account | None, incoming_minor: int) -> Reason:
+def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: int) -> Reason:
     """Return why the hold cannot be placed, or `Reason.NONE` if it can.
 
     A payment that once committed must pass again: `nodes.recovery` replays it to rebuild a lost ledger.
     """
-    if debit is None:
-        return Reason.PAYER_ACCOUNT_NOT_FOUND
-    if credit is None:
-        return Reason.PAYEE_ACCOUNT_NOT_FOUND
     if debit.currency != hold.currency or credit.currency != hold.currency:
         return Reason.CURRENCY_MISMATCH
-    floor = 0 if debit.is_customer else -BALANCE_MAX
-    if debit.available - hold.amount_minor < floor:
-        return Reason.INSUFFICIENT_FUNDS if debit.is_customer else Reason.BALANCE_LIMIT_EXCEEDED
-    if credit.posted + incoming_minor + hold.amount_minor > BALANCE_MAX:
+    if not debit.is_customer:
+        if debit.available - hold.held_minor < -BALANCE_MAX:
+            return Reason.BALANCE_LIMIT_EXCEEDED
+    elif hold.amount_minor + hold.released_minor > (debit.reserved if hold.kind in ENDINGS else debit.available):
+        return Reason.INSUFFICIENT_FUNDS
+    if credit.posted + incoming_minor + hold.amount_minor > BALANCE_MAX and hold.kind not in RELEASES:
         return Reason.BALANCE_LIMIT_EXCEEDED
     return _NO_REASON
 
@@ -234,6 +311,8 @@ def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
         hold.at_us,
         hold.kind,
         hold.reference,
+        hold.expires_at_us,
+        hold.released_minor,
     )
 
 

@@ -16,6 +16,7 @@ from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, Record
+from nodes.core.settlement import Window
 
 GATEWAY = "gateway"
 """The node name of the gateway. It is not a valid bank name."""
@@ -113,10 +114,13 @@ class Chain(Struct, frozen=True):
         """Return the chain head, or None if the chain is empty. This reads the whole chain."""
         return next(iter(deque(self.entries(), maxlen=1)), None)
 
-    def with_actions(self, resolutions: Sequence[Resolution], recoveries: Sequence[Recovery]) -> Self:
+    def with_actions(
+        self, resolutions: Sequence[Resolution], recoveries: Sequence[Recovery], windows: Sequence[Window] = ()
+    ) -> Self:
         """Return the chain with the gateway's operator actions added."""
         actions = [(resolution.entry, resolution.action) for resolution in resolutions]
         actions += [(recovery.entry, recovery.action) for recovery in recoveries]
+        actions += [(window.entry, window.action) for window in windows]
         return replace(self, actions=actions, jumps={recovery.entry: recovery.follows for recovery in recoveries})
 
 
@@ -139,6 +143,7 @@ class GatewayRecords(Struct, frozen=True):
     password_overrides: Mapping[str, PasswordOverride] = {}
     file_errors: Sequence[str] = ()
     """Damage found in the file that the records were read from."""
+    windows: Sequence[Window] = ()
 
 
 class BankRecords(Struct, frozen=True):

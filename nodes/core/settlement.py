@@ -1,14 +1,127 @@
-"""Settlement: the net positions between banks, read from their clearing accounts.
+"""Settlement: what the banks owe each other, by window at the gateway and in total in their clearing accounts.
+
+A *window* is a range of the decision log: OPEN -> CLOSED -> SETTLED. Its report is the difference between the
+running totals at its two ends, so closing it costs the same for any number of payments and needs no bank. To
+settle it, the operator confirms the transfers that the banks made outside the cluster, and each `Debt` is then
+cancelled by one transaction. Windows are settled in order.
 
 Once all banks have applied the same decisions, what one bank owes another equals what the other is owed,
 so the positions sum to zero. Otherwise a payment was posted at only one of its banks.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from hashlib import sha256
 from typing import NamedTuple
 
+from msgspec import json
+from msgspec.structs import replace
+
 from nodes.core.ledger import Account, counterparty_bank, paid_in_account
+from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Payment, PaymentKey, Record
+from nodes.core.totals import Flow, Flows, Totals
+
+# -- windows --------------------------------------------------------------------
+
+
+class Debt(Record, frozen=True):
+    """What one bank owes another for a window, net."""
+
+    window: int
+    debtor: str
+    creditor: str
+    amount_minor: int
+    currency: str
+
+    @property
+    def reference(self) -> PaymentKey:
+        """What its settlement refers to: the window's number in eight bytes, then a hash of the pair."""
+        return self.window.to_bytes(8) + sha256(f"{self.debtor}/{self.creditor}".encode()).digest()[
+            :8
+        ], BY_OPERATOR
+
+    def settlement(self, payment_id: bytes, actor: str, memo: str) -> Payment:
+        """Return a request to cancel it. At most one commits, under whatever ids they are requested."""
+        accounts = THE_BANK, self.creditor, THE_BANK, self.debtor
+        amount = self.amount_minor, self.currency
+        return Payment(
+            payment_id, *accounts, *amount, memo, Kind.SETTLEMENT, self.reference, BY_OPERATOR, actor=actor
+        )
+
+
+class Window(Record, frozen=True):
+    """The decisions with sequences in (after, until]. Times are in microseconds since 1970, and 0 until then.
+
+    A window is stored when it closes and again when it is settled, each time as an operator action of the hash
+    chain with the number ``entry``.
+    """
+
+    number: int
+    after: int
+    until: int
+    flows: Flows
+    opened_at_us: int
+    closed_at_us: int = 0
+    closed_by: str = ""
+    settled_at_us: int = 0
+    settled_by: str = ""
+    reference: str = ""
+    """The operator's reference to the transfers outside the cluster."""
+    is_recovered: bool = False
+    """Whether it stands for windows lost with the gateway's database. Its flows are what they settled."""
+    entry: int = 0
+
+    @property
+    def action(self) -> str:
+        """The operator action that the gateway's hash chain covers, as one line of JSON."""
+        return json.encode(["window", replace(self, entry=0)], order="deterministic").decode()
+
+    def debts(self) -> Iterator[Debt]:
+        """Yield the net debt of each pair of banks that has one."""
+        for debtor, flows in sorted(self.flows.items()):
+            for creditor, flow in sorted(flows.items()):
+                back = self.flows.get(creditor, {}).get(debtor)
+                if (net_minor := flow.gross_minor - (back.gross_minor if back else 0)) > 0:
+                    yield Debt(self.number, debtor, creditor, net_minor, flow.currency)
+
+
+class Windows:
+    """The closed windows by number, oldest first. ``stored`` are their records in order of ``entry``."""
+
+    def __init__(self, stored: Sequence[Window] = ()) -> None:
+        self.closed: dict[int, Window] = {}
+        self._counts, self._gross = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+        for window in stored:
+            self.record(window)
+
+    def record(self, window: Window) -> None:
+        """Add a window that has closed, or replace one that has been settled."""
+        if window.number not in self.closed:
+            for pair, flow in _pairs(window.flows):
+                self._counts[pair] += flow.count
+                self._gross[pair] += flow.gross_minor
+        self.closed[window.number] = window
+
+    def current(self, totals: Totals) -> Window:
+        """Return the open window as of ``totals``: everything that no closed window has."""
+        last = next(reversed(self.closed.values()), Window(0, 0, 0, {}, 0))
+        flows: Flows = {}
+        for pair, total in _pairs(totals.flows):
+            flow = Flow(total.currency, total.count - self._counts[pair], total.gross_minor - self._gross[pair])
+            if flow.count or flow.gross_minor:
+                flows.setdefault(pair[0], {})[pair[1]] = flow
+        return Window(last.number + 1, last.until, totals.sequence, flows, last.closed_at_us)
+
+    def next_to_settle(self) -> Window | None:
+        """Return the oldest closed window that is not settled."""
+        return next((window for window in self.closed.values() if not window.settled_at_us), None)
+
+
+def _pairs(flows: Flows) -> Iterator[tuple[tuple[str, str], Flow]]:
+    return (((payer, payee), flow) for payer, each in flows.items() for payee, flow in each.items())
+
+
+# -- clearing accounts ----------------------------------------------------------
 
 
 class Clearing(NamedTuple):

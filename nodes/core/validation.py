@@ -6,6 +6,7 @@ and never sanitized, so rejected text is never stored.
 
 from binascii import unhexlify
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from interbank.money import AMOUNT_MAX, EXPONENTS, PAYMENT_MAX
 from interbank.names import (
@@ -18,7 +19,19 @@ from interbank.names import (
     split_account,
 )
 from interbank.sanitize import validate_memo
-from nodes.core.models import PAYMENT_ID_BYTES, Payment, PaymentKey, Prepare, TransactionRecord
+from nodes.core.models import (
+    BY_GATEWAY,
+    BY_OPERATOR,
+    ENDINGS,
+    PAYMENT_ID_BYTES,
+    STATUS_CHANGES,
+    THE_BANK,
+    Kind,
+    Payment,
+    PaymentKey,
+    Prepare,
+    TransactionRecord,
+)
 
 EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
@@ -32,6 +45,9 @@ INQUIRY_MAX = 1000
 FieldViolation = tuple[str, str]
 """(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
 
+_TERMS = attrgetter("reference", "initiator", "expires_at_us", "released_minor", "is_remainder")
+_NO_TERMS = None, "", 0, 0, False
+_NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
 _CACHED_USERS_MAX = 100_000
 _valid_users: set[str] = set()
 """A cache of names that passed `is_user_name`. One set difference checks a whole column against it."""
@@ -78,6 +94,12 @@ def parse_payment(
     return Payment(packed_id, payer_name, payer_bank, payee_name, payee_bank, amount_minor, currency, memo)
 
 
+def validate_followup(amount_minor: int | None, memo: str) -> None:
+    """Raise `ValidationError` unless the amount, if there is one, and the memo are as in a payment."""
+    if violations := ([] if amount_minor is None else _check_amount(amount_minor)) + _check_memo(memo):
+        raise ValidationError(violations)
+
+
 def parse_payment_id(text: str) -> bytes:
     """Return the 16 bytes of a payment id. Raises `ValidationError`."""
     if not is_payment_id(text):
@@ -102,13 +124,16 @@ def _check_payment(
             violations.append((field, "must be an account written user@BANK, such as bob@HDFC"))
     if accounts[0].lower() == accounts[1].lower():
         violations.append(("payee_account", "must not be the payer's account"))
-    if amount_minor <= 0:
-        violations.append(("amount_minor", "must be more than 0"))
-    if amount_minor > PAYMENT_MAX:
-        violations.append(("amount_minor", f"must be at most {PAYMENT_MAX}"))
+    violations += _check_amount(amount_minor)
     if currency not in EXPONENTS:
         violations.append(("currency", "must be a current ISO 4217 code, such as INR"))
     return violations + _check_memo(memo)
+
+
+def _check_amount(amount_minor: int) -> list[FieldViolation]:
+    if amount_minor <= 0:
+        return [("amount_minor", "must be more than 0")]
+    return [("amount_minor", f"must be at most {PAYMENT_MAX}")] if amount_minor > PAYMENT_MAX else []
 
 
 def _check_memo(memo: str) -> list[FieldViolation]:
@@ -127,24 +152,50 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
     if not prepares:
         return
     payments = [prepare.payment for prepare in prepares]
-    ids, payers = [each.payment_id for each in payments], [each.payer for each in payments]
+    ids, payers = [each.payment_id for each in payments], [each.initiator or each.payer for each in payments]
     _validate_key_columns(ids, payers, [prepare.epoch for prepare in prepares])
-    _validate_users("payee", [each.payee for each in payments])
     _validate_banks(bank, {(each.payer_bank, each.payee_bank) for each in payments})
-    amounts_minor = [each.amount_minor for each in payments]
+    plain, kind = payments, Kind.PAYMENT
+    if others := [each for each in payments if each.kind is not kind or _TERMS(each) != _NO_TERMS]:
+        plain = [each for each in payments if each.kind is kind]
+        for payment in others:
+            _validate_terms(payment)
+    _validate_users("payer", [each.payer for each in plain])
+    _validate_users("payee", [each.payee for each in plain])
+    amounts_minor = [each.amount_minor for each in plain] or [1]
     if min(amounts_minor) <= 0 or max(amounts_minor) > AMOUNT_MAX:
         raise ProtocolError(f"amount_minor: must be more than 0 and at most {AMOUNT_MAX}")
     if not EXPONENTS.keys() >= {each.currency for each in payments}:
         raise ProtocolError("currency: must be an ISO 4217 code in upper case")
     if [each for each in payments if each.payer == each.payee and each.payer_bank == each.payee_bank]:
         raise ProtocolError("payee: must not be the payer's account")
-    validate_references([each.reference for each in payments if each.reference])
+
+
+def _validate_terms(payment: Payment) -> None:
+    """Require the fields of the payment's kind, and no others."""
+    kind, amount_minor, released_minor = payment.kind, payment.amount_minor, payment.released_minor
+    is_from_bank = kind in (Kind.DEPOSIT, Kind.SETTLEMENT)
+    is_to_bank = kind in (Kind.WITHDRAWAL, Kind.SETTLEMENT) or kind in STATUS_CHANGES
+    is_valid = (
+        (payment.payer == THE_BANK if is_from_bank else is_user_name(payment.payer))
+        and (payment.payee == THE_BANK if is_to_bank else is_user_name(payment.payee))
+        and (is_from_bank == is_to_bank or payment.payer_bank == payment.payee_bank)
+        and (amount_minor == 0 if kind in STATUS_CHANGES else 0 < amount_minor <= AMOUNT_MAX)
+        and 0 <= released_minor <= (AMOUNT_MAX if kind is Kind.CAPTURE else 0)
+        and (payment.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
+        and (payment.reference is not None) == (kind in ENDINGS or kind in (Kind.REFUND, Kind.SETTLEMENT))
+        and (kind is Kind.REFUND or not payment.is_remainder)
+        and (kind is not Kind.PAYMENT or not payment.initiator)
+    )
+    if not is_valid:
+        raise ProtocolError(f"a transaction does not have the fields of its kind, {kind.name.lower()}")
+    validate_references(filter(None, [payment.reference]))
 
 
 def validate_references(references: Iterable[PaymentKey]) -> None:
     """Raise `ProtocolError` unless every reference to an earlier transaction is a valid payment key."""
     for payment_id, payer in references:
-        if len(payment_id) != PAYMENT_ID_BYTES or not is_user_name(payer):
+        if len(payment_id) != PAYMENT_ID_BYTES or not (is_user_name(payer) or payer == BY_OPERATOR):
             raise ProtocolError("references: must each have a valid payment id and payer")
 
 
@@ -158,7 +209,7 @@ def validate_keys(records: Sequence[TransactionRecord]) -> None:
 def _validate_key_columns(ids: Iterable[bytes], payers: Iterable[str], epochs: Iterable[int]) -> None:
     if set(map(len, ids)) != {PAYMENT_ID_BYTES}:
         raise ProtocolError(f"payment_id: must have {PAYMENT_ID_BYTES} bytes")
-    _validate_users("payer", payers)
+    _validate_users("payer", set(payers) - _NOT_USERS)
     distinct = set(epochs)
     if min(distinct) < 1 or max(distinct) > EPOCH_MAX:
         raise ProtocolError(f"epoch: must be 1 to {EPOCH_MAX}")

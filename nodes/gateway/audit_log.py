@@ -28,6 +28,21 @@ class PaymentAuditLog(AuditLog):
             for payment in payments
         )
 
+    def record_request(self, caller: Caller, payment: Payment) -> None:
+        """Like `record_payments`, for one transaction of any other kind."""
+        about = {"original_id": format_payment_id(payment.reference[0])} if payment.reference else {}
+        about |= {"actor": payment.actor, "reason": payment.memo} if payment.actor else {}
+        self.record(
+            caller,
+            payment.kind.name.lower(),
+            payment_id=format_payment_id(payment.payment_id),
+            payer=f"{payment.payer}@{payment.payer_bank}",
+            payee=f"{payment.payee}@{payment.payee_bank}",
+            amount_minor=payment.amount_minor,
+            currency=payment.currency,
+            **about,
+        )
+
     def deny_payment(self, caller: Caller, payment_id: str, details: str) -> None:
         """Record that one payment on a PayMany stream was denied."""
         assert caller.principal is not None

@@ -10,16 +10,22 @@ This module has no networking, so `nodes.gateway.engine` and the simulator run t
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, tzinfo
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from nodes.core.coordinator import Coordinator, Effects, Request
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution, ResolutionError, TransactionState
 from nodes.core.models import Contradiction, Decision, DecisionMessage, PaymentKey, TransactionKey, Vote
-from nodes.core.records import RECORDS_LOST
+from nodes.core.records import RECORDS_LOST, RECORDS_PAGE
+from nodes.core.settlement import Window, Windows
 from nodes.storage.interface import GatewayChanges, GatewayStore
+
+TOTALS_INTERVAL = 20_000
+"""The decisions after which the totals are stored again. Adding as many at startup takes about 100 ms."""
 
 
 class GatewayState(Struct):
@@ -28,6 +34,9 @@ class GatewayState(Struct):
     coordinator: Coordinator
     chain: HashChain
     store: GatewayStore
+    windows: Windows = field(default_factory=Windows)
+    totals_stored_at: int = 0
+    """The sequence of the stored totals."""
 
 
 class Begin(Struct):
@@ -104,23 +113,29 @@ class BatchResult(Struct):
     resolutions: list[tuple[Resolve, ResolutionError | None]]
 
 
-async def begin_epoch(store: GatewayStore, **options: int) -> GatewayState:
+async def begin_epoch(store: GatewayStore, time_zone: tzinfo = UTC, **options: int) -> GatewayState:
     """Increment the epoch durably, and return its initial state. ``options`` are those of `Coordinator`."""
     epoch, head = await store.begin_epoch(), await store.chain_head()
-    coordinator = Coordinator(epoch=epoch, last_sequence=head.last_sequence, **options)
+    totals = await store.totals()
+    stored_at = totals.sequence
+    for after in range(stored_at, head.last_sequence, RECORDS_PAGE):
+        totals.replay(await store.read_decisions(after, min(after + RECORDS_PAGE, head.last_sequence)), time_zone)
+    coordinator = Coordinator(
+        epoch=epoch, last_sequence=head.last_sequence, totals=totals, time_zone=time_zone, **options
+    )
     coordinator.resolved |= {each.transaction: each.commit for each in await store.resolutions()}
     coordinator.restore_unresolved(
         [each for each in await store.contradictions() if each.recorded == RECORDS_LOST]
     )
-    return GatewayState(coordinator, HashChain(head), store)
+    return GatewayState(coordinator, HashChain(head), store, Windows(await store.windows()), stored_at)
 
 
 async def process_batch(
     state: GatewayState, events: list[Event], now: Now, send: Callable[[BatchResult], None]
 ) -> None:
     """Process ``events``, and ``send`` the result once it is durable. After an exception the epoch must end."""
-    recorded = await _load(state.store, events)
-    result = _apply(state.coordinator, events, recorded, now)
+    recorded, followups = await _load(state.store, events)
+    result = _apply(state.coordinator, events, recorded, followups, now)
     effects = result.effects
     if effects.decisions or effects.contradictions or effects.resolutions:
         await _commit(state, effects, now)
@@ -136,23 +151,48 @@ async def process_batch(
             query.reply()
 
 
-async def _load(store: GatewayStore, events: list[Event]) -> dict[PaymentKey, Decision]:
-    """Return the stored decisions on the payments that the events refer to."""
+async def close_window(state: GatewayState, actor: str, now_us: int) -> Window:
+    """Close the open settlement window after the newest decision, and return it. Call it in a `Query`."""
+    current = state.windows.current(state.coordinator.totals)
+    return await store_window(state, replace(current, closed_at_us=now_us, closed_by=actor), now_us)
+
+
+async def store_window(state: GatewayState, window: Window, now_us: int) -> Window:
+    """Record that a window has closed, or that all its debts have been settled. Call it in a `Query`."""
+    state.chain.append([], now_us, [window.action])
+    window = replace(window, entry=state.chain.head.number)
+    await state.store.commit(GatewayChanges(chain=state.chain.take_changes(), windows=[window]))
+    state.windows.record(window)
+    return window
+
+
+async def _load(
+    store: GatewayStore, events: list[Event]
+) -> tuple[dict[PaymentKey, Decision], dict[PaymentKey, Followups]]:
+    """Return the stored decisions on the payments that the events name or refer to, and their follow-ups."""
     keys: list[PaymentKey] = []
+    references: set[PaymentKey] = set()
     for event in events:
         if isinstance(event, Begin):
             keys += [request.payment.key for request in event.requests]
+            references.update([each.payment.reference for each in event.requests if each.payment.reference])
         elif isinstance(event, Inquiry):
             keys += [transaction.key for transaction in event.transactions]
         elif isinstance(event, Connected):
             keys += [transaction.key for transaction in event.in_doubt]
         elif isinstance(event, Resolve):
             keys.append(event.resolution.key)
-    return await store.load_decisions(keys) if keys else {}
+    keys += references
+    recorded = await store.load_decisions(keys) if keys else {}
+    return recorded, await store.load_followups(references) if references else {}
 
 
 def _apply(
-    coordinator: Coordinator, events: list[Event], recorded: Mapping[PaymentKey, Decision], now: Now
+    coordinator: Coordinator,
+    events: list[Event],
+    recorded: Mapping[PaymentKey, Decision],
+    followups: Mapping[PaymentKey, Followups],
+    now: Now,
 ) -> BatchResult:
     coordinator.set_clock(now.monotonic_ms, now.wall_us)
     inquiries: list[tuple[Inquiry, list[DecisionMessage]]] = []
@@ -160,7 +200,7 @@ def _apply(
     for event in events:
         if isinstance(event, Begin):
             for request in event.requests:
-                coordinator.begin(request, recorded)
+                coordinator.begin(request, recorded, followups)
         elif isinstance(event, Voted):
             for contradiction in event.contradictions:
                 coordinator.report_contradiction(event.bank, contradiction)
@@ -194,4 +234,8 @@ async def _commit(state: GatewayState, effects: Effects, now: Now) -> None:
     if decisions:
         chain.append(decisions, now.wall_us)
     changes = GatewayChanges(decisions, effects.contradictions, resolutions, chain=chain.take_changes())
+    totals = state.coordinator.totals
+    # The totals of many users take longer to write, so they are written less often.
+    if totals.sequence - state.totals_stored_at >= TOTALS_INTERVAL + len(totals.spent) + len(totals.reserved):
+        changes, state.totals_stored_at = replace(changes, totals=totals), totals.sequence
     await state.store.commit(changes)

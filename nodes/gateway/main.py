@@ -30,6 +30,7 @@ from nodes.common.tasks import cancel_all
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
+from nodes.gateway.api.transactions import Transactions
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.auth.users import load_users, load_users_incrementally
@@ -37,6 +38,7 @@ from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.expiry import expire_authorizations
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.replica.node import Node, Term
@@ -181,7 +183,8 @@ class Gateway(Node[GatewayStore]):
             stored,
         )
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
-        payments = PaymentService(sessions, engine, audit)
+        transactions = Transactions(engine, audit, self._issuer)
+        payments = PaymentService(sessions, engine, audit, transactions)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor)
         term.describe = status.describe
@@ -198,6 +201,7 @@ class Gateway(Node[GatewayStore]):
             running = term.spawn(engine.run())
             await banks.start(self._options.banks)
             background = [term.spawn(component.run()) for component in (term.watch, balance_monitor)]
+            background.append(term.spawn(expire_authorizations(engine)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.
                 await banks.wait_for_first_attempts(_TAKEOVER_CONNECT_S)

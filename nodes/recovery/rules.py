@@ -283,7 +283,7 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     was_known = hold.epoch == epoch if hold else recorded is not None and recorded.outcome is Outcome.COMMITTED
     participant.start_batch({key: recorded} if recorded else {}, decision.decided_at_us)
     # The banks verified the payer's authorization when they voted.
-    vote = participant.prepare(Prepare(payment, epoch), is_authorized=True) if commit else None
+    vote = participant.prepare(Prepare(payment, epoch), is_authorized=True, is_replay=True) if commit else None
     conflict = (
         vote if isinstance(vote, Contradiction) else participant.decide(DecisionMessage(*key, epoch, commit))
     )

@@ -9,6 +9,9 @@ so a stolen token is useless without that certificate's key.
     aud   <cluster>                      jti            the id of the session
     sub   the user                       cnf            {"x5t#S256": <certificate thumbprint>}
     role  as in interbank.v1.Role
+
+The token of an operator's request has the subject ``@operator``, which no user can have. It belongs to no session
+and is never returned to a caller. It shows the banks that the operator's certificate made the request.
 """
 
 import math
@@ -22,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.types import Options
 
 from interbank.names import Identity, PeerKind, is_user_name
+from nodes.core.models import BY_OPERATOR
 from nodes.security.signing_keys import TokenKeys, key_id, public_key_to_pem
 from nodes.security.users import Role
 
@@ -29,6 +33,7 @@ LIFETIME_S_MAX = 3600
 LEEWAY_S = 5
 """The tolerated clock skew."""
 
+_OPERATOR_LIFETIME_S = 60
 _ALGORITHM = "ES256"
 _TYPE = "at+jwt"
 _LENGTH_MAX = 2048
@@ -84,7 +89,7 @@ def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePu
     is_valid = (
         all(type(claims[name]) is str for name in ("sub", "jti"))
         and all(type(claims[name]) is int for name in ("role", "iat", "nbf", "exp"))
-        and is_user_name(claims["sub"])
+        and (is_user_name(claims["sub"]) or claims["sub"] == BY_OPERATOR)
         and claims["role"] in list(Role)
         and claims["jti"] != ""
         and 0 < claims["exp"] - claims["iat"] <= LIFETIME_S_MAX
@@ -128,7 +133,7 @@ class TokenIssuer:
     def issue(self, user: str, role: int, *, token_id: str, thumbprint: str, now: float) -> tuple[str, float]:
         """Return a token that is bound to the certificate with ``thumbprint``, and the Unix time of its expiry."""
         issued_at = int(now)
-        expires_at = issued_at + LIFETIME_S_MAX
+        expires_at = issued_at + (_OPERATOR_LIFETIME_S if user == BY_OPERATOR else LIFETIME_S_MAX)
         claims = {
             "iss": _issuer(self._cluster),
             "aud": self._cluster,

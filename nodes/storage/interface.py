@@ -20,12 +20,15 @@ from typing import Self
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.file_watch import FileWatch
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.lease import Lease
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Contradiction, Decision, PaymentKey, Record, TransactionKey
 from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery
+from nodes.core.settlement import Window
+from nodes.core.totals import Totals
 
 
 class DatabaseError(ConfigError):
@@ -101,6 +104,9 @@ class GatewayChanges(Record, frozen=True):
     resolutions: Sequence[Resolution] = ()
     recoveries: Sequence[Recovery] = ()
     chain: ChainPage = ChainPage()
+    windows: Sequence[Window] = ()
+    totals: Totals | None = None
+    """Replaces the stored totals."""
 
 
 class Counters(Record, frozen=True):
@@ -111,7 +117,7 @@ class Counters(Record, frozen=True):
 
 
 class Store(ABC):
-    """What the stores of the gateway and of a bank have in common: a hash chain."""
+    """What the stores of the gateway and of a bank have in common: a hash chain over their records."""
 
     commits: int
     """The number of transactions committed since the store was opened, not counting `fence`."""
@@ -127,6 +133,10 @@ class Store(ABC):
     async def keep_lease(self) -> None:
         """Wait until the lease is lost, and raise `LeaseLost`. The store renews its lease without this call."""
         await asyncio.Event().wait()
+
+    @abstractmethod
+    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+        """Return the sum of the committed records that refer to each transaction, for those that have any."""
 
     @abstractmethod
     async def chain_head(self) -> ChainHead:
@@ -196,7 +206,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
-        """Return the decisions under a payment id, one for each payer who used it."""
+        """Return the decisions under a payment id, one for each payer or initiator who used it."""
 
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
@@ -206,8 +216,32 @@ class GatewayStore(Store):
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         """Return up to ``limit`` decisions from the history of ``user`` below sequence ``before``, newest first.
 
-        A history has all of the user's own payments, and the incoming payments that committed.
+        A history has the decisions for which `Decision.is_visible_to` holds.
         """
+
+    @abstractmethod
+    async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
+        """Like `history`, but the first ``limit`` decisions above sequence ``after``, oldest first."""
+
+    @abstractmethod
+    async def read_followups(self, reference: PaymentKey, limit: int) -> list[Decision]:
+        """Return the first ``limit`` committed decisions that refer to a transaction, oldest first."""
+
+    @abstractmethod
+    async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
+        """Return up to ``limit`` open authorizations whose deadline is at or before ``now_us``, earliest first.
+
+        Only those count whose banks are all in ``banks``. An authorization is open from its commit until a
+        committed decision of a kind in `nodes.core.models.ENDINGS` refers to it.
+        """
+
+    @abstractmethod
+    async def totals(self) -> Totals:
+        """Return the totals that were stored last, or empty ones."""
+
+    @abstractmethod
+    async def windows(self) -> list[Window]:
+        """Return all records of settlement windows, in order of their chain entries."""
 
     @abstractmethod
     async def newest_committed(self, bank: str) -> TransactionKey | None:

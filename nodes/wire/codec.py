@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 from itertools import repeat
 from typing import Any
 
+from msgspec.structs import replace
+
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.hash_chain import HASH_BYTES, ChainHead
@@ -33,6 +35,7 @@ from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 EPOCH_KEY = "x-epoch"
 """The metadata in which the gateway states its epoch when it opens a Transact stream."""
 
+_PAYMENT = Kind.PAYMENT
 _KINDS = {kind.value: kind for kind in Kind}
 _VOTE_KINDS = {kind.value: kind for kind in VoteKind}
 _REASONS = {reason.value: reason for reason in Reason}
@@ -57,9 +60,7 @@ def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
         amounts_minor=[each.amount_minor for each in payments],
         currencies=[each.currency for each in payments],
         kinds=kinds,
-        references={
-            index: reference_to_proto(each.reference) for index, each in enumerate(payments) if each.reference
-        },
+        terms={index: _terms_to_proto(each) for index, each in enumerate(payments) if each.kind is not _PAYMENT},
         tokens=token_indexes.keys(),
         token_indexes=[token_indexes[each.token] for each in authorizations],
         fingerprints=[each.fingerprint for each in authorizations],
@@ -89,22 +90,39 @@ def prepares_from_proto(message: pb.Prepares, epoch: int) -> list[Prepare]:
         raise ProtocolError("token_indexes: must each refer to a token in the message")
     if not _KINDS.keys() >= set(kinds):
         raise ProtocolError("kinds: must each be a known kind of transaction")
-    references = {index: (each.payment_id, each.payer) for index, each in message.references.items()}
-    payments = map(
-        Payment,
-        ids,
-        payers,
-        payer_banks,
-        payees,
-        payee_banks,
-        amounts,
-        currencies,
-        repeat(""),
-        map(_KINDS.__getitem__, kinds),
-        map(references.get, range(len(ids))),
-    )
+    accounts = payers, payer_banks, payees, payee_banks
+    payments = list(map(Payment, ids, *accounts, amounts, currencies, repeat(""), map(_KINDS.__getitem__, kinds)))
+    for index, terms in message.terms.items():
+        if index >= len(payments):
+            raise ProtocolError("terms: must each belong to a request in the message")
+        payments[index] = _with_terms(payments[index], terms)
     authorizations = map(PayerAuthorization, map(tokens.__getitem__, indexes), fingerprints, times)
     return list(map(Prepare, payments, repeat(epoch), authorizations))
+
+
+def _terms_to_proto(payment: Payment) -> pb.Terms:
+    return pb.Terms(
+        reference=reference_to_proto(payment.reference) if payment.reference else None,
+        initiator=payment.initiator,
+        expires_at_us=payment.expires_at_us,
+        released_minor=payment.released_minor,
+        is_remainder=payment.is_remainder,
+    )
+
+
+def _with_terms(payment: Payment, terms: pb.Terms) -> Payment:
+    return replace(
+        payment,
+        reference=_reference_from_proto(terms),
+        initiator=terms.initiator,
+        expires_at_us=terms.expires_at_us,
+        released_minor=terms.released_minor,
+        is_remainder=terms.is_remainder,
+    )
+
+
+def _reference_from_proto(message: pb.Terms | pb.BankTransaction) -> PaymentKey | None:
+    return (message.reference.payment_id, message.reference.payer) if message.HasField("reference") else None
 
 
 def votes_to_proto(votes: Sequence[Vote]) -> pb.Votes:
@@ -199,7 +217,9 @@ def transaction_to_proto(record: Hold | Entry) -> pb.BankTransaction:
         credit_account=record.credit_account,
         amount_minor=record.amount_minor,
         currency=record.currency,
-        kind=pb.TransactionKind.ValueType(record.kind),
+        kind=payment_pb2.TransactionKind.ValueType(record.kind),
+        expires_at_us=record.expires_at_us,
+        released_minor=record.released_minor,
         reference=reference_to_proto(record.reference) if record.reference else None,
     )
     if isinstance(record, Entry):
@@ -224,9 +244,9 @@ def hold_from_proto(message: pb.BankTransaction) -> Hold:
         currency=message.currency,
         at_us=message.held_at_us,
         kind=_KINDS[message.kind],
-        reference=(message.reference.payment_id, message.reference.payer)
-        if message.HasField("reference")
-        else None,
+        reference=_reference_from_proto(message),
+        expires_at_us=message.expires_at_us,
+        released_minor=message.released_minor,
     )
 
 

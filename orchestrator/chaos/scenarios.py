@@ -195,7 +195,7 @@ def _out_of_order_messages(bank: str) -> Iterator[bank_pb2.TransactRequest]:
     commit = bank_pb2.Decisions(payment_ids=[unknown], payers=[PAYERS[0]], epochs=[1], commits=[True])
     prepare = bank_pb2.Prepares(
         payment_ids=[late],
-        kinds=[bank_pb2.TRANSACTION_KIND_PAYMENT],
+        kinds=[payment_pb2.TRANSACTION_KIND_PAYMENT],
         payers=[PAYERS[0]],
         payer_banks=[bank],
         payees=[PAYERS[1]],

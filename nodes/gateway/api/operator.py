@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 
 from interbank.names import is_user_name
-from interbank.v1 import bank_pb2, operator_pb2_grpc
+from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.coordinator import PendingPayment
 from nodes.core.heuristic import (
@@ -157,7 +157,7 @@ async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.Paymen
             payment=payment_to_proto(record, payment.payer),
             epoch=epoch,
             resolution=resolutions.get(TransactionKey(*payment.key, epoch), ""),
-            kind=bank_pb2.TransactionKind.ValueType(payment.kind),
+            kind=payment_pb2.TransactionKind.ValueType(payment.kind),
             reference=reference_to_proto(payment.reference) if payment.reference else None,
             payer_voted_at_us=record.payer_voted_at_us,
             payee_voted_at_us=record.payee_voted_at_us,

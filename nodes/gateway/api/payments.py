@@ -1,4 +1,4 @@
-"""The service for clients: sessions, payments, payment history and balances.
+"""The service for clients: sessions, payments, refunds, authorizations, payment history and balances.
 
 The interceptors have authenticated the caller and checked the role. The handlers check ownership: customers use
 only their own accounts, and other users' payments look as if they did not exist.
@@ -11,6 +11,8 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
+from msgspec.structs import replace
+
 from interbank.names import fold_bank, fold_user, is_user_name
 from interbank.v1 import access_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
@@ -19,27 +21,35 @@ from nodes.common.failpoints import failpoint
 from nodes.core.authorization import fingerprint
 from nodes.core.coordinator import (
     Answer,
-    BankUnavailable,
     BankUnknown,
     Decided,
-    IdempotencyConflict,
-    Overloaded,
-    PendingPayment,
     RecordConflict,
     Request,
 )
-from nodes.core.models import Decision, PayerAuthorization, Payment
-from nodes.core.validation import ValidationError, format_payment_id, parse_payment, parse_payment_id
+from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
+from nodes.core.models import Kind, PayerAuthorization, Payment
+from nodes.core.validation import (
+    ValidationError,
+    format_payment_id,
+    parse_payment,
+    parse_payment_id,
+    validate_followup,
+)
+from nodes.gateway.api.transactions import Transactions, describe_payment, describe_payments
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codec import error_to_proto, payment_id_from_request, payment_to_proto, timestamp_to_proto
+from nodes.gateway.codec import (
+    error_to_proto,
+    payment_id_from_request,
+    payment_to_proto,
+    rejection_error,
+    timestamp_to_proto,
+)
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import (
-    DataLoss,
-    FailedPrecondition,
     NotFound,
     PermissionDenied,
     ResourceExhausted,
@@ -68,7 +78,10 @@ _SEQUENCE_MAX = 2**63 - 1
 class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     """Implements payment.proto, whose comments are the reference for clients."""
 
-    def __init__(self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog) -> None:
+    def __init__(
+        self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog, transactions: Transactions
+    ) -> None:
+        self._transactions = transactions
         self._sessions = sessions
         self._engine = engine
         self._audit = audit
@@ -88,7 +101,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         answer = await self._engine.pay(payment, authorization)
         failpoint("gateway.pay.before-response")
         if not isinstance(answer, Decided):
-            raise _rejection_error(answer)
+            raise rejection_error(answer)
         decision = answer.decision
         return pb.PayResponse(
             payment_id=request.payment_id,
@@ -128,6 +141,55 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         for reader in self._stream_readers:
             reader.cancel()
 
+    # -- refunds and authorizations ---------------------------------------------
+
+    async def Refund(self, request: pb.RefundRequest, context: Context) -> pb.RefundResponse:
+        """Return all or a part of a payment that the user has received."""
+        amount_minor = request.amount_minor if request.HasField("amount_minor") else None
+        original, payment_id = await self._find_original(Kind.REFUND, request, amount_minor)
+        return pb.RefundResponse(**await self._submit(refund_of(original, payment_id, amount_minor, request.memo)))
+
+    async def Authorize(self, request: pb.AuthorizeRequest, context: Context) -> pb.AuthorizeResponse:
+        """Reserve an amount in the user's account for a payee."""
+        payment = _parse_own_payment(request, current_principal().user)
+        duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
+        if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
+            raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
+        expires_at_us = time.time_ns() // 1000 + duration_s * 1_000_000
+        payment = replace(payment, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=duration_s)
+        return pb.AuthorizeResponse(**await self._submit(payment))
+
+    async def Capture(self, request: pb.CaptureRequest, context: Context) -> pb.CaptureResponse:
+        """Take all or a part of an authorization in favor of the user, and release the rest."""
+        amount_minor = request.amount_minor if request.HasField("amount_minor") else None
+        original, payment_id = await self._find_original(Kind.CAPTURE, request, amount_minor)
+        return pb.CaptureResponse(
+            **await self._submit(capture_of(original, payment_id, amount_minor, request.memo))
+        )
+
+    async def Void(self, request: pb.VoidRequest, context: Context) -> pb.VoidResponse:
+        """Release an authorization in favor of the user."""
+        original, payment_id = await self._find_original(Kind.VOID, request, None)
+        void = void_of(original, payment_id, current_principal().user, request.memo)
+        return pb.VoidResponse(**await self._submit(void))
+
+    async def _find_original(
+        self, kind: Kind, request: pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest, amount_minor: int | None
+    ) -> tuple[Payment, bytes]:
+        """Validate the request for a follow-up, and return its original and its own id."""
+        key = payment_id_from_request(request.payment_id), current_principal().user
+        try:
+            validate_followup(amount_minor, request.memo)
+        except ValidationError as error:
+            raise invalid_fields(*error.violations) from error
+        original = await self._transactions.find_original(kind, key, request.original_id, request.original_payer)
+        return original, key[0]
+
+    async def _submit(self, payment: Payment) -> dict[str, Any]:
+        """Execute a transaction, and return the fields of its response."""
+        answer = await self._transactions.submit(payment)
+        return {"payment": payment_to_proto(answer.decision, payment.key[1]), "replayed": answer.replayed}
+
     # -- queries ----------------------------------------------------------------
 
     async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
@@ -138,28 +200,27 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """
         user = self._authorize_subject(request.user)
         payment_id = payment_id_from_request(request.payment_id)
-        record = await self._engine.query(
+        payment = await self._engine.query(
             lambda state: _find_payment(state, payment_id, user, fold_user(request.payer))
         )
-        return pb.GetPaymentResponse(payment=payment_to_proto(record, user))
+        return pb.GetPaymentResponse(payment=payment)
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
         """Return a page of the user's payments, newest first."""
         user = self._authorize_subject(request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
 
-        async def read_page(state: GatewayState) -> list[Decision]:
-            return await state.store.history(
-                user, await _parse_page_token(state.store, request.page_token, user), size + 1
-            )
+        async def read_page(state: GatewayState) -> pb.ListPaymentsResponse:
+            before = await _parse_page_token(state.store, request.page_token, user)
+            decisions = await state.store.history(user, before, size + 1)
+            page = pb.ListPaymentsResponse(payments=await describe_payments(state.store, decisions[:size], user))
+            if len(decisions) > size:
+                # Not the sequence number, which would reveal how many payments other users make.
+                payment_id, payer = decisions[size - 1].payment.key
+                page.next_page_token = f"{payer}/{format_payment_id(payment_id)}"
+            return page
 
-        decisions = await self._engine.query(read_page)
-        page = pb.ListPaymentsResponse(payments=[payment_to_proto(each, user) for each in decisions[:size]])
-        if len(decisions) > size:
-            # Not the sequence number, which would reveal how many payments other users make.
-            last = decisions[size - 1].payment
-            page.next_page_token = f"{last.payer}/{format_payment_id(last.payment_id)}"
-        return page
+        return await self._engine.query(read_page)
 
     async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
         """Return the user's balance at one bank, or at all banks."""
@@ -167,7 +228,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         connections = [each for each in self._engine.sorted_connections() if bank in ("", each.name)]
         unregistered = [name for name in self._engine.unregistered_banks() if bank in ("", name)]
         if bank and not connections and not unregistered:
-            raise _rejection_error(BankUnknown(bank, "bank"))
+            raise rejection_error(BankUnknown(bank, "bank"))
         responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))
         balances = [balance for response in responses.values() for balance in response.balances]
         unavailable = sorted([*errors, *unregistered])
@@ -349,22 +410,20 @@ class _PaymentStream:
         self._user_window.release(len(requests))
 
 
-async def _find_payment(
-    state: GatewayState, payment_id: bytes, user: str, payer: str
-) -> Decision | PendingPayment:
+async def _find_payment(state: GatewayState, payment_id: bytes, user: str, payer: str) -> pb.Payment:
     """Return a payment that ``user`` sent or received, from ``payer`` unless that is empty. Raises `RpcError`."""
     coordinator = state.coordinator
     pending = coordinator.in_flight.get((payment_id, user))
-    if pending is not None and payer in ("", user):
-        return pending
+    if pending is not None and payer in ("", pending.payment.payer):
+        return payment_to_proto(pending, user)
     # The user's own payment first: somebody who paid the user may have used the same id.
     for decision in sorted(
-        await state.store.decisions_of(payment_id), key=lambda each: each.payment.payer != user
+        await state.store.decisions_of(payment_id), key=lambda each: each.payment.key[1] != user
     ):
-        if _is_visible(decision, user) and payer in ("", decision.payment.payer):
-            return decision
+        if decision.is_visible_to(user) and payer in ("", decision.payment.payer):
+            return await describe_payment(state.store, decision, user)
     if bank := coordinator.contradicted.get((payment_id, user)):
-        raise _rejection_error(RecordConflict(bank))
+        raise rejection_error(RecordConflict(bank))
     if coordinator.may_lack_records:
         message = "the gateway's records may be incomplete until it has compared them with every bank's"
         raise Unavailable(message, retry_after_s=_RETRY_AFTER_S)
@@ -378,12 +437,12 @@ async def _parse_page_token(store: GatewayStore, page_token: str, user: str) -> 
     payer, _, payment_id = page_token.partition("/")
     with suppress(ValidationError):
         for decision in await store.decisions_of(parse_payment_id(payment_id)):
-            if decision.payment.payer == payer and _is_visible(decision, user):
+            if decision.payment.key[1] == payer and decision.is_visible_to(user):
                 return decision.sequence
     raise invalid_fields(("page_token", "must be empty or an unchanged next_page_token"))
 
 
-def _parse_own_payment(request: pb.PayRequest, user: str) -> Payment:
+def _parse_own_payment(request: pb.PayRequest | pb.AuthorizeRequest, user: str) -> Payment:
     """Validate a request, and require that it debits an account of ``user``. Raises `RpcError`."""
     accounts = request.payer_account, request.payee_account
     try:
@@ -393,30 +452,6 @@ def _parse_own_payment(request: pb.PayRequest, user: str) -> Payment:
     if payment.payer != user:
         raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
     return payment
-
-
-def _rejection_error(answer: Answer) -> RpcError:
-    """Return the error for a payment that the coordinator did not start."""
-    match answer:
-        case IdempotencyConflict(field):
-            message = (
-                f"this payment id is the idempotency key of another payment: {field} differs;"
-                " look that payment up before you pay under a new id"
-            )
-            return FailedPrecondition(message, [(field, message)])
-        case BankUnknown(bank, field):
-            message = f"there is no bank {bank[:40]!r}"
-            return NotFound(message, [(field, message)])
-        case BankUnavailable(bank):
-            message = f"{bank} is unavailable; the payment was not started, retry with the same id"
-            return Unavailable(message, retry_after_s=_RETRY_AFTER_S)
-        case Overloaded():
-            message = "too many payments are in flight; retry later with the same id"
-            return ResourceExhausted(message, retry_after_s=_RETRY_AFTER_S)
-        case RecordConflict(bank):
-            return DataLoss(f"{bank}'s record of this payment contradicts the gateway's; contact the operator")
-        case _:
-            raise AssertionError(f"{answer} is not a rejection")
 
 
 def _stopping_error() -> RpcError:
@@ -436,12 +471,6 @@ def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:
                 result.reason, result.replayed = answer.decision.reason, answer.replayed
         else:
             result.error.CopyFrom(
-                answer if isinstance(answer, pb.PayError) else error_to_proto(_rejection_error(answer))
+                answer if isinstance(answer, pb.PayError) else error_to_proto(rejection_error(answer))
             )
     return response
-
-
-def _is_visible(decision: Decision, user: str) -> bool:
-    """Return whether ``user`` may see a payment: as its payer, or as its payee if it was committed."""
-    payment = decision.payment
-    return user == payment.payer or (user == payment.payee and decision.is_committed)

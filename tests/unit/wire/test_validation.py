@@ -4,6 +4,7 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
+from nodes.core.models import Kind
 from nodes.core.validation import ProtocolError
 from nodes.wire.validation import (
     validate_balances,
@@ -35,7 +36,7 @@ def totals(bank="HDFC", *currencies):
 
 
 def record(debit="alice", credit="@SBI/INR", state=pb.TRANSACTION_STATE_PREPARED, **fields):
-    defaults = {"key": KEY, "amount_minor": 5, "currency": "INR", "kind": pb.TRANSACTION_KIND_PAYMENT}
+    defaults = {"key": KEY, "amount_minor": 5, "currency": "INR", "kind": Kind.PAYMENT}
     return pb.BankTransaction(state=state, debit_account=debit, credit_account=credit, **defaults | fields)
 
 

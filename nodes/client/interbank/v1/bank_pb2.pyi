@@ -20,22 +20,6 @@ else:
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
-class _TransactionKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
-
-class _TransactionKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
-    TRANSACTION_KIND_UNSPECIFIED: _TransactionKind.ValueType  # 0
-    TRANSACTION_KIND_PAYMENT: _TransactionKind.ValueType  # 1
-
-class TransactionKind(_TransactionKind, metaclass=_TransactionKindEnumTypeWrapper):
-    """What a transaction is for."""
-
-TRANSACTION_KIND_UNSPECIFIED: TransactionKind.ValueType  # 0
-TRANSACTION_KIND_PAYMENT: TransactionKind.ValueType  # 1
-Global___TransactionKind: typing_extensions.TypeAlias = TransactionKind
-
 class _VoteKind:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -90,7 +74,7 @@ class TransactionKey(google.protobuf.message.Message):
     payment_id: builtins.bytes
     """16 bytes."""
     payer: builtins.str
-    """The user who pays. Different users may use the same payment id."""
+    """The user who pays, or else the initiator (see Terms). Each may use the same payment id."""
     epoch: builtins.int
     def __init__(
         self,
@@ -195,19 +179,19 @@ class Prepares(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     @typing.final
-    class ReferencesEntry(google.protobuf.message.Message):
+    class TermsEntry(google.protobuf.message.Message):
         DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
         KEY_FIELD_NUMBER: builtins.int
         VALUE_FIELD_NUMBER: builtins.int
         key: builtins.int
         @property
-        def value(self) -> Global___PaymentKey: ...
+        def value(self) -> Global___Terms: ...
         def __init__(
             self,
             *,
             key: builtins.int = ...,
-            value: Global___PaymentKey | None = ...,
+            value: Global___Terms | None = ...,
         ) -> None: ...
         def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
@@ -224,14 +208,14 @@ class Prepares(google.protobuf.message.Message):
     FINGERPRINTS_FIELD_NUMBER: builtins.int
     ACCEPTED_AT_US_FIELD_NUMBER: builtins.int
     KINDS_FIELD_NUMBER: builtins.int
-    REFERENCES_FIELD_NUMBER: builtins.int
+    TERMS_FIELD_NUMBER: builtins.int
     @property
     def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """16 bytes each."""
 
     @property
     def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """User names, without @BANK."""
+        """User names, without @BANK. An empty name stands for the bank itself."""
 
     @property
     def payer_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
@@ -262,12 +246,12 @@ class Prepares(google.protobuf.message.Message):
         """When the gateway accepted the request, as Unix time in microseconds."""
 
     @property
-    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___TransactionKind.ValueType]:
+    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.payment_pb2.TransactionKind.ValueType]:
         """A bank rejects a message with a kind that it does not know."""
 
     @property
-    def references(self) -> google.protobuf.internal.containers.MessageMap[builtins.int, Global___PaymentKey]:
-        """The earlier transaction that a request refers to, by the request's index. Most have none."""
+    def terms(self) -> google.protobuf.internal.containers.MessageMap[builtins.int, Global___Terms]:
+        """By the request's index. A plain payment has none."""
 
     def __init__(
         self,
@@ -283,12 +267,49 @@ class Prepares(google.protobuf.message.Message):
         token_indexes: collections.abc.Iterable[builtins.int] | None = ...,
         fingerprints: collections.abc.Iterable[builtins.int] | None = ...,
         accepted_at_us: collections.abc.Iterable[builtins.int] | None = ...,
-        kinds: collections.abc.Iterable[Global___TransactionKind.ValueType] | None = ...,
-        references: collections.abc.Mapping[builtins.int, Global___PaymentKey] | None = ...,
+        kinds: collections.abc.Iterable[interbank.v1.payment_pb2.TransactionKind.ValueType] | None = ...,
+        terms: collections.abc.Mapping[builtins.int, Global___Terms] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "kinds", b"kinds", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "references", b"references", "token_indexes", b"token_indexes", "tokens", b"tokens"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "kinds", b"kinds", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "terms", b"terms", "token_indexes", b"token_indexes", "tokens", b"tokens"]) -> None: ...
 
 Global___Prepares: typing_extensions.TypeAlias = Prepares
+
+@typing.final
+class Terms(google.protobuf.message.Message):
+    """The fields that only some kinds of transaction have (nodes/core/models.py)."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: builtins.int
+    INITIATOR_FIELD_NUMBER: builtins.int
+    EXPIRES_AT_US_FIELD_NUMBER: builtins.int
+    RELEASED_MINOR_FIELD_NUMBER: builtins.int
+    IS_REMAINDER_FIELD_NUMBER: builtins.int
+    initiator: builtins.str
+    """Who ordered it, if not the payer: the payee, "@operator" or "@gateway"."""
+    expires_at_us: builtins.int
+    """The deadline of an authorization, as Unix time in microseconds."""
+    released_minor: builtins.int
+    """The part of an authorization that a capture releases."""
+    is_remainder: builtins.bool
+    """Whether a refund was requested without an amount."""
+    @property
+    def reference(self) -> Global___PaymentKey:
+        """The earlier transaction that it refers to."""
+
+    def __init__(
+        self,
+        *,
+        reference: Global___PaymentKey | None = ...,
+        initiator: builtins.str = ...,
+        expires_at_us: builtins.int = ...,
+        released_minor: builtins.int = ...,
+        is_remainder: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["reference", b"reference"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["expires_at_us", b"expires_at_us", "initiator", b"initiator", "is_remainder", b"is_remainder", "reference", b"reference", "released_minor", b"released_minor"]) -> None: ...
+
+Global___Terms: typing_extensions.TypeAlias = Terms
 
 @typing.final
 class PaymentKey(google.protobuf.message.Message):
@@ -656,6 +677,8 @@ class BankTransaction(google.protobuf.message.Message):
     KIND_FIELD_NUMBER: builtins.int
     REFERENCE_FIELD_NUMBER: builtins.int
     HELD_AT_US_FIELD_NUMBER: builtins.int
+    EXPIRES_AT_US_FIELD_NUMBER: builtins.int
+    RELEASED_MINOR_FIELD_NUMBER: builtins.int
     state: Global___TransactionState.ValueType
     reason: interbank.v1.payment_pb2.DeclineReason.ValueType
     at_us: builtins.int
@@ -665,9 +688,12 @@ class BankTransaction(google.protobuf.message.Message):
     credit_account: builtins.str
     amount_minor: builtins.int
     currency: builtins.str
-    kind: Global___TransactionKind.ValueType
+    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
     held_at_us: builtins.int
     """When the hold was placed, if the transaction is prepared or committed."""
+    expires_at_us: builtins.int
+    """As in Terms."""
+    released_minor: builtins.int
     @property
     def key(self) -> Global___TransactionKey: ...
     @property
@@ -683,12 +709,14 @@ class BankTransaction(google.protobuf.message.Message):
         credit_account: builtins.str = ...,
         amount_minor: builtins.int = ...,
         currency: builtins.str = ...,
-        kind: Global___TransactionKind.ValueType = ...,
+        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
         reference: Global___PaymentKey | None = ...,
         held_at_us: builtins.int = ...,
+        expires_at_us: builtins.int = ...,
+        released_minor: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["key", b"key", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "reason", b"reason", "reference", b"reference", "state", b"state"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "expires_at_us", b"expires_at_us", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "reason", b"reason", "reference", b"reference", "released_minor", b"released_minor", "state", b"state"]) -> None: ...
 
 Global___BankTransaction: typing_extensions.TypeAlias = BankTransaction
 

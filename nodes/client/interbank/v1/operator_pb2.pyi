@@ -403,7 +403,7 @@ class PaymentTrace(google.protobuf.message.Message):
     epoch: builtins.int
     resolution: builtins.str
     """The actor and the reason of a heuristic decision; empty if there was none."""
-    kind: interbank.v1.bank_pb2.TransactionKind.ValueType
+    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
     payer_voted_at_us: builtins.int
     """When the vote of the payer's bank reached the gateway, as Unix time in microseconds; 0 if it
     has not arrived, or arrived after the decision.
@@ -425,7 +425,7 @@ class PaymentTrace(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         banks: collections.abc.Iterable[Global___BankTrace] | None = ...,
         resolution: builtins.str = ...,
-        kind: interbank.v1.bank_pb2.TransactionKind.ValueType = ...,
+        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
         reference: interbank.v1.bank_pb2.PaymentKey | None = ...,
         payer_voted_at_us: builtins.int = ...,
         payee_voted_at_us: builtins.int = ...,

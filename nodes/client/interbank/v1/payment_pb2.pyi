@@ -37,6 +37,10 @@ hyphens is itself, in lower case. Any other text, unless it is blank, becomes th
 version 5 of its exact UTF-8 bytes in the namespace 6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90.
 For example, order-1042 becomes 9e1970a5-96dd-5123-ab9a-fe3c629d306e.
 
+Refund, Authorize, Capture and Void follow the same rules, and share the caller's payment ids
+with Pay. A payee who looks for a payment must check `kind` as well as `outcome`: a committed
+authorization has moved no money yet.
+
 A rejection applies only to the attempt that received it. An earlier attempt that got
 no response may have been accepted, or may still arrive. Call GetPayment with the user
 as payer. Its NOT_FOUND is final only five minutes after the last attempt.
@@ -45,6 +49,7 @@ as payer. Its NOT_FOUND is final only five minutes after the last attempt.
 import builtins
 import collections.abc
 import google.protobuf.descriptor
+import google.protobuf.duration_pb2
 import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
@@ -70,7 +75,7 @@ class _OutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTy
     OUTCOME_PENDING: _Outcome.ValueType  # 1
     """In flight. Poll again."""
     OUTCOME_COMMITTED: _Outcome.ValueType  # 2
-    """Final: the money has moved."""
+    """Final: the money has moved, or the transaction has had the effect of its kind."""
     OUTCOME_DECLINED: _Outcome.ValueType  # 3
     """Final: no money has moved or will move. See the reason."""
 
@@ -80,7 +85,7 @@ OUTCOME_UNSPECIFIED: Outcome.ValueType  # 0
 OUTCOME_PENDING: Outcome.ValueType  # 1
 """In flight. Poll again."""
 OUTCOME_COMMITTED: Outcome.ValueType  # 2
-"""Final: the money has moved."""
+"""Final: the money has moved, or the transaction has had the effect of its kind."""
 OUTCOME_DECLINED: Outcome.ValueType  # 3
 """Final: no money has moved or will move. See the reason."""
 Global___Outcome: typing_extensions.TypeAlias = Outcome
@@ -104,6 +109,28 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """A bank had already recorded an abort for this attempt."""
     DECLINE_REASON_NOT_AUTHORIZED: _DeclineReason.ValueType  # 8
     """A bank could not verify that the payer authorized this payment."""
+    DECLINE_REASON_NOT_REFUNDABLE: _DeclineReason.ValueType  # 9
+    """Only a payment or a capture can be refunded."""
+    DECLINE_REASON_EXCEEDS_REFUNDABLE: _DeclineReason.ValueType  # 10
+    """The amount is more than what has not been refunded yet, or nothing is left."""
+    DECLINE_REASON_NOT_AN_AUTHORIZATION: _DeclineReason.ValueType  # 11
+    """Only an authorization can be captured or voided."""
+    DECLINE_REASON_AUTHORIZATION_EXPIRED: _DeclineReason.ValueType  # 12
+    DECLINE_REASON_ALREADY_CAPTURED: _DeclineReason.ValueType  # 13
+    DECLINE_REASON_ALREADY_VOIDED: _DeclineReason.ValueType  # 14
+    DECLINE_REASON_EXCEEDS_AUTHORIZED: _DeclineReason.ValueType  # 15
+    DECLINE_REASON_USER_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 16
+    """The payer's limit for one payment, or for the day."""
+    DECLINE_REASON_BANK_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 17
+    """The net debit cap of the payer's bank."""
+    DECLINE_REASON_ACCOUNT_FROZEN: _DeclineReason.ValueType  # 18
+    """The payer's account."""
+    DECLINE_REASON_ACCOUNT_CLOSED: _DeclineReason.ValueType  # 19
+    DECLINE_REASON_PAYEE_CANNOT_RECEIVE: _DeclineReason.ValueType  # 20
+    """The payee's account is frozen or closed."""
+    DECLINE_REASON_ACCOUNT_NOT_EMPTY: _DeclineReason.ValueType  # 21
+    """An account cannot be closed while it has a balance or expects a payment in flight."""
+    DECLINE_REASON_ALREADY_SETTLED: _DeclineReason.ValueType  # 22
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper): ...
 
@@ -120,7 +147,123 @@ DECLINE_REASON_ABORTED_BY_BANK: DeclineReason.ValueType  # 7
 """A bank had already recorded an abort for this attempt."""
 DECLINE_REASON_NOT_AUTHORIZED: DeclineReason.ValueType  # 8
 """A bank could not verify that the payer authorized this payment."""
+DECLINE_REASON_NOT_REFUNDABLE: DeclineReason.ValueType  # 9
+"""Only a payment or a capture can be refunded."""
+DECLINE_REASON_EXCEEDS_REFUNDABLE: DeclineReason.ValueType  # 10
+"""The amount is more than what has not been refunded yet, or nothing is left."""
+DECLINE_REASON_NOT_AN_AUTHORIZATION: DeclineReason.ValueType  # 11
+"""Only an authorization can be captured or voided."""
+DECLINE_REASON_AUTHORIZATION_EXPIRED: DeclineReason.ValueType  # 12
+DECLINE_REASON_ALREADY_CAPTURED: DeclineReason.ValueType  # 13
+DECLINE_REASON_ALREADY_VOIDED: DeclineReason.ValueType  # 14
+DECLINE_REASON_EXCEEDS_AUTHORIZED: DeclineReason.ValueType  # 15
+DECLINE_REASON_USER_LIMIT_EXCEEDED: DeclineReason.ValueType  # 16
+"""The payer's limit for one payment, or for the day."""
+DECLINE_REASON_BANK_LIMIT_EXCEEDED: DeclineReason.ValueType  # 17
+"""The net debit cap of the payer's bank."""
+DECLINE_REASON_ACCOUNT_FROZEN: DeclineReason.ValueType  # 18
+"""The payer's account."""
+DECLINE_REASON_ACCOUNT_CLOSED: DeclineReason.ValueType  # 19
+DECLINE_REASON_PAYEE_CANNOT_RECEIVE: DeclineReason.ValueType  # 20
+"""The payee's account is frozen or closed."""
+DECLINE_REASON_ACCOUNT_NOT_EMPTY: DeclineReason.ValueType  # 21
+"""An account cannot be closed while it has a balance or expects a payment in flight."""
+DECLINE_REASON_ALREADY_SETTLED: DeclineReason.ValueType  # 22
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
+
+class _TransactionKind:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _TransactionKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    TRANSACTION_KIND_UNSPECIFIED: _TransactionKind.ValueType  # 0
+    TRANSACTION_KIND_PAYMENT: _TransactionKind.ValueType  # 1
+    TRANSACTION_KIND_REFUND: _TransactionKind.ValueType  # 2
+    """Its payer is the payee of the original."""
+    TRANSACTION_KIND_AUTHORIZATION: _TransactionKind.ValueType  # 3
+    """Reserves the amount in the payer's account. It moves no money."""
+    TRANSACTION_KIND_CAPTURE: _TransactionKind.ValueType  # 4
+    TRANSACTION_KIND_VOID: _TransactionKind.ValueType  # 5
+    """These two release a reservation. They move no money."""
+    TRANSACTION_KIND_EXPIRY: _TransactionKind.ValueType  # 6
+    TRANSACTION_KIND_DEPOSIT: _TransactionKind.ValueType  # 7
+    """An operator pays money in or out."""
+    TRANSACTION_KIND_WITHDRAWAL: _TransactionKind.ValueType  # 8
+    TRANSACTION_KIND_SETTLEMENT: _TransactionKind.ValueType  # 9
+    """Cancels what the payee's bank owed the payer's for a settlement window."""
+    TRANSACTION_KIND_FREEZE: _TransactionKind.ValueType  # 10
+    """These three change the status of the payer's account. Their amount is 0."""
+    TRANSACTION_KIND_UNFREEZE: _TransactionKind.ValueType  # 11
+    TRANSACTION_KIND_CLOSE: _TransactionKind.ValueType  # 12
+
+class TransactionKind(_TransactionKind, metaclass=_TransactionKindEnumTypeWrapper):
+    """What a transaction is for. An account without a user, such as @HDFC, is the bank itself."""
+
+TRANSACTION_KIND_UNSPECIFIED: TransactionKind.ValueType  # 0
+TRANSACTION_KIND_PAYMENT: TransactionKind.ValueType  # 1
+TRANSACTION_KIND_REFUND: TransactionKind.ValueType  # 2
+"""Its payer is the payee of the original."""
+TRANSACTION_KIND_AUTHORIZATION: TransactionKind.ValueType  # 3
+"""Reserves the amount in the payer's account. It moves no money."""
+TRANSACTION_KIND_CAPTURE: TransactionKind.ValueType  # 4
+TRANSACTION_KIND_VOID: TransactionKind.ValueType  # 5
+"""These two release a reservation. They move no money."""
+TRANSACTION_KIND_EXPIRY: TransactionKind.ValueType  # 6
+TRANSACTION_KIND_DEPOSIT: TransactionKind.ValueType  # 7
+"""An operator pays money in or out."""
+TRANSACTION_KIND_WITHDRAWAL: TransactionKind.ValueType  # 8
+TRANSACTION_KIND_SETTLEMENT: TransactionKind.ValueType  # 9
+"""Cancels what the payee's bank owed the payer's for a settlement window."""
+TRANSACTION_KIND_FREEZE: TransactionKind.ValueType  # 10
+"""These three change the status of the payer's account. Their amount is 0."""
+TRANSACTION_KIND_UNFREEZE: TransactionKind.ValueType  # 11
+TRANSACTION_KIND_CLOSE: TransactionKind.ValueType  # 12
+Global___TransactionKind: typing_extensions.TypeAlias = TransactionKind
+
+class _AuthorizationState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _AuthorizationStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AuthorizationState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    AUTHORIZATION_STATE_UNSPECIFIED: _AuthorizationState.ValueType  # 0
+    AUTHORIZATION_STATE_AUTHORIZED: _AuthorizationState.ValueType  # 1
+    """From expires_at on it cannot be captured or voided, even if it has not been released yet."""
+    AUTHORIZATION_STATE_CAPTURED: _AuthorizationState.ValueType  # 2
+    AUTHORIZATION_STATE_VOIDED: _AuthorizationState.ValueType  # 3
+    AUTHORIZATION_STATE_EXPIRED: _AuthorizationState.ValueType  # 4
+
+class AuthorizationState(_AuthorizationState, metaclass=_AuthorizationStateEnumTypeWrapper): ...
+
+AUTHORIZATION_STATE_UNSPECIFIED: AuthorizationState.ValueType  # 0
+AUTHORIZATION_STATE_AUTHORIZED: AuthorizationState.ValueType  # 1
+"""From expires_at on it cannot be captured or voided, even if it has not been released yet."""
+AUTHORIZATION_STATE_CAPTURED: AuthorizationState.ValueType  # 2
+AUTHORIZATION_STATE_VOIDED: AuthorizationState.ValueType  # 3
+AUTHORIZATION_STATE_EXPIRED: AuthorizationState.ValueType  # 4
+Global___AuthorizationState: typing_extensions.TypeAlias = AuthorizationState
+
+class _AccountStatus:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _AccountStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AccountStatus.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    ACCOUNT_STATUS_UNSPECIFIED: _AccountStatus.ValueType  # 0
+    ACCOUNT_STATUS_ACTIVE: _AccountStatus.ValueType  # 1
+    ACCOUNT_STATUS_FROZEN: _AccountStatus.ValueType  # 2
+    """It can neither pay nor receive. Its authorizations can still be voided, and expire."""
+    ACCOUNT_STATUS_CLOSED: _AccountStatus.ValueType  # 3
+
+class AccountStatus(_AccountStatus, metaclass=_AccountStatusEnumTypeWrapper): ...
+
+ACCOUNT_STATUS_UNSPECIFIED: AccountStatus.ValueType  # 0
+ACCOUNT_STATUS_ACTIVE: AccountStatus.ValueType  # 1
+ACCOUNT_STATUS_FROZEN: AccountStatus.ValueType  # 2
+"""It can neither pay nor receive. Its authorizations can still be voided, and expire."""
+ACCOUNT_STATUS_CLOSED: AccountStatus.ValueType  # 3
+Global___AccountStatus: typing_extensions.TypeAlias = AccountStatus
 
 class _Direction:
     ValueType = typing.NewType("ValueType", builtins.int)
@@ -463,6 +606,230 @@ class FieldViolation(google.protobuf.message.Message):
 Global___FieldViolation: typing_extensions.TypeAlias = FieldViolation
 
 @typing.final
+class RefundRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    """The idempotency key of this refund, as in PayRequest."""
+    original_id: builtins.str
+    """The payment_id of the payment, capture or captured authorization, whose payee is the caller."""
+    original_payer: builtins.str
+    """Its payer. Required if several payers have used that id with the caller."""
+    amount_minor: builtins.int
+    """Positive. If absent, all that has not been refunded; a retry means the same amount."""
+    memo: builtins.str
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+        original_id: builtins.str = ...,
+        original_payer: builtins.str = ...,
+        amount_minor: builtins.int | None = ...,
+        memo: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+
+Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
+
+@typing.final
+class RefundResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    replayed: builtins.bool
+    """As in PayResponse."""
+    @property
+    def payment(self) -> Global___Payment:
+        """COMMITTED or DECLINED, durably recorded before this response was sent."""
+
+    def __init__(
+        self,
+        *,
+        payment: Global___Payment | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+
+Global___RefundResponse: typing_extensions.TypeAlias = RefundResponse
+
+@typing.final
+class AuthorizeRequest(google.protobuf.message.Message):
+    """The first six fields are those of PayRequest."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    DURATION_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    payer_account: builtins.str
+    payee_account: builtins.str
+    amount_minor: builtins.int
+    currency: builtins.str
+    memo: builtins.str
+    @property
+    def duration(self) -> google.protobuf.duration_pb2.Duration:
+        """Whole seconds, from 1 second to 30 days. 7 days if absent."""
+
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+        payer_account: builtins.str = ...,
+        payee_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        currency: builtins.str = ...,
+        memo: builtins.str = ...,
+        duration: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["duration", b"duration"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "duration", b"duration", "memo", b"memo", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+
+Global___AuthorizeRequest: typing_extensions.TypeAlias = AuthorizeRequest
+
+@typing.final
+class AuthorizeResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    replayed: builtins.bool
+    """As in PayResponse."""
+    @property
+    def payment(self) -> Global___Payment:
+        """COMMITTED or DECLINED, durably recorded before this response was sent."""
+
+    def __init__(
+        self,
+        *,
+        payment: Global___Payment | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+
+Global___AuthorizeResponse: typing_extensions.TypeAlias = AuthorizeResponse
+
+@typing.final
+class CaptureRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    """The idempotency key of this capture, as in PayRequest."""
+    original_id: builtins.str
+    """The payment_id of the authorization, whose payee is the caller."""
+    original_payer: builtins.str
+    """Its payer. Required if several payers have used that id with the caller."""
+    amount_minor: builtins.int
+    """Positive. If absent, the authorized amount."""
+    memo: builtins.str
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+        original_id: builtins.str = ...,
+        original_payer: builtins.str = ...,
+        amount_minor: builtins.int | None = ...,
+        memo: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+
+Global___CaptureRequest: typing_extensions.TypeAlias = CaptureRequest
+
+@typing.final
+class CaptureResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    replayed: builtins.bool
+    """As in PayResponse."""
+    @property
+    def payment(self) -> Global___Payment:
+        """COMMITTED or DECLINED, durably recorded before this response was sent."""
+
+    def __init__(
+        self,
+        *,
+        payment: Global___Payment | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+
+Global___CaptureResponse: typing_extensions.TypeAlias = CaptureResponse
+
+@typing.final
+class VoidRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    """The idempotency key of this void, as in PayRequest."""
+    original_id: builtins.str
+    """The payment_id of the authorization, whose payee is the caller."""
+    original_payer: builtins.str
+    """Its payer. Required if several payers have used that id with the caller."""
+    memo: builtins.str
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+        original_id: builtins.str = ...,
+        original_payer: builtins.str = ...,
+        memo: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+
+Global___VoidRequest: typing_extensions.TypeAlias = VoidRequest
+
+@typing.final
+class VoidResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    replayed: builtins.bool
+    """As in PayResponse."""
+    @property
+    def payment(self) -> Global___Payment:
+        """COMMITTED or DECLINED, durably recorded before this response was sent."""
+
+    def __init__(
+        self,
+        *,
+        payment: Global___Payment | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+
+Global___VoidResponse: typing_extensions.TypeAlias = VoidResponse
+
+@typing.final
 class GetPaymentRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -517,6 +884,15 @@ class Payment(google.protobuf.message.Message):
     DIRECTION_FIELD_NUMBER: builtins.int
     CREATED_AT_FIELD_NUMBER: builtins.int
     DECIDED_AT_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: builtins.int
+    EXPIRES_AT_FIELD_NUMBER: builtins.int
+    RELEASED_MINOR_FIELD_NUMBER: builtins.int
+    REFUNDED_MINOR_FIELD_NUMBER: builtins.int
+    AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
+    CAPTURED_MINOR_FIELD_NUMBER: builtins.int
+    REFUND_IDS_FIELD_NUMBER: builtins.int
+    ENDED_BY_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     payer_account: builtins.str
     payee_account: builtins.str
@@ -526,11 +902,36 @@ class Payment(google.protobuf.message.Message):
     outcome: Global___Outcome.ValueType
     reason: Global___DeclineReason.ValueType
     direction: Global___Direction.ValueType
+    kind: Global___TransactionKind.ValueType
+    original_id: builtins.str
+    """For a refund, capture, void or expiry: the payment_id of the transaction that it refers to."""
+    released_minor: builtins.int
+    """For a capture: the part of the authorization that it released."""
+    refunded_minor: builtins.int
+    """The remaining fields change over time. Only GetPayment and ListPayments set them.
+
+    For a payment or a capture: the sum of its committed refunds. GetPayment also sets it for
+    a captured authorization.
+    """
+    authorization_state: Global___AuthorizationState.ValueType
+    """For a committed authorization."""
+    captured_minor: builtins.int
+    ended_by_id: builtins.str
     @property
     def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
     def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """Absent while the outcome is PENDING."""
+
+    @property
+    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """For an authorization: its deadline."""
+
+    @property
+    def refund_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """GetPayment only: the ids of the first 1,000 committed refunds, and of the capture, void or
+        expiry that ended an authorization.
+        """
 
     def __init__(
         self,
@@ -546,9 +947,18 @@ class Payment(google.protobuf.message.Message):
         direction: Global___Direction.ValueType = ...,
         created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        kind: Global___TransactionKind.ValueType = ...,
+        original_id: builtins.str = ...,
+        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        released_minor: builtins.int = ...,
+        refunded_minor: builtins.int = ...,
+        authorization_state: Global___AuthorizationState.ValueType = ...,
+        captured_minor: builtins.int = ...,
+        refund_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        ended_by_id: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "memo", b"memo", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "decided_at", b"decided_at", "direction", b"direction", "ended_by_id", b"ended_by_id", "expires_at", b"expires_at", "kind", b"kind", "memo", b"memo", "original_id", b"original_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 
@@ -647,14 +1057,19 @@ class Balance(google.protobuf.message.Message):
     HELD_MINOR_FIELD_NUMBER: builtins.int
     AVAILABLE_MINOR_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    RESERVED_MINOR_FIELD_NUMBER: builtins.int
+    STATUS_FIELD_NUMBER: builtins.int
     account: builtins.str
     posted_minor: builtins.int
     """The balance in the ledger."""
     held_minor: builtins.int
     """Held for payments in flight."""
     available_minor: builtins.int
-    """posted - held: what the user can spend."""
+    """posted - held - reserved: what the user can spend."""
     currency: builtins.str
+    reserved_minor: builtins.int
+    """Reserved for open authorizations."""
+    status: Global___AccountStatus.ValueType
     def __init__(
         self,
         *,
@@ -663,7 +1078,9 @@ class Balance(google.protobuf.message.Message):
         held_minor: builtins.int = ...,
         available_minor: builtins.int = ...,
         currency: builtins.str = ...,
+        reserved_minor: builtins.int = ...,
+        status: Global___AccountStatus.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor", "reserved_minor", b"reserved_minor", "status", b"status"]) -> None: ...
 
 Global___Balance: typing_extensions.TypeAlias = Balance

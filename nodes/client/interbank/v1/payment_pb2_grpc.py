@@ -59,6 +59,26 @@ class PaymentServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_payment__pb2.PayManyRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payment__pb2.PayManyResponse.FromString,
                 _registered_method=True)
+        self.Refund = channel.unary_unary(
+                '/interbank.v1.PaymentService/Refund',
+                request_serializer=interbank_dot_v1_dot_payment__pb2.RefundRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payment__pb2.RefundResponse.FromString,
+                _registered_method=True)
+        self.Authorize = channel.unary_unary(
+                '/interbank.v1.PaymentService/Authorize',
+                request_serializer=interbank_dot_v1_dot_payment__pb2.AuthorizeRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payment__pb2.AuthorizeResponse.FromString,
+                _registered_method=True)
+        self.Capture = channel.unary_unary(
+                '/interbank.v1.PaymentService/Capture',
+                request_serializer=interbank_dot_v1_dot_payment__pb2.CaptureRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payment__pb2.CaptureResponse.FromString,
+                _registered_method=True)
+        self.Void = channel.unary_unary(
+                '/interbank.v1.PaymentService/Void',
+                request_serializer=interbank_dot_v1_dot_payment__pb2.VoidRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payment__pb2.VoidResponse.FromString,
+                _registered_method=True)
         self.GetPayment = channel.unary_unary(
                 '/interbank.v1.PaymentService/GetPayment',
                 request_serializer=interbank_dot_v1_dot_payment__pb2.GetPaymentRequest.SerializeToString,
@@ -123,6 +143,36 @@ class PaymentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Refund(self, request, context):
+        """Returns all or a part of a payment or a capture to its payer. Only its payee may call this;
+        anybody else gets NOT_FOUND. The refunds of a payment never exceed its amount.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Authorize(self, request, context):
+        """Reserves an amount in the caller's account for a payee, who can capture it until it expires.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Capture(self, request, context):
+        """Ends an authorization: pays all or a part of it, and releases the rest. Only its payee may
+        call this; anybody else gets NOT_FOUND. A capture that is declined leaves it as it was.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Void(self, request, context):
+        """Ends an authorization, and releases all of it. Only its payee may call this, as for Capture.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetPayment(self, request, context):
         """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
         means that no such payment has arrived yet; it may still arrive. A payee should set
@@ -173,6 +223,26 @@ def add_PaymentServiceServicer_to_server(servicer, server):
                     servicer.PayMany,
                     request_deserializer=interbank_dot_v1_dot_payment__pb2.PayManyRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payment__pb2.PayManyResponse.SerializeToString,
+            ),
+            'Refund': grpc.unary_unary_rpc_method_handler(
+                    servicer.Refund,
+                    request_deserializer=interbank_dot_v1_dot_payment__pb2.RefundRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payment__pb2.RefundResponse.SerializeToString,
+            ),
+            'Authorize': grpc.unary_unary_rpc_method_handler(
+                    servicer.Authorize,
+                    request_deserializer=interbank_dot_v1_dot_payment__pb2.AuthorizeRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payment__pb2.AuthorizeResponse.SerializeToString,
+            ),
+            'Capture': grpc.unary_unary_rpc_method_handler(
+                    servicer.Capture,
+                    request_deserializer=interbank_dot_v1_dot_payment__pb2.CaptureRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payment__pb2.CaptureResponse.SerializeToString,
+            ),
+            'Void': grpc.unary_unary_rpc_method_handler(
+                    servicer.Void,
+                    request_deserializer=interbank_dot_v1_dot_payment__pb2.VoidRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payment__pb2.VoidResponse.SerializeToString,
             ),
             'GetPayment': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPayment,
@@ -325,6 +395,114 @@ class PaymentService(object):
             '/interbank.v1.PaymentService/PayMany',
             interbank_dot_v1_dot_payment__pb2.PayManyRequest.SerializeToString,
             interbank_dot_v1_dot_payment__pb2.PayManyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Refund(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PaymentService/Refund',
+            interbank_dot_v1_dot_payment__pb2.RefundRequest.SerializeToString,
+            interbank_dot_v1_dot_payment__pb2.RefundResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Authorize(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PaymentService/Authorize',
+            interbank_dot_v1_dot_payment__pb2.AuthorizeRequest.SerializeToString,
+            interbank_dot_v1_dot_payment__pb2.AuthorizeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Capture(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PaymentService/Capture',
+            interbank_dot_v1_dot_payment__pb2.CaptureRequest.SerializeToString,
+            interbank_dot_v1_dot_payment__pb2.CaptureResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Void(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PaymentService/Void',
+            interbank_dot_v1_dot_payment__pb2.VoidRequest.SerializeToString,
+            interbank_dot_v1_dot_payment__pb2.VoidResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,6 +37,10 @@ hyphens is itself, in lower case. Any other text, unless it is blank, becomes th
 version 5 of its exact UTF-8 bytes in the namespace 6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90.
 For example, order-1042 becomes 9e1970a5-96dd-5123-ab9a-fe3c629d306e.
 
+Refund, Authorize, Capture and Void follow the same rules, and share the caller's payment ids
+with Pay. A payee who looks for a payment must check `kind` as well as `outcome`: a committed
+authorization has moved no money yet.
+
 A rejection applies only to the attempt that received it. An earlier attempt that got
 no response may have been accepted, or may still arrive. Call GetPayment with the user
 as payer. Its NOT_FOUND is final only five minutes after the last attempt.
@@ -144,6 +148,70 @@ _PaymentServicePayManyType = typing_extensions.TypeVar(
     ],
 )
 
+_PaymentServiceRefundType = typing_extensions.TypeVar(
+    '_PaymentServiceRefundType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.RefundRequest,
+        interbank.v1.payment_pb2.RefundResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.RefundRequest,
+        interbank.v1.payment_pb2.RefundResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.RefundRequest,
+        interbank.v1.payment_pb2.RefundResponse,
+    ],
+)
+
+_PaymentServiceAuthorizeType = typing_extensions.TypeVar(
+    '_PaymentServiceAuthorizeType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.AuthorizeRequest,
+        interbank.v1.payment_pb2.AuthorizeResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.AuthorizeRequest,
+        interbank.v1.payment_pb2.AuthorizeResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.AuthorizeRequest,
+        interbank.v1.payment_pb2.AuthorizeResponse,
+    ],
+)
+
+_PaymentServiceCaptureType = typing_extensions.TypeVar(
+    '_PaymentServiceCaptureType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.CaptureRequest,
+        interbank.v1.payment_pb2.CaptureResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.CaptureRequest,
+        interbank.v1.payment_pb2.CaptureResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.CaptureRequest,
+        interbank.v1.payment_pb2.CaptureResponse,
+    ],
+)
+
+_PaymentServiceVoidType = typing_extensions.TypeVar(
+    '_PaymentServiceVoidType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.VoidRequest,
+        interbank.v1.payment_pb2.VoidResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.VoidRequest,
+        interbank.v1.payment_pb2.VoidResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.VoidRequest,
+        interbank.v1.payment_pb2.VoidResponse,
+    ],
+)
+
 _PaymentServiceGetPaymentType = typing_extensions.TypeVar(
     '_PaymentServiceGetPaymentType',
     grpc.UnaryUnaryMultiCallable[
@@ -192,7 +260,7 @@ _PaymentServiceGetBalanceType = typing_extensions.TypeVar(
     ],
 )
 
-class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServiceLogoutType, _PaymentServiceListSessionsType, _PaymentServicePayType, _PaymentServicePayManyType, _PaymentServiceGetPaymentType, _PaymentServiceListPaymentsType, _PaymentServiceGetBalanceType]):
+class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServiceLogoutType, _PaymentServiceListSessionsType, _PaymentServicePayType, _PaymentServicePayManyType, _PaymentServiceRefundType, _PaymentServiceAuthorizeType, _PaymentServiceCaptureType, _PaymentServiceVoidType, _PaymentServiceGetPaymentType, _PaymentServiceListPaymentsType, _PaymentServiceGetBalanceType]):
     @typing.overload
     def __init__(self: PaymentServiceStub[
         grpc.UnaryUnaryMultiCallable[
@@ -214,6 +282,22 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
         grpc.StreamStreamMultiCallable[
             interbank.v1.payment_pb2.PayManyRequest,
             interbank.v1.payment_pb2.PayManyResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.RefundRequest,
+            interbank.v1.payment_pb2.RefundResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.AuthorizeRequest,
+            interbank.v1.payment_pb2.AuthorizeResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.CaptureRequest,
+            interbank.v1.payment_pb2.CaptureResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.VoidRequest,
+            interbank.v1.payment_pb2.VoidResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.payment_pb2.GetPaymentRequest,
@@ -250,6 +334,22 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
         grpc.aio.StreamStreamMultiCallable[
             interbank.v1.payment_pb2.PayManyRequest,
             interbank.v1.payment_pb2.PayManyResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.RefundRequest,
+            interbank.v1.payment_pb2.RefundResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.AuthorizeRequest,
+            interbank.v1.payment_pb2.AuthorizeResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.CaptureRequest,
+            interbank.v1.payment_pb2.CaptureResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.VoidRequest,
+            interbank.v1.payment_pb2.VoidResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.payment_pb2.GetPaymentRequest,
@@ -292,6 +392,22 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
     """
 
+    Refund: _PaymentServiceRefundType
+    """Returns all or a part of a payment or a capture to its payer. Only its payee may call this;
+    anybody else gets NOT_FOUND. The refunds of a payment never exceed its amount.
+    """
+
+    Authorize: _PaymentServiceAuthorizeType
+    """Reserves an amount in the caller's account for a payee, who can capture it until it expires."""
+
+    Capture: _PaymentServiceCaptureType
+    """Ends an authorization: pays all or a part of it, and releases the rest. Only its payee may
+    call this; anybody else gets NOT_FOUND. A capture that is declined leaves it as it was.
+    """
+
+    Void: _PaymentServiceVoidType
+    """Ends an authorization, and releases all of it. Only its payee may call this, as for Capture."""
+
     GetPayment: _PaymentServiceGetPaymentType
     """Returns one payment of the calling user; an auditor may read any user's. NOT_FOUND
     means that no such payment has arrived yet; it may still arrive. A payee should set
@@ -324,6 +440,22 @@ PaymentServiceAsyncStub: typing_extensions.TypeAlias = PaymentServiceStub[
     grpc.aio.StreamStreamMultiCallable[
         interbank.v1.payment_pb2.PayManyRequest,
         interbank.v1.payment_pb2.PayManyResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.RefundRequest,
+        interbank.v1.payment_pb2.RefundResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.AuthorizeRequest,
+        interbank.v1.payment_pb2.AuthorizeResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.CaptureRequest,
+        interbank.v1.payment_pb2.CaptureResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.VoidRequest,
+        interbank.v1.payment_pb2.VoidResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payment_pb2.GetPaymentRequest,
@@ -391,6 +523,42 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         payments without a result is unknown: retry them. Each payment counts towards the client's
         rate limit, and one over that limit gets RESOURCE_EXHAUSTED and retry_after_ms in its result.
         """
+
+    @abc.abstractmethod
+    def Refund(
+        self,
+        request: interbank.v1.payment_pb2.RefundRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payment_pb2.RefundResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.RefundResponse]]:
+        """Returns all or a part of a payment or a capture to its payer. Only its payee may call this;
+        anybody else gets NOT_FOUND. The refunds of a payment never exceed its amount.
+        """
+
+    @abc.abstractmethod
+    def Authorize(
+        self,
+        request: interbank.v1.payment_pb2.AuthorizeRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payment_pb2.AuthorizeResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.AuthorizeResponse]]:
+        """Reserves an amount in the caller's account for a payee, who can capture it until it expires."""
+
+    @abc.abstractmethod
+    def Capture(
+        self,
+        request: interbank.v1.payment_pb2.CaptureRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payment_pb2.CaptureResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.CaptureResponse]]:
+        """Ends an authorization: pays all or a part of it, and releases the rest. Only its payee may
+        call this; anybody else gets NOT_FOUND. A capture that is declined leaves it as it was.
+        """
+
+    @abc.abstractmethod
+    def Void(
+        self,
+        request: interbank.v1.payment_pb2.VoidRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payment_pb2.VoidResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.VoidResponse]]:
+        """Ends an authorization, and releases all of it. Only its payee may call this, as for Capture."""
 
     @abc.abstractmethod
     def GetPayment(

@@ -35,7 +35,7 @@ def record(bank, state=PREPARED, epoch=FUTURE_EPOCH, amount_minor=5):
     transfer = {"debit_account": debit, "credit_account": credit, "amount_minor": amount_minor, "currency": "INR"}
     key = key_to_proto(TransactionKey(*PAYMENT.key, epoch))
     return bank_pb2.BankTransaction(
-        key=key, state=state, kind=bank_pb2.TRANSACTION_KIND_PAYMENT, **({} if state is ABORTED else transfer)
+        key=key, state=state, kind=payment_pb2.TRANSACTION_KIND_PAYMENT, **({} if state is ABORTED else transfer)
     )
 
 
@@ -69,7 +69,7 @@ async def test_a_trace_waits_for_the_commit_and_shows_the_kind_the_reference_and
     [trace] = (await gateway.after_commit(service.TracePayment(request, None))).traces
     assert (trace.payment.outcome, trace.kind) == (
         payment_pb2.OUTCOME_COMMITTED,
-        bank_pb2.TRANSACTION_KIND_PAYMENT,
+        payment_pb2.TRANSACTION_KIND_PAYMENT,
     )
     assert trace.reference == bank_pb2.PaymentKey(payment_id=b"r" * 16, payer="bob")
     assert min(trace.payer_voted_at_us, trace.payee_voted_at_us) > 0

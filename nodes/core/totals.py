@@ -1,0 +1,86 @@
+"""Running totals of the decision log, for limits and settlement windows.
+
+They are a function of the decisions alone. The gateway stores them now and then, and at startup adds the decisions
+that came after, so neither a restart nor the closing of a window reads more than the end of the log.
+"""
+
+from collections.abc import Iterable
+from datetime import datetime, time, timedelta, tzinfo
+
+from msgspec import Struct
+
+from nodes.core.models import ENDINGS, Decision, Kind, Payment
+
+_PAYMENT = Kind.PAYMENT
+
+
+class Flow(Struct):
+    """The number and the sum of the customers' transfers from one bank to another, or within one."""
+
+    currency: str
+    count: int = 0
+    gross_minor: int = 0
+
+
+Flows = dict[str, dict[str, Flow]]
+"""By the payer's bank, then by the payee's."""
+
+
+class Totals(Struct):
+    """The sums over all committed decisions up to ``sequence``, in minor units. Store them as JSON."""
+
+    sequence: int = 0
+    flows: Flows = {}
+    net_debit: dict[str, int] = {}
+    """What each bank owes the others and has not settled, net, plus its customers' open authorizations to them."""
+    reserved: dict[str, int] = {}
+    """The open authorizations of each user who has any."""
+    spent: dict[str, int] = {}
+    """What each user has paid, or has had captured, in the calendar day that ends at ``day_ends_at_us``."""
+    day_ends_at_us: int = 0
+
+    def set_clock(self, now_us: int, time_zone: tzinfo) -> None:
+        """Start a new day if the current one has ended. A clock that is set back does not start one."""
+        if now_us >= self.day_ends_at_us:
+            tomorrow = datetime.fromtimestamp(now_us // 1_000_000, time_zone).date() + timedelta(days=1)
+            self.day_ends_at_us = int(datetime.combine(tomorrow, time(), time_zone).timestamp()) * 1_000_000
+            self.spent = {}
+
+    def replay(self, decisions: Iterable[Decision], time_zone: tzinfo) -> None:
+        """Add the stored decisions that follow ``sequence``."""
+        for decision in decisions:
+            self.sequence = decision.sequence
+            if decision.is_committed:
+                self.set_clock(decision.decided_at_us, time_zone)
+                self.add(decision.payment)
+
+    def add(self, payment: Payment) -> None:
+        """Add a payment that has committed."""
+        kind, amount_minor = payment.kind, payment.amount_minor
+        if kind is not _PAYMENT:
+            if kind is Kind.AUTHORIZATION:
+                self._reserve(payment, amount_minor)
+            elif kind in ENDINGS:
+                self._reserve(payment, -amount_minor - payment.released_minor)
+            if kind not in (Kind.CAPTURE, Kind.REFUND, Kind.SETTLEMENT):
+                return
+        payer_bank, payee_bank, net_debit = payment.payer_bank, payment.payee_bank, self.net_debit
+        if payer_bank != payee_bank:
+            net_debit[payer_bank] = net_debit.get(payer_bank, 0) + amount_minor
+            net_debit[payee_bank] = net_debit.get(payee_bank, 0) - amount_minor
+        if kind is _PAYMENT or kind is Kind.CAPTURE:
+            self.spent[payment.payer] = self.spent.get(payment.payer, 0) + amount_minor
+        elif kind is Kind.SETTLEMENT:
+            return
+        try:
+            flow = self.flows[payer_bank][payee_bank]
+        except KeyError:
+            flow = self.flows.setdefault(payer_bank, {})[payee_bank] = Flow(payment.currency)
+        flow.count += 1
+        flow.gross_minor += amount_minor
+
+    def _reserve(self, payment: Payment, change_minor: int) -> None:
+        if reserved_minor := self.reserved.pop(payment.payer, 0) + change_minor:
+            self.reserved[payment.payer] = reserved_minor
+        if payment.payer_bank != payment.payee_bank:
+            self.net_debit[payment.payer_bank] = self.net_debit.get(payment.payer_bank, 0) + change_minor

@@ -1,0 +1,127 @@
+"""What the services share for transactions other than plain payments: finding an original, and submitting."""
+
+import time
+from collections.abc import Sequence
+
+from interbank.names import fold_user, is_user_name
+from interbank.v1 import payment_pb2 as pb
+from nodes.core.authorization import fingerprint
+from nodes.core.coordinator import Decided
+from nodes.core.models import BY_OPERATOR, Decision, Kind, PayerAuthorization, Payment, PaymentKey
+from nodes.core.validation import format_payment_id
+from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.context import current_caller
+from nodes.rpc.errors import NotFound, PermissionDenied, Unavailable, invalid_fields
+from nodes.security.tokens import TokenIssuer
+from nodes.security.users import Role
+from nodes.storage.interface import GatewayStore
+
+_REFUND_IDS_MAX = 1000
+_RETRY_AFTER_S = 0.5
+_STATE_AFTER = {
+    Kind.CAPTURE: pb.AUTHORIZATION_STATE_CAPTURED,
+    Kind.VOID: pb.AUTHORIZATION_STATE_VOIDED,
+    Kind.EXPIRY: pb.AUTHORIZATION_STATE_EXPIRED,
+}
+
+
+class Transactions:
+    """Submits validated requests to the engine on behalf of the current caller."""
+
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, issuer: TokenIssuer) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._issuer = issuer
+
+    async def submit(self, payment: Payment) -> Decided:
+        """Return the durable outcome of ``payment``. Raises `RpcError` if it was not started.
+
+        With the initiator `BY_OPERATOR`, call it only from an RPC that requires the operator's certificate.
+        """
+        caller, now = current_caller(), time.time()
+        self._audit.record_request(caller, payment)
+        token = caller.token
+        if payment.initiator == BY_OPERATOR:
+            token_id = format_payment_id(payment.payment_id)
+            token, _ = self._issuer.issue(
+                BY_OPERATOR, Role.OPERATOR, token_id=token_id, thumbprint=caller.thumbprint, now=now
+            )
+        answer = await self._engine.pay(payment, PayerAuthorization(token, fingerprint(payment), int(now * 1e6)))
+        if not isinstance(answer, Decided):
+            raise rejection_error(answer)
+        return answer
+
+    async def find_original(self, kind: Kind, key: PaymentKey, original_id: str, payer: str) -> Payment:
+        """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
+
+        The initiator in ``key`` must be its payee or `BY_OPERATOR`. ``payer`` may be empty if the id is unique.
+        """
+        payment_id, payer = payment_id_from_request(original_id, "original_id"), fold_user(payer)
+        if payer and not is_user_name(payer):
+            raise invalid_fields(("original_payer", "must be a user name, without a bank"))
+        return await self._engine.query(lambda state: _find_original(state, kind, key, payment_id, payer))
+
+
+async def _find_original(
+    state: GatewayState, kind: Kind, key: PaymentKey, original_id: bytes, payer: str
+) -> Payment:
+    store, user, shown = state.store, key[1], format_payment_id(original_id)
+    visible = [
+        each
+        for each in await store.decisions_of(original_id)
+        if (each.is_committed if user == BY_OPERATOR else each.is_visible_to(user))
+        and payer in ("", each.payment.payer)
+    ]
+    found = [each for each in visible if user in (each.payment.payee, BY_OPERATOR)]
+    if not found:
+        if visible:
+            raise PermissionDenied(f"only the payee of {shown} may {kind.name.lower()} it")
+        if state.coordinator.may_lack_records:
+            raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
+        message = (
+            f"there is no payment {shown}" if user == BY_OPERATOR else f"{user} has received no payment {shown}"
+        )
+        raise NotFound(message, [("original_id", message)])
+    suitable = (Kind.PAYMENT, Kind.CAPTURE) if kind is Kind.REFUND else (Kind.AUTHORIZATION,)
+    if kind is Kind.REFUND:
+        for authorization in [each.payment for each in found if each.payment.kind is Kind.AUTHORIZATION]:
+            found += await store.read_followups(authorization.key, 1)
+    # A retry means the same original, even if another payer has used its id since.
+    earlier = state.coordinator.in_flight.get(key) or (await store.load_decisions([key])).get(key)
+    found = [each for each in found if earlier and each.payment.key == earlier.payment.reference] or found
+    if len(payers := sorted({each.payment.payer for each in found})) > 1:
+        raise invalid_fields(
+            ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
+        )
+    return max(found, key=lambda each: (each.is_committed, each.payment.kind in suitable, -each.sequence)).payment
+
+
+async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:
+    """Encode decisions as ``user`` sees them, with the sums of refunds and the states of authorizations."""
+    followups = await store.load_followups([each.payment.key for each in decisions])
+    messages = [payment_to_proto(each, user) for each in decisions]
+    for decision, message in zip(decisions, messages, strict=True):
+        if decision.is_committed and decision.payment.kind is Kind.AUTHORIZATION:
+            message.authorization_state = pb.AUTHORIZATION_STATE_AUTHORIZED
+        if found := followups.get(decision.payment.key):
+            message.authorization_state = _STATE_AFTER.get(found.kind, pb.AUTHORIZATION_STATE_UNSPECIFIED)
+            message.captured_minor = found.amount_minor if found.kind is Kind.CAPTURE else 0
+            message.refunded_minor = found.amount_minor if found.kind is Kind.REFUND else 0
+    return messages
+
+
+async def describe_payment(store: GatewayStore, decision: Decision, user: str) -> pb.Payment:
+    """Like `describe_payments`, and with the ids of its follow-ups."""
+    [message] = await describe_payments(store, [decision], user)
+    for followup in await store.read_followups(decision.payment.key, _REFUND_IDS_MAX):
+        followup_id = format_payment_id(followup.payment.payment_id)
+        if followup.payment.kind is Kind.REFUND:
+            message.refund_ids.append(followup_id)
+        else:
+            ending = await describe_payment(store, followup, user)
+            message.ended_by_id, message.refunded_minor = followup_id, ending.refunded_minor
+            message.refund_ids.extend(ending.refund_ids)
+    return message
