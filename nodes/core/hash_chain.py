@@ -22,7 +22,7 @@ Source: Haber and Stornetta, How to Time-Stamp a Digital Document (1991).
 from collections.abc import Sequence
 from hashlib import sha256
 
-from msgspec import msgpack
+from msgspec import msgpack, to_builtins
 from msgspec.structs import replace
 
 from nodes.core.models import Record
@@ -126,7 +126,8 @@ def genesis_head(node: str) -> ChainHead:
 def extend_chain(head: ChainHead, content: EntryContent) -> ChainHead:
     """Return the chain entry that follows ``head`` and covers ``content``."""
     number, last_sequence = head.number + 1, head.last_sequence + len(content.records)
-    covered = content.checkpoints, content.actions, content.records
+    # As dicts: for a struct that declares 16 fields or more, msgspec does not use the shortest form.
+    covered = content.checkpoints, content.actions, to_builtins(content.records, builtin_types=(bytes,))
     encoded = _encode((ENCODING_VERSION, head.hash, number, last_sequence, *covered))
     return ChainHead(number, last_sequence, sha256(encoded).digest())
 

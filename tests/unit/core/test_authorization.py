@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.authorization import TokenClaims, fingerprint, is_authorized
-from nodes.core.models import PayerAuthorization, Payment
+from nodes.core.models import Kind, PayerAuthorization, Payment
 
 PAYMENT = Payment(
     bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "rent", reference=(bytes(16), "bob")
@@ -44,6 +44,8 @@ def test_a_payment_needs_its_own_fingerprint_and_a_valid_token_of_the_payer(
         {"currency": "JPY"},
         {"kind": 2},
         {"reference": None},
+        {"initiator": "bob"},
+        {"expires_at_us": 1},
         {"reference": (b"x" * 16, "bob")},
         {"reference": (bytes(16), "eve")},
         {"payee": "bobHDFC", "payee_bank": ""},
@@ -55,3 +57,24 @@ def test_a_change_to_any_field_that_banks_receive_changes_the_fingerprint(change
 
 def test_a_bank_computes_the_same_fingerprint_without_the_memo():
     assert fingerprint(replace(PAYMENT, memo="")) == FINGERPRINT
+
+
+MAY_ORDER = {
+    Kind.PAYMENT: {""},
+    Kind.REFUND: {""},
+    Kind.AUTHORIZATION: {""},
+    Kind.CAPTURE: {"bob"},
+    Kind.VOID: {"bob", "@operator"},
+    Kind.EXPIRY: {"@gateway"},
+}
+
+
+@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("initiator", ["", "alice", "bob", "eve", "@operator", "@gateway"])
+@pytest.mark.parametrize("user", ["alice", "bob", "eve", "@operator"])
+def test_each_kind_needs_the_token_of_somebody_who_may_order_it(kind, initiator, user):
+    payment = replace(PAYMENT, kind=kind, initiator=initiator)
+    evidence = PayerAuthorization("token", fingerprint(payment), 1_500)
+    has_token = user == (initiator or "alice") or initiator == "@gateway"
+    expected = has_token and initiator in MAY_ORDER.get(kind, {"@operator"})
+    assert is_authorized(payment, evidence, replace(CLAIMS, user=user)) is expected

@@ -236,7 +236,7 @@ def test_a_repeated_request_joins_the_payment_in_flight():
         ({"currency": "EUR"}, "currency"),
         ({"memo": "rents"}, "memo"),
         ({"kind": 2}, "kind"),
-        ({"reference": EARLIER}, "reference"),
+        ({"reference": EARLIER}, "original_id"),
     ],
 )
 @pytest.mark.parametrize("is_decided", [False, True])
@@ -508,7 +508,7 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
         (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, memo="other"), None),
         (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, amount_minor=5), IdempotencyConflict("amount_minor")),
         (replace(PAYMENT, memo=LOST_MEMO), replace(PAYMENT, kind=2), IdempotencyConflict("kind")),
-        (replace(PAYMENT, memo=LOST_MEMO, reference=EARLIER), PAYMENT, IdempotencyConflict("reference")),
+        (replace(PAYMENT, memo=LOST_MEMO, reference=EARLIER), PAYMENT, IdempotencyConflict("original_id")),
         (replace(PAYMENT, memo=LOST_MEMO, reference=EARLIER), replace(PAYMENT, reference=EARLIER), None),
         (replace(PAYMENT, memo=LOST_MEMO, payee=UNKNOWN_USER, amount_minor=0), PAYMENT, None),
     ],

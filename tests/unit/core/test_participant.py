@@ -7,6 +7,7 @@ from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, Ledger
 from nodes.core.models import (
     Contradiction,
     DecisionMessage,
+    Kind,
     Outcome,
     Payment,
     Prepare,
@@ -285,8 +286,8 @@ def test_an_unauthorized_transaction_stays_declined_but_a_new_epoch_may_succeed(
     assert bank.process(prepare(2)) == vote(YES, 2)
 
 
-def test_a_posted_entry_keeps_the_time_the_kind_and_the_reference_of_its_hold():
-    bank, carried = Bank(), {"kind": 2, "reference": (b"e" * 16, "bob")}
+def test_a_posted_entry_keeps_the_time_the_kind_and_the_terms_of_its_hold():
+    bank, carried = Bank(), {"kind": Kind.AUTHORIZATION, "expires_at_us": 99}
     transfer = "alice", "@ICICI/INR", 100, "INR"
     bank.process(prepare(**carried), now_us=10)
     bank.process(prepare(**carried), now_us=20)

@@ -10,7 +10,7 @@ from interbank.money import AMOUNT_MAX, PAYMENT_MAX
 from nodes.core import validation
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.models import DecisionMessage, Payment, Prepare, TransactionKey
+from nodes.core.models import Kind, DecisionMessage, Payment, Prepare, TransactionKey
 from nodes.core.validation import (
     EPOCH_MAX,
     ProtocolError,
@@ -123,7 +123,14 @@ def prepare(epoch: int = 1, **changed) -> Prepare:
         prepare(payer_bank="SBI", payee_bank="ICICI"),
         prepare(payee_bank="ICICI"),
         prepare(payee="alice"),
-        prepare(reference=(PACKED_ID, "bob")),
+        prepare(kind=Kind.REFUND, reference=(PACKED_ID, "bob"), is_remainder=True),
+        prepare(kind=Kind.AUTHORIZATION, expires_at_us=1),
+        prepare(kind=Kind.CAPTURE, reference=(PACKED_ID, "bob"), initiator="bob", released_minor=1),
+        prepare(kind=Kind.DEPOSIT, payer="", payee_bank="ICICI", initiator="@operator"),
+        prepare(
+            kind=Kind.SETTLEMENT, payer="", payee="", reference=(PACKED_ID, "@operator"), initiator="@operator"
+        ),
+        prepare(kind=Kind.FREEZE, payee="", payee_bank="ICICI", amount_minor=0, initiator="@operator"),
         prepare(amount_minor=AMOUNT_MAX, epoch=EPOCH_MAX),
     ],
 )
@@ -149,8 +156,19 @@ def test_valid_prepares_are_accepted(good):
         ({"amount_minor": -5}, "amount_minor"),
         ({"amount_minor": AMOUNT_MAX + 1}, "amount_minor"),
         ({"currency": "inr"}, "currency"),
-        ({"reference": (b"x", "bob")}, "reference"),
-        ({"reference": (PACKED_ID, "Bob")}, "reference"),
+        ({"kind": Kind.REFUND, "reference": (b"x", "bob")}, "reference"),
+        ({"reference": (PACKED_ID, "bob")}, "a transaction"),
+        ({"initiator": "bob"}, "a transaction"),
+        ({"released_minor": 1}, "a transaction"),
+        ({"payer": ""}, "payer"),
+        ({"payer": "@operator"}, "payer"),
+        ({"kind": Kind.REFUND}, "a transaction"),
+        ({"kind": Kind.REFUND, "reference": (PACKED_ID, "bob"), "amount_minor": -1}, "a transaction"),
+        ({"kind": Kind.AUTHORIZATION}, "a transaction"),
+        ({"kind": Kind.CAPTURE, "reference": (PACKED_ID, "bob"), "released_minor": -1}, "a transaction"),
+        ({"kind": Kind.DEPOSIT, "payer": ""}, "a transaction"),
+        ({"kind": Kind.FREEZE, "payee": "", "payee_bank": "ICICI"}, "a transaction"),
+        ({"kind": Kind.REFUND, "reference": (PACKED_ID, "Bob")}, "reference"),
         ({"payee": "alice", "payee_bank": "ICICI"}, "payee"),
     ],
 )

@@ -4,7 +4,7 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.ledger import Hold
-from nodes.core.models import DecisionMessage, PayerAuthorization, Reason, Vote, VoteKind
+from nodes.core.models import Kind, DecisionMessage, PayerAuthorization, Reason, Vote, VoteKind
 from nodes.wire import codec
 from tests.support.prepares import altered, make_prepare
 
@@ -13,9 +13,9 @@ AUTHORIZATION = PayerAuthorization("token", 7, 8)
 
 
 def test_prepares_keep_everything_but_their_memos():
-    prepares = [
-        make_prepare(reference=each, authorization=AUTHORIZATION, memo="rent") for each in (None, KEY, None)
-    ]
+    terms = {"kind": Kind.CAPTURE, "reference": KEY, "initiator": "bob", "is_remainder": True}
+    terms |= {"expires_at_us": 5, "released_minor": 6}
+    prepares = [make_prepare(**each, authorization=AUTHORIZATION, memo="rent") for each in ({}, terms, {})]
     sent = codec.prepares_to_proto(prepares).SerializeToString()
     assert b"rent" not in sent
     assert codec.prepares_from_proto(pb.Prepares.FromString(sent), 1) == [
