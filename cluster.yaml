@@ -8,6 +8,9 @@ name: payments.local
 # The currency of all accounts (ISO 4217), and of the opening balances in users.json.
 # currency: INR
 
+# The time zone (IANA name, such as Asia/Kolkata) in which a calendar day begins and ends, as for daily limits.
+# time_zone: UTC
+
 # standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
 # profile: standard
 

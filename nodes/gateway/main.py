@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import click
 
 from interbank.connection import REQUEST_BYTES_MAX
-from interbank.names import PeerKind
+from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
 from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
@@ -74,6 +75,7 @@ class GatewayOptions(NodeOptions):
     token_key: Path
     transactions: Path
     payment_timeout: float
+    time_zone: ZoneInfo
     banks: Path | None
     max_concurrent_calls: int
     rate_limit: int | None
@@ -91,6 +93,7 @@ class GatewayOptions(NodeOptions):
     show_default=True,
     help="How long banks may take to vote.",
 )
+@click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option(
     "--banks",
     type=FILE,
@@ -165,7 +168,8 @@ class Gateway(Node[GatewayStore]):
         """Begin a new epoch, and serve. At the end drain the clients' calls, and after them the banks' streams."""
         log, audit = self._log, self._audit
         failpoint("gateway.start.before-new-epoch")
-        state = await begin_epoch(store, timeout_ms=int(self._options.payment_timeout * 1000))
+        timeout_ms = int(self._options.payment_timeout * 1000)
+        state = await begin_epoch(store, self._options.time_zone, timeout_ms=timeout_ms)
         failpoint("gateway.start.after-new-epoch")
         await self._transaction_log.open(store)
         failpoint("gateway.start.after-log-catch-up")

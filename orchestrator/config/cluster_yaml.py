@@ -29,6 +29,7 @@ from interbank.names import (
     is_client_name,
     is_cluster_name,
     normalize_bank,
+    parse_time_zone,
 )
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
@@ -252,6 +253,7 @@ class ClusterConfig(_Section):
     name: ClusterName = "payments.local"
     profile: Literal["standard", "test"] = "standard"
     currency: Currency = "INR"
+    time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
     gateway: GatewayConfig = GatewayConfig()
     banks: dict[BankName, BankConfig]
     postgres: PostgresConfig | None = None

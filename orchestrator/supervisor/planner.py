@@ -107,6 +107,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             token_key=folder.token_key,
             transactions=folder.transaction_log(member.name),
             payment_timeout=f"{config.gateway.payment_timeout:g}s",
+            time_zone=config.time_zone,
             **config.gateway.limits.model_dump(exclude_none=True),
             **flags,
         )

@@ -32,6 +32,7 @@ from enum import Enum
 from functools import lru_cache
 from ipaddress import IPv6Address
 from uuid import UUID, uuid5
+from zoneinfo import ZoneInfo
 
 from interbank.sanitize import describe_character, quote
 
@@ -238,3 +239,11 @@ def parse_identity(uri: str) -> Identity:
         if kind in named and named[kind][1].fullmatch(name):
             return Identity(cluster, named[kind][0], name)
     raise ValueError(f"not a SPIFFE ID of a payment cluster: {uri[:200]!r}")
+
+
+def parse_time_zone(name: str) -> ZoneInfo:
+    """Return the time zone with this IANA name. Raises ValueError."""
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"{name!r} is not an IANA time zone, such as Asia/Kolkata or UTC") from None
