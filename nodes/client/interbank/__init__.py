@@ -28,7 +28,10 @@ Outages. An `Outbox` keeps payments on disk, and `OutboxSender` sends them in or
     outbox.save("alice", request)
     ended = interbank.OutboxSender(outbox, client, "alice").deliver_all()
 
-Receiving. A payee logs in as itself. It must check more than the outcome: anyone can pay any amount under any key.
+Refunds and authorizations. `Client.refund`, `authorize`, `capture` and `void` have keys and errors like `pay`.
+
+Receiving. A payee logs in as itself. It must check more than the outcome: anyone can pay any amount under any key,
+or only authorize it, which moves no money.
 
     view = client.payment("order-1042", payer="alice")  # NotFound: not paid so far
     is_paid = view.outcome == "committed" and view.fulfills(request)
@@ -69,6 +72,8 @@ if TYPE_CHECKING:
         PaymentResult,
         PaymentView,
         SessionInfo,
+        TransactionResult,
+        describe_reason,
         new_payment_id,
     )
     from interbank.outbox import CannotCancel, Outbox, OutboxError, OutboxItem, OutboxState
@@ -112,8 +117,10 @@ __all__ = [
     "ResourceExhausted",
     "SessionInfo",
     "TlsError",
+    "TransactionResult",
     "Unauthenticated",
     "Unavailable",
+    "describe_reason",
     "new_payment_id",
 ]
 

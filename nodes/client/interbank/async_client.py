@@ -14,6 +14,7 @@ import time
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from decimal import Decimal
 from itertools import accumulate
 from traceback import clear_frames
@@ -58,13 +59,17 @@ from interbank.models import (
     PaymentResult,
     PaymentView,
     SessionInfo,
+    TransactionRequest,
+    TransactionResult,
     answer_from_proto,
+    authorization_request,
     batched_size,
+    followup_request,
     parse_key,
 )
 from interbank.names import Identity, PeerKind, fold_user
 from interbank.resolver import resolve
-from interbank.retry import Answer, Attempts, login_errors, policy, seconds, split_batches
+from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.tls import PathLike, Pem, Tls, dial, load_client_tls, refresh_for_peer, reload_if_changed
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
@@ -229,10 +234,7 @@ class AsyncClient:
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
         )
-        answer = await self._settle(request, seconds(timeout), self._credentials[0])
-        if isinstance(answer, ClientError):
-            raise answer
-        return answer
+        return unwrap(await self._settle(self.send, request, seconds(timeout), self._credentials[0]))
 
     async def pay_many(
         self, requests: Iterable[PaymentRequest], *, timeout: float | None = PAY_TIMEOUT_S
@@ -244,7 +246,8 @@ class AsyncClient:
             if isinstance(batch, ClientError):
                 answers.append(batch)
             else:
-                answers += await asyncio.gather(*(self._settle(each, seconds(timeout), user) for each in batch))
+                calls = (self._settle(self.send, each, seconds(timeout), user) for each in batch)
+                answers += await asyncio.gather(*calls)
         return answers
 
     async def send(
@@ -279,6 +282,72 @@ class AsyncClient:
                     del self._pending[request.payment_id]
             raise
 
+    async def refund(  # noqa: PLR0913 - keyword arguments
+        self,
+        payment: UUID | str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        payer: str = "",
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Return all or a part of a payment, like `Client.refund`."""
+        part = amount, amount_minor, currency
+        request = followup_request("Refund", (payment, payer), idempotency_key, memo, part)
+        return await self._transact(request, timeout)
+
+    async def authorize(  # noqa: PLR0913 - keyword arguments
+        self,
+        payer: str,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        duration: timedelta | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Reserve an amount for a payee, like `Client.authorize`."""
+        request = PaymentRequest.create(
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
+        )
+        return await self._transact(authorization_request(request, duration), timeout)
+
+    async def capture(  # noqa: PLR0913 - keyword arguments
+        self,
+        authorization: UUID | str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        payer: str = "",
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Take all or a part of an authorization, like `Client.capture`."""
+        part = amount, amount_minor, currency
+        request = followup_request("Capture", (authorization, payer), idempotency_key, memo, part)
+        return await self._transact(request, timeout)
+
+    async def void(
+        self,
+        authorization: UUID | str,
+        *,
+        payer: str = "",
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Release an authorization, like `Client.void`."""
+        request = followup_request("Void", (authorization, payer), idempotency_key, memo)
+        return await self._transact(request, timeout)
+
     async def payment(self, key: UUID | str, user: str = "", payer: str = "") -> PaymentView:
         """Return the payment with this idempotency key or id, like `Client.payment`."""
         request = pb.GetPaymentRequest(payment_id=parse_key(key), user=user, payer=payer)
@@ -308,27 +377,39 @@ class AsyncClient:
     def _retrying(self, only: type[ClientError] = ClientError, timeout: float = CALL_TIMEOUT_S) -> AsyncRetrying:
         return AsyncRetrying(**policy(timeout if self._retry else 0, only))
 
-    async def _settle(self, request: PaymentRequest, timeout: float, user: str) -> Answer:
+    async def _transact(self, request: TransactionRequest, timeout: float | None) -> TransactionResult:
+        async def send(_: object, timeout: float, as_user: str) -> TransactionResult:
+            method, message = request.method, request.message
+            reply = await self._authorized(lambda: getattr(self._stub, method), message, as_user, timeout)
+            return TransactionResult.from_proto(reply.payment, replayed=reply.replayed)
+
+        return unwrap(await self._settle(send, request, seconds(timeout), self._credentials[0]))
+
+    async def _settle(
+        self, send: Callable[..., Awaitable[Result]], request: Request, timeout: float, user: str
+    ) -> Result | ClientError:
         """Send a payment until it has an outcome, an error that is not transient, or no time left."""
         deadline = time.monotonic() + timeout
         # The first attempt is made without tenacity, which costs more than a batched payment.
-        first = [await self._attempt(request, min(timeout, ATTEMPT_TIMEOUT_S), user)]
-        if isinstance(first[0], PaymentResult):
+        first = [await self._attempt(send, request, min(timeout, ATTEMPT_TIMEOUT_S), user)]
+        if not isinstance(first[0], ClientError):
             if self._unknown:
                 self._unknown.discard(request.payment_id)
             return first[0]
-        attempts = Attempts([request], deadline, self._unknown)
+        attempts: Attempts[Request, Result] = Attempts([request], deadline, self._unknown)
         with suppress(ClientError):  # it is among the answers
             async for attempt in self._retrying(timeout=deadline - time.monotonic()):
                 with attempt:
                     attempts.record(
-                        [first.pop() if first else await self._attempt(request, attempts.timeout, user)]
+                        [first.pop() if first else await self._attempt(send, request, attempts.timeout, user)]
                     )
         return attempts.answers[request.payment_id]
 
-    async def _attempt(self, request: PaymentRequest, timeout: float, user: str) -> Answer:
+    async def _attempt(
+        self, send: Callable[..., Awaitable[Result]], request: Request, timeout: float, user: str
+    ) -> Result | ClientError:
         try:
-            return await self.send(request, timeout, as_user=user)
+            return await send(request, timeout, as_user=user)
         except ClientError as error:
             return error
         except asyncio.CancelledError:
@@ -534,30 +615,38 @@ class AsyncClient:
             raise
 
     async def _authorized(
-        self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message, user: str
+        self,
+        get_method: Callable[[], Callable[..., Awaitable[Response]]],
+        request: Message,
+        user: str,
+        timeout: float = CALL_TIMEOUT_S,
     ) -> Response:
-        """Make a read-only call. Retry it once after renewing the session or reloading the certificate."""
+        """Make an idempotent call. Retry it once after renewing the session or reloading the certificate."""
         self._bind_loop()
         if user not in ("", self._credentials[0]):
             raise Unauthenticated(f"{user} is not logged in on this client")
         tls, metadata = self._tls, self._metadata
         try:
-            return await self._call(get_method, request, metadata=metadata)
+            return await self._call(get_method, request, timeout, metadata=metadata)
         except (Unauthenticated, TlsError) as error:
             if isinstance(error, TlsError) and not self._reload_certificate(tls):
                 raise
             await self._renew_session(metadata)
             if self._credentials[0] != user:
                 raise  # a retry would return another user's data
-        return await self._call(get_method, request, metadata=self._metadata)
+        return await self._call(get_method, request, timeout, metadata=self._metadata)
 
     async def _call(
-        self, get_method: Callable[[], Callable[..., Awaitable[Response]]], request: Message, **options: Any
+        self,
+        get_method: Callable[[], Callable[..., Awaitable[Response]]],
+        request: Message,
+        timeout: float = CALL_TIMEOUT_S,
+        **options: Any,
     ) -> Response:
         self._refresh_channel()
         channel = self._channel  # keeps it open if another task switches to a new one during the call
         try:
-            return await get_method()(request, timeout=CALL_TIMEOUT_S, **options)
+            return await get_method()(request, timeout=timeout, **options)
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, address=self._address) from error
         except grpc.aio.UsageError:

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -37,11 +38,15 @@ from interbank.models import (
     PaymentResult,
     PaymentView,
     SessionInfo,
+    TransactionRequest,
+    TransactionResult,
     answer_from_proto,
+    authorization_request,
+    followup_request,
     parse_key,
 )
 from interbank.names import fold_user
-from interbank.retry import Answer, Attempts, login_errors, policy, seconds, split_batches
+from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
@@ -164,10 +169,7 @@ class Client(Connection):
         request = PaymentRequest.create(
             payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
         )
-        [answer] = self._settle([request], seconds(timeout), self._session.user)
-        if isinstance(answer, ClientError):
-            raise answer
-        return answer
+        return unwrap(self._settle(self._send_all, [request], timeout, self._session.user)[0])
 
     def pay_many(
         self, requests: Iterable[PaymentRequest], *, timeout: float | None = PAY_TIMEOUT_S
@@ -180,7 +182,10 @@ class Client(Connection):
         user = self._session.user
         answers: list[Answer] = []
         for batch in split_batches(requests):
-            answers += [batch] if isinstance(batch, ClientError) else self._settle(batch, seconds(timeout), user)
+            if isinstance(batch, ClientError):
+                answers.append(batch)
+            else:
+                answers += self._settle(self._send_all, batch, timeout, user)
         return answers
 
     def send(
@@ -199,13 +204,90 @@ class Client(Connection):
             raise
         return PaymentResult.from_proto(response, request)
 
+    # Refunds and authorizations
+
+    def refund(  # noqa: PLR0913 - keyword arguments
+        self,
+        payment: UUID | str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        payer: str = "",
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Return all or a part of a payment to its payer. The outcome, retries and errors are as in `pay`.
+
+        ``payment`` is the key or id of a payment, a capture or a captured authorization, and ``payer`` the user
+        who paid, required if several have used that key. Without an amount, all that is left is refunded.
+        ``currency`` is the payment's, and is needed to read ``amount``. ``idempotency_key`` is the key of this
+        refund, not of the payment. Raises `NotFound` if the user has received no such payment.
+        """
+        part = amount, amount_minor, currency
+        request = followup_request("Refund", (payment, payer), idempotency_key, memo, part)
+        return self._transact(request, timeout)
+
+    def authorize(  # noqa: PLR0913 - keyword arguments
+        self,
+        payer: str,
+        payee: str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        duration: timedelta | None = None,
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Reserve an amount that the payee can `capture` until ``expires_at``. No money moves yet.
+
+        ``duration`` is whole seconds up to 30 days, by default 7 days. Everything else is as in `pay`.
+        """
+        request = PaymentRequest.create(
+            payer, payee, amount, currency, amount_minor=amount_minor, idempotency_key=idempotency_key, memo=memo
+        )
+        return self._transact(authorization_request(request, duration), timeout)
+
+    def capture(  # noqa: PLR0913 - keyword arguments
+        self,
+        authorization: UUID | str,
+        amount: Decimal | str | None = None,
+        currency: str = "",
+        *,
+        amount_minor: int | None = None,
+        payer: str = "",
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Take all or a part of an authorization, once, and release the rest. Arguments are as in `refund`."""
+        part = amount, amount_minor, currency
+        request = followup_request("Capture", (authorization, payer), idempotency_key, memo, part)
+        return self._transact(request, timeout)
+
+    def void(
+        self,
+        authorization: UUID | str,
+        *,
+        payer: str = "",
+        idempotency_key: UUID | str | None = None,
+        memo: str = "",
+        timeout: float | None = PAY_TIMEOUT_S,
+    ) -> TransactionResult:
+        """Release an authorization whose payee is the user. The arguments are as in `refund`."""
+        request = followup_request("Void", (authorization, payer), idempotency_key, memo)
+        return self._transact(request, timeout)
+
     # Queries
 
     def payment(self, key: UUID | str, user: str = "", payer: str = "") -> PaymentView:
         """Return the payment with this idempotency key or id. Raises `NotFound`. An auditor names the ``user``.
 
         A payee names the ``payer``, because anyone can pay under the key of an order. It must also check that the
-        payment `fulfills` the order: the payer may have paid only 0.01.
+        payment `fulfills` the order: the payer may have paid only 0.01, or only authorized the amount.
         """
         request = pb.GetPaymentRequest(payment_id=parse_key(key), user=user, payer=payer)
         return PaymentView.from_proto(self._query(lambda: self._stub.GetPayment, request).payment)
@@ -267,12 +349,33 @@ class Client(Connection):
             self._session = _Session(response.user, (("authorization", f"Bearer {response.token}"),), password)
         return SessionInfo.from_proto(response)
 
-    def _settle(self, requests: list[PaymentRequest], timeout: float, user: str) -> list[Answer]:
+    def _transact(self, request: TransactionRequest, timeout: float | None) -> TransactionResult:
+        def send(_: object, timeout: float, user: str) -> list[TransactionResult | ClientError]:
+            options: dict[str, Any] = {"at_most_once": True, "timeout": timeout}
+            try:
+                reply = self._authorized(
+                    lambda: getattr(self._stub, request.method), request.message, user, **options
+                )
+            except ClientError as error:
+                return [error]
+            return [TransactionResult.from_proto(reply.payment, replayed=reply.replayed)]
+
+        return unwrap(self._settle(send, [request], timeout, self._session.user)[0])
+
+    def _settle(
+        self,
+        send: Callable[[Sequence[Request], float, str], Sequence[Result | ClientError]],
+        requests: list[Request],
+        timeout: float | None,
+        user: str,
+    ) -> list[Result | ClientError]:
         """Send payments until each has an outcome, an error that is not transient, or no time left."""
-        attempts = Attempts(requests, time.monotonic() + timeout, self._unknown)
+        attempts: Attempts[Request, Result] = Attempts(
+            requests, time.monotonic() + seconds(timeout), self._unknown
+        )
         try:
-            self._retrying(timeout=timeout)(
-                lambda: attempts.record(self._send_all(attempts.remaining, attempts.timeout, user))
+            self._retrying(timeout=seconds(timeout))(
+                lambda: attempts.record(send(attempts.remaining, attempts.timeout, user))
             )
         except ClientError:
             pass  # it is among the answers

@@ -2,13 +2,15 @@
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from numbers import Integral
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, NamedTuple, Self, TypeVar
 from uuid import UUID
+
+from google.protobuf.message import Message
 
 from interbank.errors import ClientError, InvalidArgument, from_pay_error, invalid_field
 from interbank.money import EXPONENTS, normalize_currency, parse_amount
@@ -29,10 +31,38 @@ _OUTCOMES: dict[int, OutcomeName] = {
     pb.OUTCOME_COMMITTED: "committed",
     pb.OUTCOME_DECLINED: "declined",
 }
-_REASONS: dict[int, str] = {
-    number: name.removeprefix("DECLINE_REASON_").lower() if number else ""
-    for name, number in pb.DeclineReason.items()
+
+
+def _names(values: Iterable[tuple[str, int]], prefix: str) -> dict[int, str]:
+    return {number: name.removeprefix(prefix).lower() if number else "" for name, number in values}
+
+
+_REASONS = _names(pb.DeclineReason.items(), "DECLINE_REASON_")
+_KINDS = _names(pb.TransactionKind.items(), "TRANSACTION_KIND_")
+_STATES = _names(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
+_STATUSES = _names(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
+_TRANSFERS = frozenset({"payment", "refund", "capture", "deposit", "withdrawal", "settlement"})
+_ADVICE = {
+    "not_refundable": "only a committed payment or capture can be refunded; an open authorization can be voided",
+    "exceeds_refundable": "look the payment up to see how much is left to refund",
+    "not_an_authorization": "only a committed authorization can be captured or voided; a payment can be refunded",
+    "authorization_expired": "ask the payer to pay or to authorize again",
+    "already_captured": "an authorization is captured once; a refund returns the money",
+    "already_voided": "ask the payer to pay or to authorize again",
+    "exceeds_authorized": "capture at most the authorized amount",
+    "user_limit_exceeded": "pay less, wait until tomorrow if it is the daily limit, or ask the operator",
+    "bank_limit_exceeded": "the payer's bank must settle first; try later, or pay from another bank",
+    "account_frozen": "ask the operator to unfreeze it",
+    "account_closed": "use another account",
+    "payee_cannot_receive": "ask the payee for another account",
+    "account_not_empty": "withdraw its balance, and wait for its authorizations and payments in flight",
+    "already_settled": "nothing more is owed for this window",
 }
+
+
+def describe_reason(reason: str) -> str:
+    """Return a decline reason in words for a person, with what to do about it unless that is obvious."""
+    return reason.replace("_", " ") + (f" ({_ADVICE[reason]})" if reason in _ADVICE else "")
 
 
 def new_payment_id() -> str:
@@ -119,6 +149,56 @@ class PaymentRequest(_Amount):
             raise InvalidArgument(f"the payment cannot be encoded: {error}") from error
 
 
+class TransactionRequest(NamedTuple):
+    """The request of a refund, an authorization, a capture or a void, and the name of its RPC."""
+
+    payment_id: str
+    method: str
+    message: Message
+
+
+def authorization_request(request: PaymentRequest, duration: timedelta | None) -> TransactionRequest:
+    """Return the request to authorize a payment. Raises `InvalidArgument`."""
+    try:
+        message = pb.AuthorizeRequest.FromString(request.to_proto().SerializeToString())  # the same first fields
+        if duration is not None:
+            if not isinstance(duration, timedelta):
+                raise invalid_field("duration", f"{duration!r} does not state its unit; pass a timedelta")
+            message.duration.FromTimedelta(duration)
+    except InvalidArgument as error:
+        raise error.for_payment(request.payment_id) from None
+    return TransactionRequest(request.payment_id, "Authorize", message)
+
+
+def followup_request(
+    method: Literal["Refund", "Capture", "Void"],
+    original: tuple[UUID | str, str],
+    key: UUID | str | None,
+    memo: str,
+    amount: tuple[Decimal | str | None, int | None, str] = (None, None, ""),
+) -> TransactionRequest:
+    """Return a request about ``original``, which is a key and its payer. Raises `InvalidArgument`.
+
+    ``amount`` is the amount in major units, the amount in minor units, and the currency of the former.
+    """
+    payment_id = new_payment_id() if key is None else parse_key(key)
+    try:
+        message = getattr(pb, f"{method}Request")(
+            payment_id=payment_id,
+            original_id=_parse("original_id", payment_id_from_key, original[0]),
+            original_payer=original[1],
+            memo=memo,
+        )
+        if amount[:2] != (None, None):
+            currency = "" if amount[0] is None else _parse("currency", normalize_currency, amount[2])
+            message.amount_minor = _to_minor(*amount[:2], currency)
+    except InvalidArgument as error:
+        raise error.for_payment(payment_id) from None
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(f"the request cannot be encoded: {error}").for_payment(payment_id) from error
+    return TransactionRequest(payment_id, method, message)
+
+
 @dataclass(frozen=True, slots=True)
 class PaymentResult(_Amount):
     """The outcome of a payment: ``committed``, or ``declined`` with a reason such as ``insufficient_funds``.
@@ -155,7 +235,12 @@ def batched_size(message: pb.PayRequest) -> int:
 
 @dataclass(frozen=True, slots=True)
 class PaymentView(_Amount):
-    """A payment as one user sees it. ``direction`` is outgoing, incoming or between_own_accounts."""
+    """A transaction as one user sees it. ``direction`` is outgoing, incoming or between_own_accounts.
+
+    ``committed`` does not mean that money has moved: see `moved_minor`. It has for the ``kind`` payment, refund,
+    capture, deposit and withdrawal. An authorization reserves its amount, a void or an expiry releases it, and
+    freeze, unfreeze and close have the amount 0. An account without a user, such as ``@HDFC``, is the bank.
+    """
 
     payment_id: str
     payer_account: str
@@ -168,10 +253,25 @@ class PaymentView(_Amount):
     direction: str
     created_at: datetime
     decided_at: datetime | None
+    kind: str = "payment"
+    original_id: str = ""
+    """Of a refund, capture, void or expiry: the id of the transaction that it refers to."""
+    expires_at: datetime | None = None
+    """Of an authorization."""
+    released_minor: int = 0
+    """Of a capture: the part of the authorization that it did not take."""
+    # The rest changes over time. Only `Client.payment` sets it all; the history lacks the ids.
+    refunded_minor: int = 0
+    authorization_state: str = ""
+    """Of a committed authorization: authorized, captured, voided or expired."""
+    captured_minor: int = 0
+    refund_ids: tuple[str, ...] = ()
+    ended_by_id: str = ""
+    """The id of the capture, void or expiry that ended an authorization."""
 
     @classmethod
-    def from_proto(cls, payment: pb.Payment) -> Self:
-        """Convert a payment of `GetPayment` or `ListPayments`."""
+    def from_proto(cls, payment: pb.Payment, **more: Any) -> Self:
+        """Convert a transaction. ``more`` are the fields of a subclass."""
         return cls(
             payment_id=payment.payment_id,
             payer_account=payment.payer_account,
@@ -184,15 +284,40 @@ class PaymentView(_Amount):
             direction=pb.Direction.Name(payment.direction).removeprefix("DIRECTION_").lower(),
             created_at=payment.created_at.ToDatetime(UTC),
             decided_at=payment.decided_at.ToDatetime(UTC) if payment.HasField("decided_at") else None,
+            kind=_KINDS.get(payment.kind, f"kind_{payment.kind}"),
+            original_id=payment.original_id,
+            expires_at=payment.expires_at.ToDatetime(UTC) if payment.HasField("expires_at") else None,
+            released_minor=payment.released_minor,
+            refunded_minor=payment.refunded_minor,
+            authorization_state=_STATES.get(payment.authorization_state, ""),
+            captured_minor=payment.captured_minor,
+            refund_ids=tuple(payment.refund_ids),
+            ended_by_id=payment.ended_by_id,
+            **more,
         )
 
-    def fulfills(self, request: PaymentRequest) -> bool:
-        """Return whether every field of this payment matches the request, regardless of the outcome.
+    @property
+    def moved_minor(self) -> int:
+        """The amount that this has moved from payer to payee: 0 unless it is committed and its kind moves any."""
+        return self.amount_minor if self.outcome == "committed" and self.kind in _TRANSFERS else 0
 
+    def fulfills(self, request: PaymentRequest, kind: str = "payment") -> bool:
+        """Return whether this is of that ``kind`` and every field matches the request, regardless of the outcome.
+
+        So by default an authorization or a refund with the key and the amount of an order does not fulfill it.
         A payment without a memo matches any memo, because a gateway recovered from the banks' ledgers has none.
         """
+        if self.kind != kind:
+            return False
         names = [field.name for field in fields(request)]
         return all(getattr(self, name) == getattr(request, name) for name in names if name != "memo" or self.memo)
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionResult(PaymentView):
+    """The outcome of a refund, an authorization, a capture or a void. ``replayed`` is as in `PaymentResult`."""
+
+    replayed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,13 +335,25 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """The balance of an account. ``available_minor``, which can be spent, is the posted balance less holds."""
+    """The balance of an account. ``status`` is active, frozen or closed.
+
+    ``available_minor`` is what is posted, less what is held for payments in flight or reserved for authorizations.
+    """
 
     account: str
     posted_minor: int
     held_minor: int
     available_minor: int
     currency: str
+    reserved_minor: int = 0
+    status: str = "active"
+
+    @classmethod
+    def from_proto(cls, balance: pb.Balance) -> Self:
+        """Convert a balance of `GetBalance`."""
+        amounts = balance.posted_minor, balance.held_minor, balance.available_minor
+        status = _STATUSES.get(balance.status, "")
+        return cls(balance.account, *amounts, balance.currency, balance.reserved_minor, status)
 
     @property
     def posted(self) -> Decimal:
@@ -239,11 +376,7 @@ class Balances:
     @classmethod
     def from_proto(cls, response: pb.GetBalanceResponse) -> Self:
         """Convert the response to `GetBalance`."""
-        balances = tuple(
-            Balance(each.account, each.posted_minor, each.held_minor, each.available_minor, each.currency)
-            for each in response.balances
-        )
-        return cls(balances, tuple(response.unavailable_banks))
+        return cls(tuple(map(Balance.from_proto, response.balances)), tuple(response.unavailable_banks))
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from tenacity import RetryCallState, retry_if_exception, stop_before_delay, wait_random_exponential
 
@@ -17,10 +17,12 @@ from interbank.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from interbank.models import PaymentRequest, PaymentResult, batched_size
+from interbank.models import PaymentRequest, PaymentResult, TransactionRequest, TransactionResult, batched_size
 from interbank.resolver import resolve
 
 Answer = PaymentResult | ClientError
+Request = TypeVar("Request", bound=PaymentRequest | TransactionRequest)
+Result = TypeVar("Result", bound=PaymentResult | TransactionResult)
 
 _BACKOFF = wait_random_exponential(multiplier=0.1, max=1.0)
 _LAST_START = 0.9
@@ -59,15 +61,15 @@ def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, A
     }
 
 
-class Attempts:
+class Attempts(Generic[Request, Result]):
     """The attempts at some payments with distinct ids. ``remaining`` are those that need another.
 
     ``unknown`` holds the ids of the payments to which the client has had no response, also in earlier calls.
     """
 
-    def __init__(self, requests: Sequence[PaymentRequest], deadline: float, unknown: set[str]) -> None:
+    def __init__(self, requests: Sequence[Request], deadline: float, unknown: set[str]) -> None:
         self.remaining = requests
-        self.answers: dict[str, Answer] = {}
+        self.answers: dict[str, Result | ClientError] = {}
         self._deadline = deadline
         self._unknown = unknown
 
@@ -76,7 +78,7 @@ class Attempts:
         """The seconds that the next attempt may take."""
         return min(ATTEMPT_TIMEOUT_S, self._deadline - time.monotonic())
 
-    def record(self, answers: Sequence[Answer]) -> None:
+    def record(self, answers: Sequence[Result | ClientError]) -> None:
         """Record an answer for each remaining payment. If any remains, raise the error with the longest delay."""
         attempted, self.remaining, errors = self.remaining, [], []
         for request, answer in zip(attempted, answers, strict=True):
@@ -87,8 +89,8 @@ class Attempts:
         if errors:
             raise max(errors, key=lambda error: error.retry_after_s or 0.0)
 
-    def _qualify(self, request: PaymentRequest, answer: Answer) -> Answer:
-        if isinstance(answer, PaymentResult):
+    def _qualify(self, request: Request, answer: Result | ClientError) -> Result | ClientError:
+        if not isinstance(answer, ClientError):
             self._unknown.discard(request.payment_id)
             return answer
         error = answer
@@ -97,6 +99,13 @@ class Attempts:
         elif request.payment_id in self._unknown:
             error = OutcomeUnknown(f"an earlier attempt got no response, and the last failed: {error.message}")
         return error.for_payment(request.payment_id)
+
+
+def unwrap(answer: Result | ClientError) -> Result:
+    """Return a result, or raise an error."""
+    if isinstance(answer, ClientError):
+        raise answer
+    return answer
 
 
 def split_batches(requests: Iterable[PaymentRequest]) -> Iterator[list[PaymentRequest] | ClientError]:
