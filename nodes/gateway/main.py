@@ -15,7 +15,14 @@ import click
 
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import PeerKind, parse_time_zone
-from interbank.v1 import audit_pb2_grpc, operator_pb2, operator_pb2_grpc, payment_pb2_grpc, registry_pb2_grpc
+from interbank.v1 import (
+    audit_pb2_grpc,
+    operator_pb2,
+    operator_pb2_grpc,
+    payment_pb2_grpc,
+    registry_pb2_grpc,
+    settlement_pb2_grpc,
+)
 from nodes.audit.service import GatewayAuditService
 from nodes.common.failpoints import failpoint
 from nodes.common.file_watch import file_versions
@@ -31,6 +38,7 @@ from nodes.common.tasks import cancel_all
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
+from nodes.gateway.api.settlement import SettlementService
 from nodes.gateway.api.transactions import Transactions
 from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.sessions import SessionManager
@@ -62,6 +70,7 @@ _TAKEOVER_CONNECT_S = 0.5
 _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
+    settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
     audit_pb2_grpc.add_AuditServiceServicer_to_server,
 )
@@ -195,6 +204,7 @@ class Gateway(Node[GatewayStore]):
         servicers = (
             payments,
             RegistryService(engine, audit, banks),
+            SettlementService(engine, audit, transactions),
             OperatorService(engine, audit),
             GatewayAuditService(engine.query, audit),
         )

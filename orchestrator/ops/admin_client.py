@@ -11,7 +11,16 @@ from interbank.connection import Connection
 from interbank.errors import Internal
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
-from interbank.v1 import audit_pb2, audit_pb2_grpc, bank_pb2, bank_pb2_grpc, operator_pb2, operator_pb2_grpc
+from interbank.v1 import (
+    audit_pb2,
+    audit_pb2_grpc,
+    bank_pb2,
+    bank_pb2_grpc,
+    operator_pb2,
+    operator_pb2_grpc,
+    settlement_pb2,
+    settlement_pb2_grpc,
+)
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
 from nodes.wire.validation import validate_holds, validate_transactions
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
@@ -40,6 +49,7 @@ class AdminClient(Connection):
         super()._open()
         self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
+        self._settlement = settlement_pb2_grpc.SettlementServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
         self._bank = bank_pb2_grpc.BankServiceStub(self._channel)
 
@@ -89,6 +99,29 @@ class AdminClient(Connection):
         """Return the gateway's and the banks' records of a payment id."""
         request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
         return self._call(lambda: self._operator.TracePayment, request)
+
+    def list_windows(self) -> Iterator[settlement_pb2.Window]:
+        """Yield all settlement windows, newest first, without their reports."""
+        request = settlement_pb2.ListWindowsRequest(page_size=100)
+        while windows := self._call(lambda: self._settlement.ListWindows, request).windows:
+            yield from windows
+            request.before = windows[-1].number
+
+    def get_window(self, number: int = 0) -> settlement_pb2.Window:
+        """Return a settlement window with its report, by default the open one."""
+        return self._call(
+            lambda: self._settlement.GetWindow, settlement_pb2.GetWindowRequest(number=number)
+        ).window
+
+    def close_window(self, number: int, actor: str) -> settlement_pb2.CloseWindowResponse:
+        """Close a settlement window, unless it is closed."""
+        request = settlement_pb2.CloseWindowRequest(number=number, actor=actor)
+        return self._call(lambda: self._settlement.CloseWindow, request)
+
+    def settle_window(self, number: int, reference: str, actor: str) -> settlement_pb2.SettleWindowResponse:
+        """Cancel the debts of the oldest closed window. Repeat the call while the response has ``remaining``."""
+        request = settlement_pb2.SettleWindowRequest(number=number, reference=reference, actor=actor)
+        return self._call(lambda: self._settlement.SettleWindow, request, timeout=_SLOW_CALL_TIMEOUT_S)
 
     def describe_in_doubt(self, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
         """Return the gateway's status of each in-doubt transaction, as one line of text."""
