@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
+from interbank.names import is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc, payment_pb2
 from nodes.bank.batch import BankState, knows_committed
@@ -22,6 +23,7 @@ from nodes.rpc.context import Context
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable, invalid_fields
 from nodes.wire.codec import EPOCH_KEY, head_to_proto, key_from_proto, key_to_proto, transaction_to_proto
 
+_BALANCES_MAX = 1000
 _LAST_DECISIONS_S = 0.05
 """Longer than the gateway lets decisions linger before it sends them."""
 
@@ -125,10 +127,22 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     async def GetBalances(self, request: pb.GetBalancesRequest, context: Context) -> pb.GetBalancesResponse:
         """Return the balance of a user's account, if the user has one."""
         accounts = await self._engine.query(lambda state: state.store.load_accounts([request.user]))
-        if not accounts or not accounts[0].is_customer:
-            return pb.GetBalancesResponse()
-        [account] = accounts
-        balance = payment_pb2.Balance(
+        return pb.GetBalancesResponse(balances=[self._balance(each) for each in accounts if each.is_customer])
+
+    async def ListBalances(self, request: pb.ListBalancesRequest, context: Context) -> pb.ListBalancesResponse:
+        """Return a page of the customers' balances."""
+        if request.limit > _BALANCES_MAX or (request.after and not is_user_name(request.after)):
+            raise InvalidArgument(f"after must be a user name, and limit at most {_BALANCES_MAX}")
+
+        async def read(state: BankState) -> list[Account]:
+            own_count = len(state.participant.ledger.own_accounts)  # they sort among the customers
+            return await state.store.read_accounts(request.after, request.limit + own_count)
+
+        customers = [each for each in await self._engine.query(read) if each.is_customer]
+        return pb.ListBalancesResponse(balances=map(self._balance, customers[: request.limit]))
+
+    def _balance(self, account: Account) -> payment_pb2.Balance:
+        return payment_pb2.Balance(
             account=f"{account.name}@{self._name}",
             posted_minor=account.posted,
             held_minor=account.held,
@@ -137,7 +151,6 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             status=payment_pb2.AccountStatus.ValueType(account.status),
             currency=account.currency,
         )
-        return pb.GetBalancesResponse(balances=[balance])
 
     async def GetTransactions(
         self, request: pb.GetTransactionsRequest, context: Context

@@ -16,6 +16,7 @@ import click
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import (
+    account_pb2_grpc,
     audit_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
@@ -35,6 +36,7 @@ from nodes.common.process import (
     run_node,
 )
 from nodes.common.tasks import cancel_all
+from nodes.gateway.api.accounts import AccountService
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -69,6 +71,7 @@ _CONNECT_S = 2.0
 _TAKEOVER_CONNECT_S = 0.5
 _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
+    account_pb2_grpc.add_AccountServiceServicer_to_server,
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
     settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
@@ -203,6 +206,7 @@ class Gateway(Node[GatewayStore]):
         term.describe = status.describe
         servicers = (
             payments,
+            AccountService(engine, transactions),
             RegistryService(engine, audit, banks),
             SettlementService(engine, audit, transactions),
             OperatorService(engine, audit),

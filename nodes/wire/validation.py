@@ -42,7 +42,23 @@ def validate_balances(bank: str, user: str, response: pb.GetBalancesResponse) ->
     """Require at most one balance, that of ``user`` at ``bank``."""
     if len(response.balances) > 1 or any(balance.account != f"{user}@{bank}" for balance in response.balances):
         raise ProtocolError(f"balances: must be only that of {user} at {bank}")
-    _validate_currencies("balances", (balance.currency for balance in response.balances))
+    _validate_balances(response.balances)
+
+
+def validate_balance_page(bank: str, after: str, response: pb.ListBalancesResponse) -> None:
+    """Require accounts at ``bank`` whose users follow ``after``, in order."""
+    for balance in response.balances:
+        user = balance.account.partition("@")[0]
+        if balance.account != f"{user}@{bank}" or not is_user_name(user) or user <= after:
+            raise ProtocolError(f"balances: must be those of users at {bank}, in order")
+        after = user
+    _validate_balances(response.balances)
+
+
+def _validate_balances(balances: Sequence[payment_pb2.Balance]) -> None:
+    _validate_currencies("balances", {balance.currency for balance in balances})
+    if not {balance.status for balance in balances} <= set(payment_pb2.AccountStatus.values()):
+        raise ProtocolError("balances: must each have a known status")
 
 
 def validate_transactions(response: pb.GetTransactionsResponse) -> None:

@@ -12,6 +12,8 @@ from interbank.errors import Internal
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import (
+    account_pb2,
+    account_pb2_grpc,
     audit_pb2,
     audit_pb2_grpc,
     bank_pb2,
@@ -48,6 +50,7 @@ class AdminClient(Connection):
     def _open(self) -> None:
         super()._open()
         self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
+        self._accounts = account_pb2_grpc.AccountServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
         self._settlement = settlement_pb2_grpc.SettlementServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
@@ -94,6 +97,26 @@ class AdminClient(Connection):
         """Return the totals of every bank's ledger."""
         request = operator_pb2.CollectTotalsRequest()
         return self._call(lambda: self._operator.CollectTotals, request, timeout=_SLOW_CALL_TIMEOUT_S)
+
+    def change_account(self, request: account_pb2.ChangeAccountRequest) -> account_pb2.ChangeAccountResponse:
+        """Deposit, withdraw, freeze, unfreeze or close. It is safe to repeat the same request."""
+        return self._call(lambda: self._accounts.ChangeAccount, request)
+
+    def void_authorization(
+        self, request: account_pb2.VoidAuthorizationRequest
+    ) -> account_pb2.VoidAuthorizationResponse:
+        """Release anybody's authorization. It is safe to repeat the same request."""
+        return self._call(lambda: self._accounts.VoidAuthorization, request)
+
+    def list_accounts(self, **filters: Any) -> account_pb2.ListAccountsResponse:
+        """Return all pages of accounts as one. ``filters`` are fields of `ListAccountsRequest`."""
+        request, result = account_pb2.ListAccountsRequest(**filters), account_pb2.ListAccountsResponse()
+        while True:
+            page = self._call(lambda: self._accounts.ListAccounts, request, timeout=_SLOW_CALL_TIMEOUT_S)
+            request.page_token, page.next_page_token = page.next_page_token, ""
+            result.MergeFrom(page)
+            if not request.page_token:
+                return result
 
     def show_payment(self, payment_id: str) -> operator_pb2.TracePaymentResponse:
         """Return the gateway's and the banks' records of a payment id."""

@@ -27,7 +27,7 @@ from nodes.gateway.banks.handshake import DivergenceCheck, StaleDatabaseError
 from nodes.gateway.banks.stream import CALL_TIMEOUT_S, OPEN_TIMEOUT_S, BankStream, Batch
 from nodes.gateway.batch import GatewayState
 from nodes.telemetry.logs import EventLog
-from nodes.wire.validation import validate_balances, validate_totals, validate_transactions
+from nodes.wire.validation import validate_balance_page, validate_balances, validate_totals, validate_transactions
 
 Response = TypeVar("Response")
 _OpenedStream = tuple[BankStream, pb.TransactResponse]
@@ -153,6 +153,14 @@ class BankConnection:
         async with self._query() as stub:
             response = await stub.GetBalances(pb.GetBalancesRequest(user=user), timeout=CALL_TIMEOUT_S)
             validate_balances(self.name, user, response)
+            return response
+
+    async def list_balances(self, after: str, limit: int) -> pb.ListBalancesResponse:
+        """Return the balances of the first ``limit`` users whose names follow ``after``."""
+        async with self._query() as stub:
+            request = pb.ListBalancesRequest(after=after, limit=limit)
+            response = await stub.ListBalances(request, timeout=CALL_TIMEOUT_S)
+            validate_balance_page(self.name, after, response)
             return response
 
     async def get_transactions(self, payment_id: bytes) -> pb.GetTransactionsResponse:

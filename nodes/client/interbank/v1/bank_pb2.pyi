@@ -632,6 +632,42 @@ class GetBalancesResponse(google.protobuf.message.Message):
 Global___GetBalancesResponse: typing_extensions.TypeAlias = GetBalancesResponse
 
 @typing.final
+class ListBalancesRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: builtins.int
+    LIMIT_FIELD_NUMBER: builtins.int
+    after: builtins.str
+    """The last user of the previous page."""
+    limit: builtins.int
+    """At most 1,000. Only the last page has fewer."""
+    def __init__(
+        self,
+        *,
+        after: builtins.str = ...,
+        limit: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "limit", b"limit"]) -> None: ...
+
+Global___ListBalancesRequest: typing_extensions.TypeAlias = ListBalancesRequest
+
+@typing.final
+class ListBalancesResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BALANCES_FIELD_NUMBER: builtins.int
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]: ...
+    def __init__(
+        self,
+        *,
+        balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances"]) -> None: ...
+
+Global___ListBalancesResponse: typing_extensions.TypeAlias = ListBalancesResponse
+
+@typing.final
 class GetTransactionsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

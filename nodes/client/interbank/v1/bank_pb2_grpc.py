@@ -49,6 +49,11 @@ class BankServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_bank__pb2.GetBalancesRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_bank__pb2.GetBalancesResponse.FromString,
                 _registered_method=True)
+        self.ListBalances = channel.unary_unary(
+                '/interbank.v1.BankService/ListBalances',
+                request_serializer=interbank_dot_v1_dot_bank__pb2.ListBalancesRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_bank__pb2.ListBalancesResponse.FromString,
+                _registered_method=True)
         self.GetTransactions = channel.unary_unary(
                 '/interbank.v1.BankService/GetTransactions',
                 request_serializer=interbank_dot_v1_dot_bank__pb2.GetTransactionsRequest.SerializeToString,
@@ -101,6 +106,13 @@ class BankServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListBalances(self, request, context):
+        """Returns a page of the customers' balances, ordered by user.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetTransactions(self, request, context):
         """Returns this bank's transactions with a payment id, for all payers and epochs.
         """
@@ -146,6 +158,11 @@ def add_BankServiceServicer_to_server(servicer, server):
                     servicer.GetBalances,
                     request_deserializer=interbank_dot_v1_dot_bank__pb2.GetBalancesRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_bank__pb2.GetBalancesResponse.SerializeToString,
+            ),
+            'ListBalances': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListBalances,
+                    request_deserializer=interbank_dot_v1_dot_bank__pb2.ListBalancesRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_bank__pb2.ListBalancesResponse.SerializeToString,
             ),
             'GetTransactions': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTransactions,
@@ -249,6 +266,33 @@ class BankService(object):
             '/interbank.v1.BankService/GetBalances',
             interbank_dot_v1_dot_bank__pb2.GetBalancesRequest.SerializeToString,
             interbank_dot_v1_dot_bank__pb2.GetBalancesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBalances(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.BankService/ListBalances',
+            interbank_dot_v1_dot_bank__pb2.ListBalancesRequest.SerializeToString,
+            interbank_dot_v1_dot_bank__pb2.ListBalancesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,22 @@ _BankServiceGetBalancesType = typing_extensions.TypeVar(
     ],
 )
 
+_BankServiceListBalancesType = typing_extensions.TypeVar(
+    '_BankServiceListBalancesType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListBalancesRequest,
+        interbank.v1.bank_pb2.ListBalancesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListBalancesRequest,
+        interbank.v1.bank_pb2.ListBalancesResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListBalancesRequest,
+        interbank.v1.bank_pb2.ListBalancesResponse,
+    ],
+)
+
 _BankServiceGetTransactionsType = typing_extensions.TypeVar(
     '_BankServiceGetTransactionsType',
     grpc.UnaryUnaryMultiCallable[
@@ -137,7 +153,7 @@ _BankServiceGetTotalsType = typing_extensions.TypeVar(
     ],
 )
 
-class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompareHeadsType, _BankServiceGetBalancesType, _BankServiceGetTransactionsType, _BankServiceListInDoubtType, _BankServiceSendInquiryType, _BankServiceGetTotalsType]):
+class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompareHeadsType, _BankServiceGetBalancesType, _BankServiceListBalancesType, _BankServiceGetTransactionsType, _BankServiceListInDoubtType, _BankServiceSendInquiryType, _BankServiceGetTotalsType]):
     @typing.overload
     def __init__(self: BankServiceStub[
         grpc.StreamStreamMultiCallable[
@@ -151,6 +167,10 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.bank_pb2.GetBalancesRequest,
             interbank.v1.bank_pb2.GetBalancesResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.ListBalancesRequest,
+            interbank.v1.bank_pb2.ListBalancesResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.bank_pb2.GetTransactionsRequest,
@@ -183,6 +203,10 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.bank_pb2.GetBalancesRequest,
             interbank.v1.bank_pb2.GetBalancesResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_pb2.ListBalancesRequest,
+            interbank.v1.bank_pb2.ListBalancesResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.bank_pb2.GetTransactionsRequest,
@@ -219,6 +243,9 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     GetBalances: _BankServiceGetBalancesType
     """Returns the balance of a user, who has at most one account at each bank."""
 
+    ListBalances: _BankServiceListBalancesType
+    """Returns a page of the customers' balances, ordered by user."""
+
     GetTransactions: _BankServiceGetTransactionsType
     """Returns this bank's transactions with a payment id, for all payers and epochs."""
 
@@ -243,6 +270,10 @@ BankServiceAsyncStub: typing_extensions.TypeAlias = BankServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.bank_pb2.GetBalancesRequest,
         interbank.v1.bank_pb2.GetBalancesResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_pb2.ListBalancesRequest,
+        interbank.v1.bank_pb2.ListBalancesResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.bank_pb2.GetTransactionsRequest,
@@ -294,6 +325,14 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_pb2.GetBalancesResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetBalancesResponse]]:
         """Returns the balance of a user, who has at most one account at each bank."""
+
+    @abc.abstractmethod
+    def ListBalances(
+        self,
+        request: interbank.v1.bank_pb2.ListBalancesRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.bank_pb2.ListBalancesResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ListBalancesResponse]]:
+        """Returns a page of the customers' balances, ordered by user."""
 
     @abc.abstractmethod
     def GetTransactions(
