@@ -1,12 +1,13 @@
 """The nodes' databases. All SQL is in this package.
 
-interface   what the nodes, audit, backup and recovery require of a database
-columns     how records become rows, in both implementations
-hold_batch  how a bank's holds do
-copy        writes a node's records into an empty store of any kind
-verify      checks a store of any kind at startup
-sqlite      the implementation on one file for each node
-postgres    the implementation on one PostgreSQL database for each node, which its replicas share
+interface     what the nodes, audit, backup and recovery require of a database
+columns       how records become rows, in both implementations
+hold_batch    how a bank's holds do
+gateway_rows  how open authorizations, running totals and settlement windows do
+copy          writes a node's records into an empty store of any kind
+verify        checks a store of any kind at startup
+sqlite        the implementation on one file for each node
+postgres      the implementation on one PostgreSQL database for each node, which its replicas share
 """
 
 from pathlib import Path

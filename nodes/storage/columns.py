@@ -5,19 +5,23 @@ holds an optional `PaymentKey` has the columns ``x_id`` and ``x_payer``. An enum
 unknown number is read back as a plain int, so that an audit can report it.
 
 A new field of a record therefore needs only a migration that adds its column, with the field's default.
+
+The last fields of a payment, an entry and an account are *rare*: plain payments leave them at their defaults, and
+a batch in which all records do so omits their columns.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
-from itertools import chain
-from operator import attrgetter, itemgetter
+from itertools import chain, dropwhile
+from operator import attrgetter, countOf, itemgetter
 from typing import Any, Generic, TypeVar, get_args
 
 from msgspec import Struct
-from msgspec.structs import astuple, fields
+from msgspec.structs import fields
 
 from nodes.core.hash_chain import PeerCheckpoint
-from nodes.core.models import PaymentKey
+from nodes.core.ledger import Account, Entry
+from nodes.core.models import Payment, PaymentKey
 from nodes.core.records import PasswordOverride
 
 Stored = TypeVar("Stored", bound=Struct)
@@ -25,7 +29,8 @@ Row = tuple[Any, ...]
 _ReadField = Callable[[Mapping[str, Sequence[Any]]], Iterable[Any]]
 """Takes the values of some rows by column, and returns the values of one field."""
 
-NO_KEY = None, None
+_NO_KEY = None, None
+_FIRST_RARE = {(Payment, "kind"), (Entry, "kind"), (Account, "reserved")}
 
 
 class Columns(Generic[Stored]):
@@ -39,18 +44,31 @@ class Columns(Generic[Stored]):
         self._annotations: dict[str, Any] = {}
         """The type of the field in each of those columns."""
         self._keys: dict[tuple[str, str], Callable[[Stored], PaymentKey | None]] = {}
+        self._rare: dict[str, Any] = {}
+        """The default of each rare field, by its path."""
         self._read = self._map_record(record, "")
-        paths = tuple(self._attributes.values())
-        self._get_row: Callable[[Stored], Row] = (
-            astuple if paths == record.__struct_fields__ else attrgetter(*paths)
-        )
-        self._columns = [*self._attributes, *chain.from_iterable(self._keys)]
+        self._columns = (*self._attributes, *chain.from_iterable(self._keys))
+        self._get_row: Callable[[Stored], Row] = attrgetter(*self._attributes.values())
+        common = {column: path for column, path in self._attributes.items() if path not in self._rare}
+        self._common_columns, self._get_common = tuple(common), attrgetter(*common.values())
+
+    def _rows(self, records: Collection[Stored]) -> tuple[tuple[str, ...], list[Row]]:
+        """Return the columns that must be written, and the values of each record in them."""
+        rare = self._rare
+        if not rare or countOf(map(attrgetter(*rare), records), tuple(rare.values())) == len(records):
+            return self._common_columns, list(map(self._get_common, records))
+        rows = list(map(self._get_row, records))
+        for get_key in self._keys.values():
+            rows = [row + (get_key(record) or _NO_KEY) for row, record in zip(rows, records, strict=True)]
+        return self._columns, rows
 
     def _records(self, rows: Sequence[Row]) -> list[Stored]:
         # By column, so that no Python code runs for each row.
         return list(self._read(dict(zip(self._columns, zip(*rows, strict=True), strict=True)))) if rows else []
 
     def _map_record(self, record: type[Struct], prefix: str) -> _ReadField:
+        rare = dropwhile(lambda field: (record, field.name) not in _FIRST_RARE, fields(record))
+        self._rare |= {prefix + field.name: field.default for field in rare}
         readers = [self._map_field(field.name, field.type, prefix) for field in fields(record)]
         return lambda columns: map(record, *[read(columns) for read in readers])
 
@@ -61,7 +79,7 @@ class Columns(Generic[Stored]):
             id_, payer = f"{name}_id", f"{name}_payer"
             self._keys[id_, payer] = attrgetter(prefix + name)
             return lambda columns: [
-                None if key == NO_KEY else key for key in zip(columns[id_], columns[payer], strict=True)
+                None if key == _NO_KEY else key for key in zip(columns[id_], columns[payer], strict=True)
             ]
         column = self._renamed.get(name, name)
         assert column not in self._attributes, f"two fields of {self._name} have the column {column}"

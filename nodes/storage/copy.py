@@ -7,12 +7,14 @@ again, and banks register again.
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
+from datetime import UTC, tzinfo
 from itertools import islice
 from typing import TypeVar
 
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.core.totals import Totals
 from nodes.storage.interface import BankStore, Database, GatewayChanges, GatewayStore, SessionChanges
 
 Item = TypeVar("Item")
@@ -23,25 +25,28 @@ def read_node(database: Database, node: str) -> AbstractContextManager[GatewayRe
     return database.read_gateway() if node == GATEWAY else database.read_bank(node)
 
 
-async def copy_node(records: GatewayRecords | BankRecords, database: Database) -> None:
-    """Create ``database`` with the records of any node."""
+async def copy_node(records: GatewayRecords | BankRecords, database: Database, time_zone: tzinfo = UTC) -> None:
+    """Create ``database`` with the records of any node. ``time_zone`` is the cluster's."""
     if isinstance(records, GatewayRecords):
         async with await database.open_gateway() as gateway:
-            await copy_gateway(records, gateway)
+            await copy_gateway(records, gateway, time_zone)
     else:
         async with await database.open_bank(records.name) as bank:
             await copy_bank(records, bank)
 
 
-async def copy_gateway(records: GatewayRecords, store: GatewayStore) -> None:
-    """Write the gateway's records."""
+async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: tzinfo = UTC) -> None:
+    """Write the gateway's records, and their totals, so that it need not read them all again when it starts."""
     if records.epoch:
         await store.begin_epoch(at_least=records.epoch)
+    totals = Totals()
     for decisions in records.decisions():
         await store.commit(GatewayChanges(decisions))
+        totals.replay(decisions, time_zone)
     for page in _chain_pages(records.chain):
         await store.commit(GatewayChanges(chain=page))
-    await store.commit(GatewayChanges((), records.contradictions, records.resolutions, records.recoveries))
+    others = records.contradictions, records.resolutions, records.recoveries
+    await store.commit(GatewayChanges((), *others, windows=records.windows, totals=totals))
     await store.commit_sessions(SessionChanges(overrides=records.password_overrides))
 
 

@@ -10,7 +10,7 @@ from zlib import crc32
 from msgspec import DecodeError, json
 
 from nodes.core.ledger import Hold
-from nodes.core.models import PAYMENT_ID_BYTES
+from nodes.core.models import PAYMENT_ID_BYTES, STATUS_CHANGES
 
 _encode = json.Encoder().encode
 _decode = json.Decoder(list[Hold]).decode
@@ -39,5 +39,10 @@ def from_rows(stored: Iterable[tuple[int, str, int]]) -> tuple[dict[int, list[Ho
 
 
 def are_valid(holds: Collection[Hold]) -> bool:
-    """Return whether all have a payment id and a positive amount, which no constraint of the table checks."""
-    return not [hold for hold in holds if hold.amount_minor <= 0 or len(hold.payment_id) != PAYMENT_ID_BYTES]
+    """Return whether all have a payment id and a positive amount, or 0 for a status change. No constraint does."""
+    return not [
+        hold
+        for hold in holds
+        if (hold.amount_minor <= 0 and (hold.amount_minor or hold.kind not in STATUS_CHANGES))
+        or len(hold.payment_id) != PAYMENT_ID_BYTES
+    ]

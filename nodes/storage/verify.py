@@ -10,6 +10,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import Decision
 from nodes.core.records import Recovery
+from nodes.core.settlement import Window
 from nodes.storage.interface import GatewayStore, Store, TamperDetected
 
 _RECORDS_MAX = 20_000
@@ -18,6 +19,7 @@ _ENTRIES_MAX = 2_000
 _NUMBER_MAX = 2**63 - 1
 _SEQUENCE = attrgetter("sequence")
 
+Action = Recovery | Resolution | Window
 ReadRecords = Callable[[int, int], Awaitable[Sequence[Decision | Entry]]]
 """Returns the records with sequences in (after, until]."""
 
@@ -30,7 +32,7 @@ def require_untampered(database: object, errors: Sequence[str]) -> None:
 
 async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: int, epoch: int) -> list[str]:
     """Like `check_chain`. It also compares the newest decision's sequence and epoch with what was counted."""
-    actions: list[Recovery | Resolution] = [*await store.recoveries(), *await store.resolutions()]
+    actions: list[Action] = [*await store.recoveries(), *await store.resolutions(), *await store.windows()]
     errors = await check_chain(store, store.read_decisions, last_sequence, actions)
     counters = await store.counters()
     if (decided := counters.committed + counters.declined) != last_sequence:
@@ -51,7 +53,7 @@ def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:
 
 
 async def check_chain(
-    store: Store, read_records: ReadRecords, last_sequence: int, actions: Sequence[Recovery | Resolution] = ()
+    store: Store, read_records: ReadRecords, last_sequence: int, actions: Sequence[Action] = ()
 ) -> list[str]:
     """Return each mismatch between the newest chain entries and what they should cover.
 

@@ -4,9 +4,10 @@ from collections.abc import Collection
 from operator import attrgetter
 
 from nodes.common.failpoints import failpoint
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
-from nodes.core.models import PaymentKey, TransactionKey
+from nodes.core.models import TRANSFERS, PaymentKey, TransactionKey
 from nodes.storage.hold_batch import are_valid, from_rows, to_row
 from nodes.storage.interface import BankStore
 from nodes.storage.postgres.connection import Connection
@@ -22,18 +23,21 @@ _HOLDS_PER_ROW = 32
 _FULL_CHECK_ROWS_MAX = 50_000
 """A takeover checks all accounts, and compares them with the whole journal, if there are no more than this."""
 
-_UPDATE_SUMS = "ON CONFLICT (name) DO UPDATE SET posted = excluded.posted, held = excluded.held"
+_UPDATE_SUMS = """
+ON CONFLICT (name) DO UPDATE
+SET posted = excluded.posted, held = excluded.held, reserved = excluded.reserved, status = excluded.status
+"""
 _DELETE_HOLDS = "DELETE FROM hold_batch USING fence WHERE number = ANY (?::bigint[])"
 _NEWEST_POSTED = """
 SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id) > 0
 ORDER BY sequence DESC LIMIT 1
 """
-_JOURNAL_BALANCES = """
+_JOURNAL_BALANCES = f"""
 SELECT name, sum(amount)
 FROM journal,
     LATERAL (VALUES (debit_account, -amount_minor), (credit_account, amount_minor)) AS side (name, amount)
-WHERE outcome = 2 GROUP BY name
+WHERE outcome = 2 AND kind IN {tuple(map(int, TRANSFERS))} GROUP BY name
 """
 
 
@@ -109,6 +113,9 @@ class PostgresBankStore(PostgresStore, BankStore):
         entries = sorted(await self._select_payments(JOURNAL, keys), key=attrgetter("epoch"))
         found = {entry.key: entry for entry in entries}
         return {key: found[key] for key in found.keys() & keys} if found else {}
+
+    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+        return await JOURNAL.sum_followups(self._connection, references)
 
     async def holds(self) -> list[Hold]:
         return oldest_first((await read_holds(self._connection))[0])

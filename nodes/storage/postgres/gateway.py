@@ -1,14 +1,18 @@
 """The gateway's database in PostgreSQL. migrations/gateway has its tables."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from operator import attrgetter, countOf
 
 from msgspec.structs import replace
 
 from nodes.common.failpoints import failpoint
+from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
 from nodes.core.records import PasswordOverride, Recovery
+from nodes.core.settlement import Window
+from nodes.core.totals import Totals
+from nodes.storage import gateway_rows
 from nodes.storage.columns import OverrideRow
 from nodes.storage.interface import Counters, GatewayChanges, GatewayStore, Session, SessionChanges
 from nodes.storage.postgres.connection import Connection
@@ -16,14 +20,16 @@ from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
     CONTRADICTION,
     DECISION,
+    OPEN_AUTHORIZATION,
     PASSWORD_OVERRIDE,
     RECOVERY,
     RESOLUTION,
     SESSION,
+    SETTLEMENT_WINDOW,
     Write,
     array,
 )
-from nodes.storage.verify import check_decisions
+from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
 _PAYMENT_ID = attrgetter("payment.payment_id")
@@ -38,15 +44,37 @@ ON CONFLICT ("user") DO UPDATE SET password_hash = excluded.password_hash, repla
 # With "=", the planner could walk the primary key, and all of it for a user who has no payment.
 _HISTORY = """
 WHERE sequence = ANY (ARRAY(
-    (SELECT sequence FROM decision WHERE payer >= $1 AND (payer, sequence) < ($1, $2)
-     ORDER BY payer DESC, sequence DESC LIMIT $3)
+    (SELECT sequence FROM decision WHERE payer {stop} $1 AND (payer, sequence) {start} ($1, $2)
+     AND (initiator = '' OR outcome = 2) ORDER BY payer {order}, sequence {order} LIMIT $3)
     UNION ALL
-    (SELECT sequence FROM decision WHERE payee >= $1 AND (payee, sequence) < ($1, $2) AND outcome = 2
-     ORDER BY payee DESC, sequence DESC LIMIT $3)
-)) ORDER BY sequence DESC LIMIT $3
+    (SELECT sequence FROM decision WHERE payee {stop} $1 AND (payee, sequence) {start} ($1, $2)
+     AND outcome = 2 ORDER BY payee {order}, sequence {order} LIMIT $3)
+    UNION ALL
+    (SELECT sequence FROM decision WHERE initiator {stop} $1 AND (initiator, sequence) {start} ($1, $2)
+     AND initiator <> '' ORDER BY initiator {order}, sequence {order} LIMIT $3)
+)) ORDER BY sequence {order} LIMIT $3
 """
+_HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC")
+_HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC")
+_FOLLOWUPS = """
+WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome = 2
+ORDER BY reference_payer, sequence LIMIT $3
+"""
+_DUE = """
+WHERE sequence = ANY (ARRAY(
+    SELECT sequence FROM open_authorization
+    WHERE expires_at_us <= $1 AND payer_bank = ANY ($2::text[]) AND payee_bank = ANY ($2::text[])
+    ORDER BY expires_at_us, sequence LIMIT $3
+)) ORDER BY expires_at_us, sequence
+"""
+_END_AUTHORIZATIONS = """
+DELETE FROM open_authorization USING fence WHERE payment_id = ANY (?::bytea[])
+AND ((payment_id, payer) IN (SELECT * FROM unnest(?::bytea[], ?::text[]))) IS TRUE
+"""
+"""IS TRUE makes it a filter. As a join, planned for an empty table, it could walk the whole index."""
+_SAVE_TOTALS = "UPDATE totals SET sums = ?, checksum = ? FROM fence"
 _COMMITTED = """
-SELECT payment_id, payer, epoch
+SELECT payment_id, coalesce(nullif(initiator, ''), payer), epoch
 FROM (SELECT * FROM decision WHERE sequence > $2 AND sequence <= $3 ORDER BY sequence DESC OFFSET 0) AS decision
 WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) LIMIT 1
 """
@@ -54,7 +82,8 @@ WHERE outcome = 2 AND $1 IN (payer_bank, payee_bank) LIMIT 1
 _EPOCHS = """
 SELECT coalesce((
     SELECT epoch FROM decision
-    WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
+    WHERE (payment_id, coalesce(nullif(initiator, ''), payer), epoch)
+        NOT IN (SELECT payment_id, payer, epoch FROM resolution)
     ORDER BY sequence DESC LIMIT 1
 ), 0), coalesce((SELECT max(number) FROM epoch), 0)
 """
@@ -93,6 +122,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
             CONTRADICTION.insert(list(map(_without_nul, changes.contradictions)), "ON CONFLICT DO NOTHING"),
             DECISION.insert(decisions),
             (_COUNT, [committed, declined]) if decisions else None,
+            *_change_authorizations(decisions),
+            SETTLEMENT_WINDOW.insert(gateway_rows.windows_to_rows(changes.windows)),
+            (_SAVE_TOTALS, gateway_rows.totals_to_row(changes.totals)) if changes.totals else None,
         )
         if decisions:
             self._told = decisions[-1].sequence
@@ -128,6 +160,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         found = {decision.payment.key: decision for decision in await self._select_payments(DECISION, keys)}
         return {key: found[key] for key in found.keys() & keys} if found else {}
 
+    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+        return await DECISION.sum_followups(self._connection, references)
+
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
         return await DECISION.select_in(self._connection, "payment_id", [payment_id])
 
@@ -135,7 +170,26 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
         return await DECISION.select_range(self._connection, after, until)
 
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
-        return [] if "\0" in user else await DECISION.select(self._connection, _HISTORY, user, before, limit)
+        return (
+            [] if "\0" in user else await DECISION.select(self._connection, _HISTORY_BEFORE, user, before, limit)
+        )
+
+    async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
+        return [] if "\0" in user else await DECISION.select(self._connection, _HISTORY_AFTER, user, after, limit)
+
+    async def read_followups(self, reference: PaymentKey, limit: int) -> list[Decision]:
+        return await DECISION.select(self._connection, _FOLLOWUPS, *reference, limit)
+
+    async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
+        return await DECISION.select(self._connection, _DUE, now_us, array(banks), limit)
+
+    async def totals(self) -> Totals:
+        return gateway_rows.totals_from_rows(await self._connection.execute(gateway_rows.READ_TOTALS))
+
+    async def windows(self) -> list[Window]:
+        windows, errors = gateway_rows.windows_from_rows(await self._connection.execute(gateway_rows.READ_WINDOWS))
+        require_untampered(self._connection.location, errors)
+        return windows
 
     async def newest_committed(self, bank: str) -> TransactionKey | None:
         newest = await self._connection.execute(_COMMITTED, bank, self._told - 10_000, self._told)
@@ -175,6 +229,14 @@ async def unknown_banks(connection: Connection, known: Collection[str], *, paid:
 
     banks = await connection.execute("SELECT name FROM bank ORDER BY name")
     return [name for (name,) in banks if name not in known and await has_paid(name) == paid]
+
+
+def _change_authorizations(decisions: Sequence[Decision]) -> list[Write | None]:
+    opened, ended = gateway_rows.authorization_changes(decisions)
+    if not ended:
+        return [OPEN_AUTHORIZATION.insert(opened)]
+    ids, payers = map(array, zip(*ended, strict=True), ("bytea", "text"))
+    return [OPEN_AUTHORIZATION.insert(opened), (_END_AUTHORIZATIONS, [ids, ids, payers])]
 
 
 def _without_nul(contradiction: Contradiction) -> Contradiction:

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, Chain, GatewayRecords
+from nodes.storage import gateway_rows
 from nodes.storage.columns import Stored
 from nodes.storage.interface import DatabaseError, SchemaVersionError
 from nodes.storage.postgres import schema, tables
@@ -36,18 +37,23 @@ async def gateway_records(connection: Connection) -> GatewayRecords:
     await _begin_snapshot(connection, GATEWAY)
     resolutions = await tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = await tables.RECOVERY.select(connection, "ORDER BY entry")
-    is_counted = await connection.value(_COUNTERS_ARE_RIGHT)
+    windows, errors = gateway_rows.windows_from_rows(await connection.execute(gateway_rows.READ_WINDOWS))
+    if not await connection.value(_COUNTERS_ARE_RIGHT):
+        errors.append("its table counters does not match the decisions")
+    if await connection.value(gateway_rows.COUNT_WRONG_AUTHORIZATIONS):
+        errors.append(gateway_rows.WRONG_AUTHORIZATIONS)
     return GatewayRecords(
         epoch=await connection.value("SELECT max(number) FROM epoch") or 0,
         decisions=lambda: _pages(connection, tables.DECISION, "sequence"),
         contradictions=await tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
         resolutions=resolutions,
-        chain=_chain(connection).with_actions(resolutions, recoveries),
+        chain=_chain(connection).with_actions(resolutions, recoveries, windows),
         recoveries=recoveries,
         password_overrides={
             row.user: row.override for row in await tables.PASSWORD_OVERRIDE.select(connection, "")
         },
-        file_errors=[] if is_counted else ["its table counters does not match the decisions"],
+        file_errors=errors,
+        windows=windows,
     )
 
 

@@ -9,12 +9,14 @@ from typing import Any, get_args
 
 from msgspec import Struct, json
 
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
-from nodes.core.models import Contradiction, Decision
+from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
 from nodes.core.records import Recovery
-from nodes.storage.columns import NO_KEY, CheckpointRow, Columns, OverrideRow, Stored
+from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Stored
+from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
 from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
 
@@ -41,21 +43,22 @@ class Table(Columns[Stored]):
 
     def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:
         super().__init__(name, record, **renamed)
-        self._types = [*map(_sql_type, self._annotations.values()), *("bytea", "text") * len(self._keys)]
-        columns = ", ".join(f'"{column}"' for column in self._columns)
-        arrays = ", ".join(f"?::{each}[]" for each in self._types)
-        self._select = f"SELECT {columns} FROM {name}"
-        self._insert = f"INSERT INTO {name} ({columns}) SELECT batch.* FROM fence, unnest({arrays}) AS batch"
+        types = [*map(_sql_type, self._annotations.values()), *("bytea", "text") * len(self._keys)]
+        self._types = dict(zip(self._columns, types, strict=True))
+        self._select = f"SELECT {_quote(self._columns)} FROM {name}"
+        self._inserts = {each: self._insert_statement(each) for each in (self._columns, self._common_columns)}
+
+    def _insert_statement(self, columns: Sequence[str]) -> str:
+        arrays = ", ".join(f"?::{self._types[column]}[]" for column in columns)
+        return f"INSERT INTO {self._name} ({_quote(columns)}) SELECT batch.* FROM fence, unnest({arrays}) AS batch"
 
     def insert(self, records: Collection[Stored], on_conflict: str = "") -> Write | None:
         """Return the write that inserts records in order, or None if there are none."""
         if not records:
             return None
-        columns = list(zip(*map(self._get_row, records), strict=True))
-        for get_key in self._keys.values():  # Few batches have a key, and unnest pads short arrays with NULL.
-            keys = [get_key(each) or NO_KEY for each in records] if any(map(get_key, records)) else [NO_KEY]
-            columns += zip(*keys, strict=True)
-        return f"{self._insert} {on_conflict}", list(map(array, columns, self._types))
+        columns, rows = self._rows(records)
+        arrays = map(array, zip(*rows, strict=True), map(self._types.__getitem__, columns))
+        return f"{self._inserts[columns]} {on_conflict}", list(arrays)
 
     def get(self, record: Stored, columns: Sequence[str]) -> list[Any]:
         """Return the values that ``record`` has in ``columns``."""
@@ -69,7 +72,7 @@ class Table(Columns[Stored]):
         """Return the records whose ``column`` has one of the ``values``, in any order."""
         if not values:
             return []
-        kind = self._types[self._columns.index(column)]
+        kind = self._types[column]
         return await self.select(connection, f"WHERE {column} = ANY ($1::{kind}[])", array(values, kind))
 
     async def select_range(self, connection: Connection, after: int, until: int) -> list[Stored]:
@@ -77,6 +80,22 @@ class Table(Columns[Stored]):
         return await self.select(
             connection, "WHERE sequence > $1 AND sequence <= $2 ORDER BY sequence", after, until
         )
+
+    async def sum_followups(
+        self, connection: Connection, references: Collection[PaymentKey]
+    ) -> dict[PaymentKey, Followups]:
+        """Return the sum of the committed records that refer to each transaction, for those that have any."""
+        rows = await connection.execute(
+            f"SELECT reference_id, reference_payer, min(kind), sum(amount_minor) FROM {self._name}"
+            " WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome = 2 GROUP BY 1, 2",
+            array({payment_id for payment_id, _ in references}, "bytea"),
+        )
+        found = {(id_, payer): Followups(Kind(kind), int(total)) for id_, payer, kind, total in rows}
+        return {key: found[key] for key in references if key in found}
+
+
+def _quote(columns: Sequence[str]) -> str:
+    return ", ".join(f'"{column}"' for column in columns)
 
 
 def _sql_type(annotation: Any) -> str:
@@ -99,6 +118,8 @@ DECISION = Table("decision", Decision)
 CONTRADICTION = Table("contradiction", Contradiction)
 RESOLUTION = Table("resolution", Resolution, commit="is_commit")
 RECOVERY = Table("recovery", Recovery)
+OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
+SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 SESSION = Table("session", Session)
 PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
 

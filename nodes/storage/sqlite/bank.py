@@ -12,9 +12,10 @@ from typing import Self
 import apsw
 
 from nodes.common.failpoints import failpoint
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
-from nodes.core.models import PaymentKey, TransactionKey
+from nodes.core.models import TRANSFERS, PaymentKey, TransactionKey
 from nodes.storage.interface import BankStore, DatabaseError
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.holds import HoldTable, read_holds
@@ -29,16 +30,19 @@ _PAYMENT_ID = attrgetter("payment_id")
 _FULL_CHECK_ROWS_MAX = 500_000
 """Startup compares the whole journal with the accounts up to this many rows in both, in at most half a second."""
 
-_UPDATE_SUMS = "ON CONFLICT DO UPDATE SET posted = excluded.posted, held = excluded.held"
+_UPDATE_SUMS = """
+ON CONFLICT DO UPDATE
+SET posted = excluded.posted, held = excluded.held, reserved = excluded.reserved, status = excluded.status
+"""
 _NEWEST_POSTED = """
 SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id)
 ORDER BY sequence DESC LIMIT 1
 """
-_JOURNAL_SUMS = """
-SELECT {side}, sum(amount_minor >> 32), sum(amount_minor & 0xffffffff)
-FROM journal WHERE outcome = 2 GROUP BY {side}
-"""
+_JOURNAL_SUMS = f"""
+SELECT {{side}}, sum(amount_minor >> 32), sum(amount_minor & 0xffffffff)
+FROM journal WHERE outcome = 2 AND kind IN {tuple(map(int, TRANSFERS))} GROUP BY {{side}}
+"""  # noqa: S608 - the kinds are constants
 """It sums the two halves separately: an account's turnover can exceed 64 bits, and SQLite rejects such a sum."""
 _TOTALS = "SELECT currency, sum(posted >> 32), sum(posted & 0xffffffff) FROM account GROUP BY currency"
 
@@ -56,7 +60,7 @@ class SqliteBankStore(SqliteStore, BankStore):
         """Open the file, as `nodes.storage.interface.Database.open_bank` describes."""
         connection = open_database(path, "bank")
         with closing_if_unusable(connection, path):
-            require_untampered(path, quick_check(connection, "bank", "journal", "journal_by_transaction"))
+            require_untampered(path, quick_check(connection, "bank", "journal", "journal_by_transaction", "payer"))
             owner = connection.execute("SELECT name FROM bank LIMIT 1").get
             if owner is None:
                 connection.execute("INSERT INTO bank (name) VALUES (?)", (bank,))
@@ -135,6 +139,9 @@ class SqliteBankStore(SqliteStore, BankStore):
             return {}
         found = JOURNAL.select_in(self._connection, "payment_id", list({payment_id for payment_id, _ in wanted}))
         return {entry.key: entry for entry in sorted(found, key=attrgetter("epoch")) if entry.key in wanted}
+
+    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+        return JOURNAL.sum_followups(self._connection, references)
 
     async def holds(self) -> list[Hold]:
         return sorted(read_holds(self._connection)[0], key=attrgetter("at_us"))

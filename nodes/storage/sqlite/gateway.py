@@ -6,11 +6,16 @@ from pathlib import Path
 from typing import Self
 
 import apsw
+from msgspec import json
 
 from nodes.common.failpoints import failpoint
+from nodes.core.followups import Followups
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Contradiction, Decision, Outcome, PaymentKey, TransactionKey
 from nodes.core.records import GATEWAY, PasswordOverride, Recovery
+from nodes.core.settlement import Window
+from nodes.core.totals import Totals
+from nodes.storage import gateway_rows
 from nodes.storage.columns import OverrideRow
 from nodes.storage.interface import Counters, GatewayChanges, GatewayStore, Session, SessionChanges
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
@@ -20,28 +25,38 @@ from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CONTRADICTION,
     DECISION,
+    FOLLOWS,
+    OPEN_AUTHORIZATION,
     PASSWORD_OVERRIDE,
     RECOVERY,
     RESOLUTION,
     SESSION,
+    SETTLEMENT_WINDOW,
 )
 from nodes.storage.verify import check_decisions, require_untampered
 
 _OUTCOME = attrgetter("outcome")
 _PAYMENT_ID = attrgetter("payment.payment_id")
 _NEWEST_COMMITTED = """
-SELECT payment_id, payer, epoch FROM decision
+SELECT payment_id, ordered_by, epoch FROM decision
 WHERE sequence > (SELECT max(sequence) FROM decision) - 10000 AND outcome = 2 AND ? IN (payer_bank, payee_bank)
 ORDER BY sequence DESC LIMIT 1
 """
 _NEWEST_DECISION_EPOCH = """
 SELECT coalesce((
     SELECT epoch FROM decision
-    WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
+    WHERE (payment_id, ordered_by, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
     ORDER BY sequence DESC LIMIT 1
 ), 0)
 """
 """It excludes heuristic decisions, whose epoch can be ahead of the gateway's."""
+_DUE = """
+WHERE sequence IN (
+    SELECT sequence FROM open_authorization WHERE expires_at_us <= ?1
+        AND payer_bank IN (SELECT value FROM json_each(?2)) AND payee_bank IN (SELECT value FROM json_each(?2))
+    ORDER BY expires_at_us, sequence LIMIT ?3
+) ORDER BY expires_at_us, sequence
+"""
 
 
 class SqliteGatewayStore(SqliteStore, GatewayStore):
@@ -57,7 +72,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         """Open the file, as `nodes.storage.interface.Database.open_gateway` describes."""
         connection = open_database(path, "gateway")
         with closing_if_unusable(connection, path):
-            damage = quick_check(connection, "gateway", "decision", "decision_by_payment")
+            damage = quick_check(connection, "gateway", "decision", "decision_by_payment", "ordered_by")
             require_untampered(path, damage or check_counters(connection))
             store = cls(connection, path)
             require_untampered(path, await store.check_tampering())
@@ -90,6 +105,10 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
             failpoint("gateway.heuristic.before-commit")
         if changes.decisions:
             self._add_decisions(changes.decisions, committed)
+        if changes.windows:
+            SETTLEMENT_WINDOW.insert(self._connection, gateway_rows.windows_to_rows(changes.windows))
+        if changes.totals:
+            self._execute("UPDATE totals SET sums = ?, checksum = ?", gateway_rows.totals_to_row(changes.totals))
         if changes.contradictions:
             CONTRADICTION.insert(self._connection, changes.contradictions, "ON CONFLICT DO NOTHING")
             failpoint("gateway.conflict.before-commit")
@@ -102,6 +121,13 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     def _add_decisions(self, decisions: Sequence[Decision], committed: int) -> None:
         DECISION.insert(self._connection, decisions)
         self._history.add(decisions)
+        opened, ended = gateway_rows.authorization_changes(decisions)
+        if opened:
+            OPEN_AUTHORIZATION.insert(self._connection, opened)
+        if ended:
+            self._connection.executemany(
+                "DELETE FROM open_authorization WHERE (payment_id, payer) = (?, ?)", ended
+            )
         self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, decisions))
         self._execute(
             "UPDATE counters SET committed = committed + ?, declined = declined + ?",
@@ -142,6 +168,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         found = DECISION.select_in(self._connection, "payment_id", list({payment_id for payment_id, _ in wanted}))
         return {key: decision for decision in found if (key := decision.payment.key) in wanted}
 
+    async def load_followups(self, references: Collection[PaymentKey]) -> dict[PaymentKey, Followups]:
+        return DECISION.sum_followups(self._connection, references)
+
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
         return DECISION.select(self._connection, "WHERE payment_id = ?", payment_id)
 
@@ -153,6 +182,24 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         found = DECISION.select_in(self._connection, "sequence", self._history.sequences(user, before, limit))
         return sorted(found, key=attrgetter("sequence"), reverse=True)
+
+    async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
+        found = DECISION.select_in(self._connection, "sequence", self._history.sequences_after(user, after, limit))
+        return sorted(found, key=attrgetter("sequence"))
+
+    async def read_followups(self, reference: PaymentKey, limit: int) -> list[Decision]:
+        return DECISION.select(self._connection, f"WHERE {FOLLOWS} ORDER BY sequence LIMIT ?", *reference, limit)
+
+    async def due_authorizations(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
+        return DECISION.select(self._connection, _DUE, now_us, json.encode(list(banks)).decode(), limit)
+
+    async def totals(self) -> Totals:
+        return gateway_rows.totals_from_rows(self._execute(gateway_rows.READ_TOTALS).fetchall())
+
+    async def windows(self) -> list[Window]:
+        windows, errors = gateway_rows.windows_from_rows(self._execute(gateway_rows.READ_WINDOWS))
+        require_untampered(self._path, errors)
+        return windows
 
     async def newest_committed(self, bank: str) -> TransactionKey | None:
         newest = self._execute(_NEWEST_COMMITTED, (bank,)).get

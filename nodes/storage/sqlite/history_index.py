@@ -8,9 +8,9 @@ row. Startup fills the buffer again from the decisions that the table may lack.
 Source: O'Neil et al., The Log-Structured Merge-Tree (1996), with one level.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 
 import apsw
@@ -26,15 +26,21 @@ _SEQUENCES_PER_ROW = 100
 """A longer row would need an overflow page."""
 
 _STORED = "SELECT sequences FROM history WHERE user = ? AND first_sequence < ? ORDER BY first_sequence DESC"
+_STORED_AFTER = """
+SELECT sequences FROM history WHERE user = ?1 AND first_sequence >= coalesce(
+    (SELECT max(first_sequence) FROM history WHERE user = ?1 AND first_sequence <= ?2), 0
+) ORDER BY first_sequence
+"""
 _PROGRESS_IS_WRONG = """
 SELECT count(*) FROM history_progress AS progress WHERE sequence > 0 AND NOT EXISTS (
-    SELECT 1 FROM decision JOIN history ON user = payer, json_each(sequences)
+    SELECT 1 FROM decision JOIN history ON user = ordered_by, json_each(sequences)
     WHERE decision.sequence = progress.sequence AND value = progress.sequence AND first_sequence = (
-        SELECT max(first_sequence) FROM history WHERE user = payer AND first_sequence <= progress.sequence
+        SELECT max(first_sequence) FROM history WHERE user = ordered_by AND first_sequence <= progress.sequence
     )
 )
 """
 
+_Take = Callable[[Sequence[int], int, int], Sequence[int]]
 _encode = json.Encoder().encode
 _decode = json.Decoder(list[int]).decode
 
@@ -63,7 +69,7 @@ class HistoryIndex:
             self._merge(max(_SLICE_MIN, 4 * len(decisions)))
 
     def is_complete(self) -> bool:
-        """Return whether the newest decision that should be in the table is there, under its payer."""
+        """Return whether the newest decision that should be in the table is there, under whoever ordered it."""
         try:
             return not self._connection.execute(_PROGRESS_IS_WRONG).get
         except apsw.SQLError:  # The row is not JSON.
@@ -71,20 +77,31 @@ class HistoryIndex:
 
     def sequences(self, user: str, before: int, limit: int) -> list[int]:
         """Return up to ``limit`` sequences below ``before`` from the history of ``user``, newest first."""
+        return sorted(self._find(_STORED, _last_below, user, before, limit), reverse=True)[:limit]
+
+    def sequences_after(self, user: str, after: int, limit: int) -> list[int]:
+        """Like `sequences`, but the first ``limit`` above ``after``, oldest first."""
+        return sorted(self._find(_STORED_AFTER, _first_above, user, after, limit))[:limit]
+
+    def _find(self, query: str, take: _Take, user: str, bound: int, limit: int) -> set[int]:
         found: set[int] = set()
-        with closing(self._connection.execute(_STORED, (user, before))) as rows:
+        with closing(self._connection.execute(query, (user, bound))) as rows:
             for (sequences,) in rows:
-                found.update(_last_below(_decode(sequences), before, limit))
+                found.update(take(_decode(sequences), bound, limit))
                 if len(found) >= limit:
                     break
         for buffer in (self._merging, self._buffer):
-            found.update(_last_below(buffer.get(user, ()), before, limit))
-        return sorted(found, reverse=True)[:limit]
+            found.update(take(buffer.get(user, ()), bound, limit))
+        return found
 
     def _add_to_buffer(self, decisions: Sequence[Decision]) -> None:
         buffer, committed = self._buffer, Outcome.COMMITTED
         for decision in decisions:
             payment = decision.payment
+            if payment.initiator:
+                for user in filter(decision.is_visible_to, {payment.initiator, payment.payer, payment.payee}):
+                    buffer[user].append(decision.sequence)
+                continue
             buffer[payment.payer].append(decision.sequence)
             if decision.outcome is committed and payment.payee != payment.payer:
                 buffer[payment.payee].append(decision.sequence)
@@ -106,3 +123,8 @@ class HistoryIndex:
 def _last_below(sequences: Sequence[int], before: int, limit: int) -> Sequence[int]:
     end = bisect_left(sequences, before)
     return sequences[max(0, end - limit) : end]
+
+
+def _first_above(sequences: Sequence[int], after: int, limit: int) -> Sequence[int]:
+    start = bisect_right(sequences, after)
+    return sequences[start : start + limit]

@@ -7,6 +7,7 @@ of a second; an audit of the files checks everything. Every function returns its
 
 import apsw
 
+from nodes.storage.gateway_rows import COUNT_WRONG_AUTHORIZATIONS, WRONG_AUTHORIZATIONS
 from nodes.storage.sqlite.schema import Schema, check_schema
 
 _FULL_CHECK_PAGES_MAX = 3_000
@@ -18,27 +19,29 @@ _EPOCH_MAX = 3 * 2**61
 """Far above the highest epoch that a recovery accepts, and far below an overflow."""
 _COUNT_DECISIONS = """
 SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(max(epoch) FILTER (
-    WHERE (payment_id, payer, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
+    WHERE (payment_id, ordered_by, epoch) NOT IN (SELECT payment_id, payer, epoch FROM resolution)
 ), 0) FROM decision
 """
 """(committed, declined, newest epoch). The epoch of a heuristic decision can be ahead of the gateway's."""
 _COMPARE_HISTORY_INDEX = """
 WITH progress (until) AS (SELECT max(sequence) FROM history_progress), listed AS (
-    SELECT sequence, user = payer AS is_payer,
-        (user = payer OR user = payee AND outcome = 2) AND (key > 0 OR value = first_sequence) AS is_right
+    SELECT sequence, CASE user WHEN ordered_by THEN 0 WHEN payer THEN 1 ELSE 2 END AS role,
+        (user = ordered_by OR user IN (payer, payee) AND outcome = 2) AND (key > 0 OR value = first_sequence)
+        AS is_right
     FROM history, json_each(sequences) LEFT JOIN decision ON sequence = value
 )
 SELECT
-    (SELECT coalesce(sum(1 + (outcome = 2 AND payee <> payer)), 0) FROM decision, progress WHERE sequence <= until)
-        - count(DISTINCT 2 * sequence + is_payer) FILTER (WHERE is_right AND sequence <= until),
+    (SELECT coalesce(sum(1 + (outcome = 2) * ((payer <> ordered_by) + (payee NOT IN (payer, ordered_by)))), 0)
+     FROM decision, progress WHERE sequence <= until)
+        - count(DISTINCT 3 * sequence + role) FILTER (WHERE is_right AND sequence <= until),
     count(*) FILTER (WHERE is_right IS NOT TRUE)
 FROM listed, progress
 """
 """(missing items, items of a user who is not a party to the payment)."""
 
 
-def quick_check(connection: apsw.Connection, schema: Schema, table: str, index: str) -> list[str]:
-    """Run the checks of a startup. ``index`` is the one through which payments are looked up in ``table``."""
+def quick_check(connection: apsw.Connection, schema: Schema, table: str, index: str, scope: str) -> list[str]:
+    """Run the checks of a startup. Payments are looked up in ``table`` through ``index``, by id and ``scope``."""
     if errors := check_schema(connection, schema):
         return errors
     if connection.pragma("page_count") <= _FULL_CHECK_PAGES_MAX:
@@ -47,7 +50,7 @@ def quick_check(connection: apsw.Connection, schema: Schema, table: str, index: 
         f"SELECT count(*) FROM {table} AS record"  # noqa: S608 - the names are constants
         f" WHERE sequence > (SELECT max(sequence) - {_SAMPLED_RECORDS} FROM {table}) AND NOT EXISTS"
         f" (SELECT 1 FROM {table} AS found INDEXED BY {index} WHERE found.payment_id IS record.payment_id"
-        "  AND found.payer = record.payer AND found.sequence = record.sequence)"
+        f"  AND found.{scope} = record.{scope} AND found.sequence = record.sequence)"
     ).get
     return [f"{missing} of its newest records are missing from index {index}"] if missing else []
 
@@ -73,7 +76,7 @@ def check_counters(connection: apsw.Connection) -> list[str]:
 
 
 def check_derived_tables(connection: apsw.Connection) -> list[str]:
-    """Compare the gateway's counters, epoch and payment history index with all of its decisions."""
+    """Compare the gateway's counters, epoch, history index and open authorizations with all of its decisions."""
     errors = check_counters(connection)
     committed, declined, newest_epoch = connection.execute(_COUNT_DECISIONS).get
     for counters in connection.execute("SELECT committed, declined FROM counters"):
@@ -85,4 +88,6 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
     missing, wrong = connection.execute(_COMPARE_HISTORY_INDEX).get
     if missing or wrong:
         errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
+    if connection.execute(COUNT_WRONG_AUTHORIZATIONS).get:
+        errors.append(WRONG_AUTHORIZATIONS)
     return errors

@@ -17,6 +17,7 @@ import apsw
 
 from nodes.core.records import RECORDS_PAGE, BankRecords, Chain, GatewayRecords
 from nodes.storage.columns import Stored
+from nodes.storage.gateway_rows import READ_WINDOWS, windows_from_rows
 from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import tables
 from nodes.storage.sqlite.database import connect_unmodified, copy_database, wal_path
@@ -63,19 +64,22 @@ def gateway_records(connection: apsw.Connection, path: Path) -> GatewayRecords:
     """Return the records of the gateway's database, after checking the whole file."""
     resolutions = tables.RESOLUTION.select(connection, "ORDER BY entry")
     recoveries = tables.RECOVERY.select(connection, "ORDER BY entry")
+    windows, window_errors = windows_from_rows(connection.execute(READ_WINDOWS))
     return GatewayRecords(
         epoch=connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get,
         decisions=lambda: _pages(connection, path, tables.DECISION, "sequence"),
         contradictions=tables.CONTRADICTION.select(connection, "ORDER BY sequence"),
         resolutions=resolutions,
-        chain=_chain(connection, path).with_actions(resolutions, recoveries),
+        chain=_chain(connection, path).with_actions(resolutions, recoveries, windows),
         recoveries=recoveries,
         password_overrides={row.user: row.override for row in tables.PASSWORD_OVERRIDE.select(connection, "")},
         file_errors=[
             *check_integrity(connection),
             *check_schema(connection, "gateway"),
             *check_derived_tables(connection),
+            *window_errors,
         ],
+        windows=windows,
     )
 
 

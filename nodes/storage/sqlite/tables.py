@@ -7,13 +7,17 @@ from typing import Any
 
 import apsw
 
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
-from nodes.core.models import Contradiction, Decision
+from nodes.core.models import Contradiction, Decision, Kind, PaymentKey
 from nodes.core.records import Recovery
-from nodes.storage.columns import NO_KEY, CheckpointRow, Columns, OverrideRow, Row, Stored
+from nodes.storage.columns import CheckpointRow, Columns, OverrideRow, Row, Stored
+from nodes.storage.gateway_rows import AuthorizationRow, WindowRow
 from nodes.storage.interface import Session
+
+FOLLOWS = "reference_id = ? AND reference_payer = ? AND outcome = 2"
 
 _KEYS_PER_SELECT = (512, 64, 8, 1)
 _ROWS_PER_INSERT = (128, 16, 4, 2, 1)
@@ -24,18 +28,13 @@ class Table(Columns[Stored]):
 
     def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:
         super().__init__(name, record, **renamed)
-        self._row_columns = ", ".join(self._attributes)
         self._select = f"SELECT {', '.join(self._columns)} FROM {name}"  # noqa: S608 - the names are constants
 
     def insert(self, connection: apsw.Connection, records: Collection[Stored], on_conflict: str = "") -> None:
         """Insert records in order. ``on_conflict`` is an optional ``ON CONFLICT`` clause."""
-        columns, rows = self._row_columns, list(map(self._get_row, records))
-        for key_columns, get_key in self._keys.items():
-            if any(map(get_key, records)):  # Few batches have one, and NULL is the default.
-                columns = ", ".join((columns, *key_columns))
-                rows = [row + (get_key(record) or NO_KEY) for row, record in zip(rows, records, strict=True)]
+        columns, rows = self._rows(records)
         # An error fails the whole transaction, so SQLite need not copy pages in order to undo this statement.
-        insert_rows(connection, f"INSERT OR FAIL INTO {self._name} ({columns})", rows, on_conflict)
+        insert_rows(connection, f"INSERT OR FAIL INTO {self._name} ({', '.join(columns)})", rows, on_conflict)
 
     def select(self, connection: apsw.Connection, clauses: str, *bindings: Any) -> list[Stored]:
         """Return the records that ``clauses``, such as ``WHERE ... ORDER BY ...``, select."""
@@ -48,6 +47,14 @@ class Table(Columns[Stored]):
             query = f"{self._select} WHERE {column} IN ({', '.join('?' * size)})"
             rows += connection.execute(query, values[start : start + size])
         return self._records(rows)
+
+    def sum_followups(
+        self, connection: apsw.Connection, references: Collection[PaymentKey]
+    ) -> dict[PaymentKey, Followups]:
+        """Return the sum of the committed records that refer to each transaction, for those that have any."""
+        query = f"SELECT min(kind), sum(amount_minor) FROM {self._name} WHERE {FOLLOWS}"  # noqa: S608
+        sums = ((key, *connection.execute(query, key).get) for key in references)
+        return {key: Followups(Kind(kind), amount_minor) for key, kind, amount_minor in sums if kind}
 
     def pages(self, connection: apsw.Connection, order: str, size: int) -> Iterator[list[Stored]]:
         """Yield all records, ordered by the column ``order``, up to ``size`` at a time."""
@@ -88,6 +95,8 @@ DECISION = Table("decision", Decision)
 CONTRADICTION = Table("contradiction", Contradiction)
 RESOLUTION = Table("resolution", Resolution, commit="is_commit")
 RECOVERY = Table("recovery", Recovery)
+OPEN_AUTHORIZATION = Table("open_authorization", AuthorizationRow)
+SETTLEMENT_WINDOW = Table("settlement_window", WindowRow)
 SESSION = Table("session", Session)
 PASSWORD_OVERRIDE = Table("password_override", OverrideRow)
 

@@ -126,7 +126,7 @@ def test_a_filled_record_has_no_default_left():
 
 async def test_every_field_of_a_decision_and_its_payment_is_read_back(gateway):
     full = filled(Decision, sequence=1, epoch=1)
-    unknown_kind = replace(full, sequence=3, payment=replace(full.payment, payer="carol", kind=77))
+    unknown_kind = replace(full, sequence=3, payment=replace(full.payment, initiator="carol", kind=77))
     written = [full, decision(2), unknown_kind]
     await commit_gateway(gateway.store, written)
     store = await gateway.restart()
@@ -134,7 +134,7 @@ async def test_every_field_of_a_decision_and_its_payment_is_read_back(gateway):
     assert repr(found) == repr(written)
     assert hash_of(*found) == hash_of(*written)
     assert await store.load_decisions([full.payment.key]) == {full.payment.key: full}
-    assert await store.history(full.payment.payer, END, 5) == [full]
+    assert await store.history(full.payment.initiator, END, 5) == [full]
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert repr(flat(records.decisions)) == repr(written)
