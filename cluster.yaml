@@ -5,7 +5,7 @@
 # The cluster's name, which is part of every certificate and token.
 name: payments.local
 
-# The currency of all accounts (ISO 4217), and of the opening balances in users.json.
+# The currency of all accounts (ISO 4217), and of the amounts in this file and in users.json.
 # currency: INR
 
 # The time zone (IANA name, such as Asia/Kolkata) in which a calendar day begins and ends, as for daily limits.
@@ -40,6 +40,9 @@ gateway:
 banks:
   HDFC:
     address: localhost:60051
+    # The most that this bank may owe the others until it has settled; by default there is no cap. `cluster up`
+    # applies a change to a running cluster. The limits of users are in users.json. See docs/limits.md.
+    #   net_debit_cap: 50,000.00
   ICICI:
     address: localhost:60052
   SBI:
@@ -59,7 +62,7 @@ banks:
 # `monitoring` are as for a node. Each client may make this many calls per second; a stream counts as one call.
 # envoy: {rate_limit: 200}
 
-# The file with the users, their accounts and the opening balances.
+# The file with the users, their accounts, opening balances and limits.
 # users: users.json
 
 # How the supervisor restarts nodes that have exited.

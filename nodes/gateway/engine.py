@@ -30,6 +30,7 @@ from nodes.core.models import (
     PayerAuthorization,
     Payment,
     Prepare,
+    Reason,
     TransactionKey,
 )
 from nodes.gateway.banks.connection import BankConnection, BankListener
@@ -89,6 +90,8 @@ class PaymentEngine(BankListener):
         )
         self.durations = LatencyHistogram()
         self.committed, self.declined, self.in_flight = counters.committed, counters.declined, 0
+        self.decline_reasons: Counter[Reason] = Counter()
+        """Since the start of the epoch."""
         self._state = state
         self._durable_head = state.chain.head
         self._record = record
@@ -315,6 +318,8 @@ class PaymentEngine(BankListener):
             committed = [decision.outcome for decision in decisions].count(Outcome.COMMITTED)
             self.committed += committed
             self.declined += len(decisions) - committed
+            if committed < len(decisions):
+                self.decline_reasons.update(each.reason for each in decisions if not each.is_committed)
             self.durations.observe([decision.created_at_us for decision in decisions], time.time_ns() // 1000)
 
     def _schedule_deadline(self) -> None:

@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import click
 
 from interbank.connection import REQUEST_BYTES_MAX
+from interbank.money import normalize_currency
 from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import (
     account_pb2_grpc,
@@ -50,6 +51,7 @@ from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.expiry import expire_authorizations
+from nodes.gateway.limits import ConfiguredLimits
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
 from nodes.replica.node import Node, Term
@@ -88,7 +90,9 @@ class GatewayOptions(NodeOptions):
     transactions: Path
     payment_timeout: float
     time_zone: ZoneInfo
+    currency: str
     banks: Path | None
+    caps: Path | None
     max_concurrent_calls: int
     rate_limit: int | None
 
@@ -106,6 +110,8 @@ class GatewayOptions(NodeOptions):
     help="How long banks may take to vote.",
 )
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
+@click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of limits and caps.")
+@click.option("--caps", type=FILE, help="The net debit cap of each bank that has one (JSON).")
 @click.option(
     "--banks",
     type=FILE,
@@ -146,7 +152,8 @@ class Gateway(Node[GatewayStore]):
         self._options = options
         tls = load_server_tls(options.tls_files, kind=PeerKind.GATEWAY)
         users_version, self._users_digest = file_versions(options.users), _digest(options.users)
-        self._users = load_users(options.users)
+        self._users = load_users(options.users, options.currency)
+        self._limits = ConfiguredLimits(self._users, options.caps, options.currency)
         self._issuer = TokenIssuer(load_token_keys(options.token_key), tls.identity.cluster)
         self._sessions: SessionManager | None = None
         log = open_event_log(options.log, "gateway")
@@ -162,6 +169,8 @@ class Gateway(Node[GatewayStore]):
             max_message_bytes=REQUEST_BYTES_MAX,
         )
         server.watch.add(self._reload_users, options.users, loaded=users_version)
+        if options.caps:
+            server.watch.add(self._limits.reload_caps, options.caps)
         server.watch.add(self._reload_token_keys, options.token_key, retired_keys_path(options.token_key))
         super().__init__("gateway", options, server, log, _SERVICES)
 
@@ -215,6 +224,7 @@ class Gateway(Node[GatewayStore]):
         log.info("started", epoch=engine.epoch, decisions=state.coordinator.last_sequence)
         with ExitStack() as cleanup:
             cleanup.callback(self._end_term)
+            self._limits.apply_to(state.coordinator.limiter)
             self._server.on_renewal = banks.renew
             running = term.spawn(engine.run())
             await banks.start(self._options.banks)
@@ -244,6 +254,7 @@ class Gateway(Node[GatewayStore]):
     def _end_term(self) -> None:
         assert self._sessions is not None
         self._sessions.close()
+        self._limits.apply_to(None)
         self._sessions, self._server.on_renewal = None, lambda _old, _new: None
 
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
@@ -253,16 +264,18 @@ class Gateway(Node[GatewayStore]):
 
     def _describe(self, status: operator_pb2.GetStatusResponse) -> None:
         super()._describe(status)
-        status.users_digest = self._users_digest
+        self._limits.describe(status)
+        status.users_digest, status.caps_digest = self._users_digest, self._limits.caps_digest
         status.certificate.token_key = self._issuer.key_id
         status.warnings.extend(filter(None, [self._transaction_log.error]))
 
     def _reload_users(self) -> Iterator[None]:
         """Reload the users file in steps, between which payments continue."""
         digest = _digest(self._options.users)
-        users = yield from load_users_incrementally(self._options.users)
+        users = yield from load_users_incrementally(self._options.users, self._options.currency)
         yield
         self._users, self._users_digest = users, digest
+        self._limits.use_users(users)
         if self._sessions is not None:
             self._sessions.use_users(users)
         self._log.info("users_reloaded", file=str(self._options.users))

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
+from nodes.core.models import Reason
 from nodes.gateway.balance_monitor import BalanceMonitor
 from nodes.gateway.engine import PaymentEngine
 
@@ -29,6 +30,8 @@ class GatewayStatusReporter:
         gateway = status.gateway
         gateway.epoch = self.engine.epoch
         gateway.committed, gateway.declined = self.engine.committed, self.engine.declined
+        gateway.declined_by_user_limit = self.engine.decline_reasons[Reason.USER_LIMIT_EXCEEDED]
+        gateway.declined_by_cap = self.engine.decline_reasons[Reason.BANK_LIMIT_EXCEEDED]
         gateway.in_flight = self.engine.in_flight
         gateway.durations.extend(self.engine.durations.counts)
         gateway.durations_sum_us = self.engine.durations.sum_us

@@ -1,10 +1,11 @@
-"""The schema and validation of users.json: every user's role, password hash and opening balances.
+"""The schema and validation of users.json: every user's role, password hash, opening balances and limits.
 
 The gateway reads the file to authenticate users, and the orchestrator to give each bank its accounts::
 
     {"users": [{"name": "alice", "role": "customer",
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
-                "accounts": {"HDFC": "5,000.00"}, "disabled": false}]}
+                "accounts": {"HDFC": "5,000.00"}, "disabled": false,
+                "limits": {"per_payment": "1,000.00", "per_day": "5,000.00"}}]}
 
 An error names its place by a path such as ``users[2].role``, and never contains a password hash.
 """
@@ -25,6 +26,7 @@ from interbank.money import parse_amount
 from interbank.names import USER_NAME_RULE, normalize_bank, normalize_user
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue, TransientError
+from nodes.core.limits import UserLimits
 from nodes.security.passwords import validate_password_hash
 
 _USERS_PER_STEP = 500
@@ -62,10 +64,11 @@ class User:
     role: Role
     password_hash: str = field(repr=False)
     accounts: Mapping[str, int]
-    """The opening balance at each bank, in minor units; empty if the file was parsed without a currency."""
+    """The opening balance at each bank, in minor units; empty if the file was parsed without balances."""
     is_disabled: bool = False
     banks: tuple[str, ...] = field(default=(), compare=False)
     """The banks at which the user has an account."""
+    limits: UserLimits | None = None
 
 
 def read_users_file(path: Path) -> str:
@@ -85,23 +88,27 @@ def read_users_file(path: Path) -> str:
 def parse_users(text: str, currency: str | None = None, *, file: object = "users.json") -> tuple[User, ...]:
     """Return the users in the text of ``file``; raises `ConfigError` with every issue.
 
-    Amounts are in ``currency``. The gateway keeps no balances and omits it, so that amounts are not parsed.
+    Amounts are in ``currency``. Without one they are not parsed.
     """
     return tuple(user for batch in parse_user_batches(text, currency, file=file) for user in batch)
 
 
-def parse_user_batches(text: str, currency: str | None = None, *, file: object) -> Iterator[list[User]]:
+def parse_user_batches(
+    text: str, currency: str | None, *, file: object, has_balances: bool = True
+) -> Iterator[list[User]]:
     """Like `parse_users`, but yield after every few milliseconds, for a caller that must stay responsive.
 
-    The error is raised after the last batch, so use none of the users before that.
+    The error is raised after the last batch, so use none of the users before that. The gateway keeps no balances,
+    and saves the time to parse them with ``has_balances``.
     """
+    currencies = {"accounts": currency if has_balances else None, "per_payment": currency, "per_day": currency}
     rows = _parse_rows(text, file)
     issues: list[ConfigIssue] = []
     first_index: dict[str, int] = {}
     batch: list[User] = []
     for index, row in enumerate(rows):
         try:
-            user = _UserSchema.model_validate(row, context=currency).to_user()
+            user = _UserSchema.model_validate(row, context=currencies).to_user()
         except ValidationError as error:
             issues += [_to_issue(details, _UserSchema, "users", index) for details in error.errors()]
         else:
@@ -135,12 +142,13 @@ def _validate_bank_names(accounts: dict[str, int | None]) -> dict[str, int | Non
 
 
 def _validate_amount(amount: object, info: ValidationInfo) -> int | None:
-    """Return minor units, or None if the validation context names no currency."""
+    """Return minor units, or None if the validation context names no currency for the field."""
     if type(amount) is int:
         amount = Decimal(amount)
     if not isinstance(amount, str | Decimal) or len(str(amount)) > _VALUE_SHOWN_MAX:
         raise ValueError('must be an amount, such as "5,000.00" or 5000')
-    return parse_amount(amount, info.context) if info.context else None
+    currency = info.context and info.context[info.field_name]
+    return parse_amount(amount, currency) if currency else None
 
 
 _Amount = Annotated[int | None, PlainValidator(_validate_amount)]
@@ -155,17 +163,24 @@ class _FileSchema(_Schema):
     users: list[object]
 
 
+class _LimitsSchema(_Schema):
+    per_payment: _Amount = None
+    per_day: _Amount = None
+
+
 class _UserSchema(_Schema):
     name: Annotated[str, AfterValidator(_validate_user_name)]
     role: Literal["customer", "operator", "auditor"]
     password_hash: Annotated[str, AfterValidator(validate_password_hash)]
     accounts: Annotated[dict[str, _Amount], AfterValidator(_validate_bank_names)] = {}
     disabled: bool = False
+    limits: _LimitsSchema | None = None
 
     def to_user(self) -> User:
         balances = {bank: minor for bank, minor in self.accounts.items() if minor is not None}
         role = Role[self.role.upper()]
-        return User(self.name, role, self.password_hash, balances, self.disabled, tuple(self.accounts))
+        limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
+        return User(self.name, role, self.password_hash, balances, self.disabled, tuple(self.accounts), limits)
 
 
 def _parse_rows(text: str, file: object) -> list[object]:
@@ -190,6 +205,7 @@ def _mark_duplicates(members: list[tuple[str, object]]) -> dict[str, object]:
 
 def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) -> ConfigIssue:
     if details["type"] == "extra_forbidden":
+        schema = _LimitsSchema if details["loc"][:-1] == ("limits",) else schema
         message = f"unknown key; known here: {', '.join(schema.model_fields)}"
     elif details["input"] is _DUPLICATE:
         message = "appears twice; keep one"

@@ -40,6 +40,11 @@ METRICS = {
     "payments_in_flight": "Payments that have started and are not decided.",
     "payment_seconds": "Time from receiving a payment to reporting its outcome, in this epoch.",
     "rejected_requests_total": "Requests that exceeded a client's limit.",
+    "limit_declines_total": "Requests that a user's limit or a bank's cap has declined, in this epoch.",
+    "net_debit_cap_minor": "The net debit cap of the bank.",
+    "net_debit_cap_used_minor": "What counts towards that cap; negative if the bank is owed money.",
+    "daily_limit_used_max_ratio": "The largest share of a daily limit that any user has used.",
+    "users_near_daily_limit": "Users who have used at least 80 % of their daily limit.",
     "money_conserved": "Whether the ledgers balanced at the last check.",
     "money_conserved_age_seconds": "Age of that check.",
     "bank_connected": "Whether the gateway is connected to the bank, according to the bank.",
@@ -86,6 +91,15 @@ def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:
         yield "payment_seconds_bucket", {"le": bound}, count
     yield "payment_seconds_count", {}, sum(gateway.durations)
     yield "payment_seconds_sum", {}, gateway.durations_sum_us / 1_000_000
+    yield "limit_declines_total", {"limit": "user"}, gateway.declined_by_user_limit
+    yield "limit_declines_total", {"limit": "net_debit_cap"}, gateway.declined_by_cap
+    for cap in gateway.net_debit_caps:
+        yield "net_debit_cap_minor", {"bank": cap.name}, cap.limit_minor
+        yield "net_debit_cap_used_minor", {"bank": cap.name}, cap.used_minor
+    # No series names a user, because the endpoint is not authenticated.
+    shares = (each.used_minor / max(1, each.limit_minor) for each in gateway.daily_limits)
+    yield "daily_limit_used_max_ratio", {}, max(shares, default=0)
+    yield "users_near_daily_limit", {}, gateway.users_near_daily_limit
     if gateway.balance_check:
         yield "money_conserved", {}, not gateway.balance_check_failed
         yield "money_conserved_age_seconds", {}, gateway.balance_check_age_ms / 1000

@@ -19,7 +19,7 @@ from pydantic import (
     ValidationInfo,
 )
 
-from interbank.money import normalize_currency
+from interbank.money import normalize_currency, parse_amount
 from interbank.names import (
     CLIENT_NAME_RULE,
     CLUSTER_NAME_RULE,
@@ -42,6 +42,7 @@ from orchestrator.proxy.addresses import GATEWAY, Link, list_routes, split_addre
 
 SUPERVISED = "supervised"
 """The value of ``database`` for a node that uses the PostgreSQL server that the supervisor runs."""
+_DEFAULT_CURRENCY = "INR"
 _DURATION_MAX_S = 3600.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
@@ -211,9 +212,11 @@ class GatewayConfig(_NodeConfig):
 
 
 class BankConfig(_NodeConfig):
-    """Where a bank listens, and whether this host starts it."""
+    """Where a bank listens, whether this host starts it, and how much it may owe the other banks."""
 
     runs: Literal["here", "elsewhere"] = "here"
+    net_debit_cap: str | None = None
+    """An amount in the cluster's currency, as written."""
 
 
 class PostgresConfig(_Section):
@@ -252,7 +255,7 @@ class ClusterConfig(_Section):
 
     name: ClusterName = "payments.local"
     profile: Literal["standard", "test"] = "standard"
-    currency: Currency = "INR"
+    currency: Currency = _DEFAULT_CURRENCY
     time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
     gateway: GatewayConfig = GatewayConfig()
     banks: dict[BankName, BankConfig]
@@ -409,6 +412,7 @@ def load_config(path: Path) -> ClusterConfig:
         _check_databases(document, nodes)
         _check_addresses(document, nodes)
         _check_durations(document)
+        _check_caps(document)
         try:
             config = ClusterConfig.model_validate(document.content, context=ClusterFolder(path.parent, path.name))
         except ValidationError as error:
@@ -569,6 +573,19 @@ def _bound_key(node: ProcessConfig) -> str:
 
 def _is_local(address: str) -> bool:
     return _LOCAL_HOST.fullmatch(split_address(address)[0].lower().rstrip(".")) is not None
+
+
+def _check_caps(document: YamlDocument) -> None:
+    try:
+        currency = normalize_currency(str(document.section().get("currency", _DEFAULT_CURRENCY)))
+    except ValueError:
+        return  # reported with its own key
+    for name in document.section("banks"):
+        try:
+            if isinstance(cap := document.section("banks", name).get("net_debit_cap"), str):
+                parse_amount(cap, currency)
+        except ValueError as error:
+            document.report(("banks", name, "net_debit_cap"), str(error))
 
 
 def _check_durations(document: YamlDocument) -> None:

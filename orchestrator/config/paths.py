@@ -153,6 +153,11 @@ class ClusterFolder:
         return self.state / "banks.json"
 
     @property
+    def caps(self) -> Path:
+        """The net debit caps that the gateway applies."""
+        return self.state / "caps.json"
+
+    @property
     def links(self) -> Path:
         """The addresses of the fault proxy in a test cluster, as ``{"HDFC->gateway": "127.0.0.1:40123"}``."""
         return self.state / "links.json"

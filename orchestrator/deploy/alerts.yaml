@@ -38,6 +38,10 @@ groups:
         expr: interbank_money_conserved_age_seconds > 600
         labels: {severity: warning}
         annotations: {summary: "The gateway cannot check whether the ledgers balance. Run `cluster audit`."}
+      - alert: InterbankNetDebitCapNearlyUsed
+        expr: interbank_net_debit_cap_used_minor >= 0.8 * interbank_net_debit_cap_minor
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.bank }} has used 80 % of its net debit cap. Settle, or raise the cap."}
       - alert: InterbankCertificateExpiring
         expr: interbank_node_certificate_expiry_seconds - time() < 5 * 86400
         labels: {severity: warning}

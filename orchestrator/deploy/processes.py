@@ -23,7 +23,7 @@ from orchestrator.ops.export import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.lock import cluster_lock
-from orchestrator.supervisor.planner import bank_list, node_command
+from orchestrator.supervisor.planner import bank_list, caps_file, node_command
 from orchestrator.supervisor.up import refresh
 
 Files = dict[str, bytes]
@@ -105,7 +105,8 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
     if node == GATEWAY:
         own += [folder.token_key, *filter(Path.exists, [retired_keys_path(folder.token_key)])]
         files[folder.bank_list.name] = json.dumps(bank_list(config)).encode()
-        moved[str(folder.bank_list)] = str(files_path / folder.bank_list.name)
+        files[folder.caps.name] = caps_file(config)
+        moved = {str(path): str(files_path / path.name) for path in (folder.bank_list, folder.caps)}
     sources = {path.name: path for path in own}
     sources |= {"users.json": config.users} if node == GATEWAY else {"accounts.json": folder.accounts(node)}
     if isinstance(database := config.database(node), PostgresLocation):

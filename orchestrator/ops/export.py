@@ -17,7 +17,7 @@ from orchestrator.pki.authority import load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
 from orchestrator.pki.x509 import certificate_pem
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.planner import caps_file, node_command
 
 
 def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
@@ -56,6 +56,8 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     atomic_write(export.ca_certificate, _trust_bundle(config))
     for path, copy in copies.items():
         atomic_write(copy, path.read_bytes())
+    if node == GATEWAY:
+        atomic_write(export.caps, caps_file(config))
     script = target / "start"
     atomic_write(script, _start_script(config, remote[name]).encode(), mode=0o700)
     return script

@@ -117,6 +117,8 @@ def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
     for leader in filter(is_leader, others) if node["is_responding"] else ():
         if node["users_digest"] != leader["users_digest"]:
             yield f"its users.json differs from that of {leader['name']}: copy the same file to every replica"
+        if node["caps_digest"] != leader["caps_digest"]:
+            yield f"its net debit caps differ from those of {leader['name']}: export every remote replica again"
         if node["certificate"].get("token_key") != leader["certificate"].get("token_key"):
             yield f"its token.key differs from that of {leader['name']}: copy the same file to every replica"
 
@@ -219,10 +221,22 @@ def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:
     width = min(terminal_width, max(80, len(click.unstyle(table[0]))))
     return [
         *(_STATE.sub(lambda state: click.style(state[0], fg=_STATE_COLORS[state[0]]), line) for line in table),
+        *_describe_limits(nodes),
         *(click.style(f"! {warning}", fg="yellow") for warning in list_warnings(nodes)),
         *_describe_rejections(nodes),
         f"{summary}    ".ljust(width - len(advice)) + click.style(advice, dim=True),
     ]
+
+
+def _describe_limits(nodes: Nodes) -> Iterator[str]:
+    """Yield a line for each net debit cap, and for each of the users who are nearest to their daily limit."""
+    counters = _gateway_counters(nodes)
+    for key, title in (("net_debit_caps", "net debit cap"), ("daily_limits", "daily limit")):
+        for each in counters.get(key, ()):
+            used_minor, limit_minor = each["used_minor"], each["limit_minor"]
+            used, limit = (format_amount(minor, counters["currency"]) for minor in (used_minor, limit_minor))
+            share = f" ({max(0, used_minor) * 100 // limit_minor} %)" if limit_minor else ""
+            yield f"{each['name']}: {used} used of the {title} of {limit}{share}"
 
 
 def _describe_rejections(nodes: Nodes) -> Iterator[str]:

@@ -130,6 +130,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         },
         "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
         "users_digest": _sanitize(status.users_digest),
+        "caps_digest": _sanitize(status.caps_digest),
     }
     if status.HasField("replica"):
         leader_address = _sanitize(status.replica.leader_address)
@@ -139,7 +140,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
 
 
 def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> Message:
-    """Return the scalars and lists of scalars in the status of ``role``, and a gateway's banks and rejections."""
+    """Return the scalars and lists of scalars in the status of ``role``, and a gateway's lists of messages."""
     kind = status.WhichOneof("detail")
     if kind is None:
         return {}
@@ -155,6 +156,11 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         values["banks"] = [
             {"name": _sanitize(each.name), "is_connected": each.is_connected} for each in status.gateway.banks
         ]
+        for name in ("net_debit_caps", "daily_limits"):
+            values[name] = [
+                {"name": _sanitize(each.name), "limit_minor": each.limit_minor, "used_minor": each.used_minor}
+                for each in getattr(detail, name)
+            ]
         values["rejections"] = [
             {"identity": _sanitize(each.identity), "limit": _sanitize(each.limit), "count": each.count}
             for each in status.rejections

@@ -63,6 +63,7 @@ class Health:
     replica: dict[str, Any] | None = None
     """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
     users_digest: str = ""
+    caps_digest: str = ""
 
     def describe(self, spec: NodeSpec) -> Message:
         """Return the status of a node without a local process, except for its ``state``."""
@@ -78,6 +79,7 @@ class Health:
             "warnings": self.warnings,
             "replica": self.replica,
             "users_digest": self.users_digest,
+            "caps_digest": self.caps_digest,
             "is_responding": self.is_responding,
             "is_ready": self.is_ready,
             "reason": self.reason,

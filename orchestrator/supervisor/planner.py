@@ -1,5 +1,6 @@
 """Turns cluster.yaml into the daemon's plan. Nodes are configured by flags, and only this module writes them."""
 
+import json
 from typing import Any
 
 from nodes.common.location import PostgresLocation
@@ -48,12 +49,14 @@ def make_plan(config: ClusterConfig) -> Plan:
 
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
-    """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses."""
+    """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses and caps."""
     settings = config.model_dump(
         mode="json", exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}}
     )
     for name, bank in config.banks.items():
-        settings[f"banks.{name}"] = bank.model_dump(mode="json", exclude={"address", "listen", "runs"})
+        settings[f"banks.{name}"] = bank.model_dump(
+            mode="json", exclude={"address", "listen", "runs", "net_debit_cap"}
+        )
     return settings
 
 
@@ -104,6 +107,8 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             **({"advertise": member.config.address} if config.gateway.database else {}),
             users=config.users if folder == config.folder else folder.root / config.users.name,
             banks=folder.bank_list,
+            caps=folder.caps,
+            currency=config.currency,
             token_key=folder.token_key,
             transactions=folder.transaction_log(member.name),
             payment_timeout=f"{config.gateway.payment_timeout:g}s",
@@ -130,6 +135,17 @@ def bank_list(config: ClusterConfig) -> dict[str, str | None]:
         name: ",".join(_advertised_address(config, member) for member in config.members_of(name))
         for name in config.local_banks
     }
+
+
+def caps_file(config: ClusterConfig) -> bytes:
+    """Return the content of caps.json: the net debit cap of each bank that has one."""
+    caps = {name: bank.net_debit_cap for name, bank in config.banks.items() if bank.net_debit_cap}
+    return json.dumps(caps, sort_keys=True).encode()
+
+
+def have_caps_changed(config: ClusterConfig) -> bool:
+    """Return whether caps.json lacks the caps of cluster.yaml."""
+    return not config.folder.caps.exists() or config.folder.caps.read_bytes() != caps_file(config)
 
 
 def _advertised_address(config: ClusterConfig, member: Member) -> str:

@@ -42,7 +42,7 @@ from orchestrator.supervisor.control import (
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
 from orchestrator.supervisor.plan import NodeSpec, Plan
-from orchestrator.supervisor.planner import addable_banks, bank_list, make_plan
+from orchestrator.supervisor.planner import addable_banks, bank_list, caps_file, have_caps_changed, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.preflight import record_stores, require_usable_databases, restrict_access
@@ -141,6 +141,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     if config.is_test:
         _write_links(config)
     _write_bank_list(config)
+    atomic_write(folder.caps, caps_file(config))
     is_first_start = not folder.has_certificates
     for renewed in ensure_certificates(config):
         if not is_first_start:
@@ -296,6 +297,11 @@ def _update_running_cluster(config: ClusterConfig) -> None:
         running = {node["node"] for node in nodes}
         new_banks = addable_banks(config, nodes)
         changes = list(refresh(config))
+        # A bank that is no longer in cluster.yaml, but still runs, must keep its cap.
+        if have_caps_changed(config) and running <= {*config.nodes, POSTGRES}:
+            atomic_write(config.folder.caps, caps_file(config))
+            hints = [export_hint(each.name) for each in config.remote_members if each.node == GATEWAY]
+            changes.append((GATEWAY, "; ".join(["net debit caps: updated", *hints])))
         for name, description in changes:
             # A bank that cannot be added now is reported later, as drift.
             if name in running or name in new_banks or name not in config.banks:

@@ -12,12 +12,12 @@ Users = Mapping[str, User]
 """The users by name."""
 
 
-def load_users(path: Path) -> Users:
-    """Read the users file, without balances.
+def load_users(path: Path, currency: str) -> Users:
+    """Read the users file, with limits in ``currency`` and without balances.
 
     Raises `TransientError`, so that the supervisor starts the gateway again until the file is corrected.
     """
-    steps = load_users_incrementally(path)
+    steps = load_users_incrementally(path, currency)
     try:
         while True:
             next(steps)
@@ -28,7 +28,7 @@ def load_users(path: Path) -> Users:
         raise TransientError(str(error)) from error
 
 
-def load_users_incrementally(path: Path) -> Generator[None, None, Users]:
+def load_users_incrementally(path: Path, currency: str) -> Generator[None, None, Users]:
     """Read the users file, yielding every few milliseconds so that payments continue.
 
     Raises a `ConfigError` of one line, or `TransientError` if reading the same file again may succeed.
@@ -39,7 +39,7 @@ def load_users_incrementally(path: Path) -> Generator[None, None, Users]:
     text = read_users_file(path)
     users: dict[str, User] = {}
     try:
-        for batch in parse_user_batches(text, file=path):
+        for batch in parse_user_batches(text, currency, file=path, has_balances=False):
             users |= {user.name: user for user in batch}
             yield
     except ConfigError as error:

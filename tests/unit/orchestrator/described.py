@@ -9,6 +9,7 @@ def node(name: str = "HDFC", **fields: Any) -> dict[str, Any]:
         "node": name,
         "replica": None,
         "users_digest": "",
+        "caps_digest": "",
         "role": "gateway" if name == "gateway" else "bank",
         "address": "localhost:60051",
         "version": "",

@@ -28,7 +28,7 @@ from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/operator.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\x1a\x1ainterbank/v1/payment.proto\"\x12\n\x10GetStatusRequest\"\xea\x03\n\x11GetStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x0b\n\x03pid\x18\x04 \x01(\x05\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08is_ready\x18\x06 \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x07 \x01(\t\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\x07gateway\x18\t \x01(\x0b\x32\x1b.interbank.v1.GatewayStatusH\x00\x12(\n\x04\x62\x61nk\x18\n \x01(\x0b\x32\x18.interbank.v1.BankStatusH\x00\x12\x0f\n\x07\x63ommits\x18\x0b \x01(\x04\x12\x34\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x1f.interbank.v1.CertificateStatus\x12\x10\n\x08warnings\x18\r \x03(\t\x12,\n\nrejections\x18\x0e \x03(\x0b\x32\x18.interbank.v1.Rejections\x12,\n\x07replica\x18\x0f \x01(\x0b\x32\x1b.interbank.v1.ReplicaStatus\x12\x14\n\x0cusers_digest\x18\x10 \x01(\tB\x08\n\x06\x64\x65tail\"P\n\rReplicaStatus\x12\x11\n\tis_leader\x18\x01 \x01(\x08\x12\x16\n\x0eleader_address\x18\x02 \x01(\t\x12\x14\n\x0cleases_taken\x18\x03 \x01(\x04\"<\n\nRejections\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"\x84\x02\n\x11\x43\x65rtificateStatus\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12-\n\tnot_after\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x61uthorities\x18\x03 \x03(\t\x12=\n\x07revoked\x18\x04 \x03(\x0b\x32,.interbank.v1.CertificateStatus.RevokedEntry\x12\x11\n\ttoken_key\x18\x05 \x01(\t\x12\x19\n\x11has_stale_streams\x18\x06 \x01(\x08\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xbe\x02\n\rGatewayStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tcommitted\x18\x02 \x01(\x04\x12\x10\n\x08\x64\x65\x63lined\x18\x03 \x01(\x04\x12\x11\n\tin_flight\x18\x04 \x01(\x04\x12\x31\n\x05\x62\x61nks\x18\x05 \x03(\x0b\x32\".interbank.v1.BankConnectionStatus\x12\x15\n\rbalance_check\x18\x06 \x01(\t\x12\x1c\n\x14\x62\x61lance_check_failed\x18\x07 \x01(\x08\x12\x1c\n\x14\x62\x61lance_check_age_ms\x18\x08 \x01(\x04\x12\x1b\n\x13\x62\x61lance_check_error\x18\t \x01(\t\x12\x16\n\x0e\x64iverged_banks\x18\n \x03(\t\x12\x11\n\tdurations\x18\x0b \x03(\x04\x12\x18\n\x10\x64urations_sum_us\x18\x0c \x01(\x04\"K\n\x14\x42\x61nkConnectionStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\"\x94\x01\n\nBankStatus\x12\x10\n\x08in_doubt\x18\x01 \x01(\x04\x12\x1a\n\x12oldest_in_doubt_ms\x18\x02 \x01(\x04\x12\x1c\n\x14gateway_is_connected\x18\x03 \x01(\x08\x12\x11\n\tcustomers\x18\x04 \x01(\x04\x12\x15\n\rnet_due_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\")\n\x13TracePaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\"B\n\x14TracePaymentResponse\x12*\n\x06traces\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.PaymentTrace\"\x91\x02\n\x0cPaymentTrace\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x05\x62\x61nks\x18\x03 \x03(\x0b\x32\x17.interbank.v1.BankTrace\x12\x12\n\nresolution\x18\x04 \x01(\t\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12+\n\treference\x18\x06 \x01(\x0b\x32\x18.interbank.v1.PaymentKey\x12\x19\n\x11payer_voted_at_us\x18\x07 \x01(\x03\x12\x19\n\x11payee_voted_at_us\x18\x08 \x01(\x03\"]\n\tBankTrace\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x33\n\x0ctransactions\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"M\n\x17GetInDoubtStatusRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\",\n\x18GetInDoubtStatusResponse\x12\x10\n\x08statuses\x18\x01 \x03(\t\"\x87\x01\n\x15ResolveInDoubtRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x31\n\x0btransaction\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x18\n\x16ResolveInDoubtResponse\"-\n\x15\x43reateSnapshotRequest\x12\x14\n\x0cretain_state\x18\x01 \x01(\x08\"\x92\x01\n\x16\x43reateSnapshotResponse\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12)\n\x05\x62\x61nks\x18\x04 \x03(\x0b\x32\x1a.interbank.v1.BankSnapshot\"\x16\n\x14\x43ollectTotalsRequest\"b\n\x15\x43ollectTotalsResponse\x12.\n\x05\x62\x61nks\x18\x01 \x03(\x0b\x32\x1f.interbank.v1.GetTotalsResponse\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t2d\n\x0bNodeService\x12U\n\tGetStatus\x12\x1e.interbank.v1.GetStatusRequest\x1a\x1f.interbank.v1.GetStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x32\x8c\x04\n\x0fOperatorService\x12^\n\x0cTracePayment\x12!.interbank.v1.TracePaymentRequest\x1a\".interbank.v1.TracePaymentResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0e\x43reateSnapshot\x12#.interbank.v1.CreateSnapshotRequest\x1a$.interbank.v1.CreateSnapshotResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12j\n\x10GetInDoubtStatus\x12%.interbank.v1.GetInDoubtStatusRequest\x1a&.interbank.v1.GetInDoubtStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0eResolveInDoubt\x12#.interbank.v1.ResolveInDoubtRequest\x1a$.interbank.v1.ResolveInDoubtResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x61\n\rCollectTotals\x12\".interbank.v1.CollectTotalsRequest\x1a#.interbank.v1.CollectTotalsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/operator.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\x1a\x1ainterbank/v1/payment.proto\"\x12\n\x10GetStatusRequest\"\xff\x03\n\x11GetStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x0b\n\x03pid\x18\x04 \x01(\x05\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08is_ready\x18\x06 \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x07 \x01(\t\x12.\n\nstarted_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\x07gateway\x18\t \x01(\x0b\x32\x1b.interbank.v1.GatewayStatusH\x00\x12(\n\x04\x62\x61nk\x18\n \x01(\x0b\x32\x18.interbank.v1.BankStatusH\x00\x12\x0f\n\x07\x63ommits\x18\x0b \x01(\x04\x12\x34\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x1f.interbank.v1.CertificateStatus\x12\x10\n\x08warnings\x18\r \x03(\t\x12,\n\nrejections\x18\x0e \x03(\x0b\x32\x18.interbank.v1.Rejections\x12,\n\x07replica\x18\x0f \x01(\x0b\x32\x1b.interbank.v1.ReplicaStatus\x12\x14\n\x0cusers_digest\x18\x10 \x01(\t\x12\x13\n\x0b\x63\x61ps_digest\x18\x11 \x01(\tB\x08\n\x06\x64\x65tail\"P\n\rReplicaStatus\x12\x11\n\tis_leader\x18\x01 \x01(\x08\x12\x16\n\x0eleader_address\x18\x02 \x01(\t\x12\x14\n\x0cleases_taken\x18\x03 \x01(\x04\"<\n\nRejections\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"\x84\x02\n\x11\x43\x65rtificateStatus\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12-\n\tnot_after\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x61uthorities\x18\x03 \x03(\t\x12=\n\x07revoked\x18\x04 \x03(\x0b\x32,.interbank.v1.CertificateStatus.RevokedEntry\x12\x11\n\ttoken_key\x18\x05 \x01(\t\x12\x19\n\x11has_stale_streams\x18\x06 \x01(\x08\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\x87\x04\n\rGatewayStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tcommitted\x18\x02 \x01(\x04\x12\x10\n\x08\x64\x65\x63lined\x18\x03 \x01(\x04\x12\x11\n\tin_flight\x18\x04 \x01(\x04\x12\x31\n\x05\x62\x61nks\x18\x05 \x03(\x0b\x32\".interbank.v1.BankConnectionStatus\x12\x15\n\rbalance_check\x18\x06 \x01(\t\x12\x1c\n\x14\x62\x61lance_check_failed\x18\x07 \x01(\x08\x12\x1c\n\x14\x62\x61lance_check_age_ms\x18\x08 \x01(\x04\x12\x1b\n\x13\x62\x61lance_check_error\x18\t \x01(\t\x12\x16\n\x0e\x64iverged_banks\x18\n \x03(\t\x12\x11\n\tdurations\x18\x0b \x03(\x04\x12\x18\n\x10\x64urations_sum_us\x18\x0c \x01(\x04\x12\x10\n\x08\x63urrency\x18\r \x01(\t\x12.\n\x0enet_debit_caps\x18\x0e \x03(\x0b\x32\x16.interbank.v1.LimitUse\x12,\n\x0c\x64\x61ily_limits\x18\x0f \x03(\x0b\x32\x16.interbank.v1.LimitUse\x12\x1e\n\x16users_near_daily_limit\x18\x10 \x01(\x04\x12\x1e\n\x16\x64\x65\x63lined_by_user_limit\x18\x11 \x01(\x04\x12\x17\n\x0f\x64\x65\x63lined_by_cap\x18\x12 \x01(\x04\"A\n\x08LimitUse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0blimit_minor\x18\x02 \x01(\x03\x12\x12\n\nused_minor\x18\x03 \x01(\x03\"K\n\x14\x42\x61nkConnectionStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\"\x94\x01\n\nBankStatus\x12\x10\n\x08in_doubt\x18\x01 \x01(\x04\x12\x1a\n\x12oldest_in_doubt_ms\x18\x02 \x01(\x04\x12\x1c\n\x14gateway_is_connected\x18\x03 \x01(\x08\x12\x11\n\tcustomers\x18\x04 \x01(\x04\x12\x15\n\rnet_due_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\")\n\x13TracePaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\"B\n\x14TracePaymentResponse\x12*\n\x06traces\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.PaymentTrace\"\x91\x02\n\x0cPaymentTrace\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x05\x62\x61nks\x18\x03 \x03(\x0b\x32\x17.interbank.v1.BankTrace\x12\x12\n\nresolution\x18\x04 \x01(\t\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12+\n\treference\x18\x06 \x01(\x0b\x32\x18.interbank.v1.PaymentKey\x12\x19\n\x11payer_voted_at_us\x18\x07 \x01(\x03\x12\x19\n\x11payee_voted_at_us\x18\x08 \x01(\x03\"]\n\tBankTrace\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x33\n\x0ctransactions\x18\x02 \x03(\x0b\x32\x1d.interbank.v1.BankTransaction\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"M\n\x17GetInDoubtStatusRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\",\n\x18GetInDoubtStatusResponse\x12\x10\n\x08statuses\x18\x01 \x03(\t\"\x87\x01\n\x15ResolveInDoubtRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x31\n\x0btransaction\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.TransactionKey\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x18\n\x16ResolveInDoubtResponse\"-\n\x15\x43reateSnapshotRequest\x12\x14\n\x0cretain_state\x18\x01 \x01(\x08\"\x92\x01\n\x16\x43reateSnapshotResponse\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12%\n\x04head\x18\x03 \x01(\x0b\x32\x17.interbank.v1.ChainHead\x12)\n\x05\x62\x61nks\x18\x04 \x03(\x0b\x32\x1a.interbank.v1.BankSnapshot\"\x16\n\x14\x43ollectTotalsRequest\"b\n\x15\x43ollectTotalsResponse\x12.\n\x05\x62\x61nks\x18\x01 \x03(\x0b\x32\x1f.interbank.v1.GetTotalsResponse\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t2d\n\x0bNodeService\x12U\n\tGetStatus\x12\x1e.interbank.v1.GetStatusRequest\x1a\x1f.interbank.v1.GetStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x32\x8c\x04\n\x0fOperatorService\x12^\n\x0cTracePayment\x12!.interbank.v1.TracePaymentRequest\x1a\".interbank.v1.TracePaymentResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0e\x43reateSnapshot\x12#.interbank.v1.CreateSnapshotRequest\x1a$.interbank.v1.CreateSnapshotResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12j\n\x10GetInDoubtStatus\x12%.interbank.v1.GetInDoubtStatusRequest\x1a&.interbank.v1.GetInDoubtStatusResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x64\n\x0eResolveInDoubt\x12#.interbank.v1.ResolveInDoubtRequest\x1a$.interbank.v1.ResolveInDoubtResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12\x61\n\rCollectTotals\x12\".interbank.v1.CollectTotalsRequest\x1a#.interbank.v1.CollectTotalsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -52,47 +52,49 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETSTATUSREQUEST']._serialized_start=158
   _globals['_GETSTATUSREQUEST']._serialized_end=176
   _globals['_GETSTATUSRESPONSE']._serialized_start=179
-  _globals['_GETSTATUSRESPONSE']._serialized_end=669
-  _globals['_REPLICASTATUS']._serialized_start=671
-  _globals['_REPLICASTATUS']._serialized_end=751
-  _globals['_REJECTIONS']._serialized_start=753
-  _globals['_REJECTIONS']._serialized_end=813
-  _globals['_CERTIFICATESTATUS']._serialized_start=816
-  _globals['_CERTIFICATESTATUS']._serialized_end=1076
-  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_start=1030
-  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_end=1076
-  _globals['_GATEWAYSTATUS']._serialized_start=1079
-  _globals['_GATEWAYSTATUS']._serialized_end=1397
-  _globals['_BANKCONNECTIONSTATUS']._serialized_start=1399
-  _globals['_BANKCONNECTIONSTATUS']._serialized_end=1474
-  _globals['_BANKSTATUS']._serialized_start=1477
-  _globals['_BANKSTATUS']._serialized_end=1625
-  _globals['_TRACEPAYMENTREQUEST']._serialized_start=1627
-  _globals['_TRACEPAYMENTREQUEST']._serialized_end=1668
-  _globals['_TRACEPAYMENTRESPONSE']._serialized_start=1670
-  _globals['_TRACEPAYMENTRESPONSE']._serialized_end=1736
-  _globals['_PAYMENTTRACE']._serialized_start=1739
-  _globals['_PAYMENTTRACE']._serialized_end=2012
-  _globals['_BANKTRACE']._serialized_start=2014
-  _globals['_BANKTRACE']._serialized_end=2107
-  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_start=2109
-  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_end=2186
-  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_start=2188
-  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_end=2232
-  _globals['_RESOLVEINDOUBTREQUEST']._serialized_start=2235
-  _globals['_RESOLVEINDOUBTREQUEST']._serialized_end=2370
-  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_start=2372
-  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_end=2396
-  _globals['_CREATESNAPSHOTREQUEST']._serialized_start=2398
-  _globals['_CREATESNAPSHOTREQUEST']._serialized_end=2443
-  _globals['_CREATESNAPSHOTRESPONSE']._serialized_start=2446
-  _globals['_CREATESNAPSHOTRESPONSE']._serialized_end=2592
-  _globals['_COLLECTTOTALSREQUEST']._serialized_start=2594
-  _globals['_COLLECTTOTALSREQUEST']._serialized_end=2616
-  _globals['_COLLECTTOTALSRESPONSE']._serialized_start=2618
-  _globals['_COLLECTTOTALSRESPONSE']._serialized_end=2716
-  _globals['_NODESERVICE']._serialized_start=2718
-  _globals['_NODESERVICE']._serialized_end=2818
-  _globals['_OPERATORSERVICE']._serialized_start=2821
-  _globals['_OPERATORSERVICE']._serialized_end=3345
+  _globals['_GETSTATUSRESPONSE']._serialized_end=690
+  _globals['_REPLICASTATUS']._serialized_start=692
+  _globals['_REPLICASTATUS']._serialized_end=772
+  _globals['_REJECTIONS']._serialized_start=774
+  _globals['_REJECTIONS']._serialized_end=834
+  _globals['_CERTIFICATESTATUS']._serialized_start=837
+  _globals['_CERTIFICATESTATUS']._serialized_end=1097
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_start=1051
+  _globals['_CERTIFICATESTATUS_REVOKEDENTRY']._serialized_end=1097
+  _globals['_GATEWAYSTATUS']._serialized_start=1100
+  _globals['_GATEWAYSTATUS']._serialized_end=1619
+  _globals['_LIMITUSE']._serialized_start=1621
+  _globals['_LIMITUSE']._serialized_end=1686
+  _globals['_BANKCONNECTIONSTATUS']._serialized_start=1688
+  _globals['_BANKCONNECTIONSTATUS']._serialized_end=1763
+  _globals['_BANKSTATUS']._serialized_start=1766
+  _globals['_BANKSTATUS']._serialized_end=1914
+  _globals['_TRACEPAYMENTREQUEST']._serialized_start=1916
+  _globals['_TRACEPAYMENTREQUEST']._serialized_end=1957
+  _globals['_TRACEPAYMENTRESPONSE']._serialized_start=1959
+  _globals['_TRACEPAYMENTRESPONSE']._serialized_end=2025
+  _globals['_PAYMENTTRACE']._serialized_start=2028
+  _globals['_PAYMENTTRACE']._serialized_end=2301
+  _globals['_BANKTRACE']._serialized_start=2303
+  _globals['_BANKTRACE']._serialized_end=2396
+  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_start=2398
+  _globals['_GETINDOUBTSTATUSREQUEST']._serialized_end=2475
+  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_start=2477
+  _globals['_GETINDOUBTSTATUSRESPONSE']._serialized_end=2521
+  _globals['_RESOLVEINDOUBTREQUEST']._serialized_start=2524
+  _globals['_RESOLVEINDOUBTREQUEST']._serialized_end=2659
+  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_start=2661
+  _globals['_RESOLVEINDOUBTRESPONSE']._serialized_end=2685
+  _globals['_CREATESNAPSHOTREQUEST']._serialized_start=2687
+  _globals['_CREATESNAPSHOTREQUEST']._serialized_end=2732
+  _globals['_CREATESNAPSHOTRESPONSE']._serialized_start=2735
+  _globals['_CREATESNAPSHOTRESPONSE']._serialized_end=2881
+  _globals['_COLLECTTOTALSREQUEST']._serialized_start=2883
+  _globals['_COLLECTTOTALSREQUEST']._serialized_end=2905
+  _globals['_COLLECTTOTALSRESPONSE']._serialized_start=2907
+  _globals['_COLLECTTOTALSRESPONSE']._serialized_end=3005
+  _globals['_NODESERVICE']._serialized_start=3007
+  _globals['_NODESERVICE']._serialized_end=3107
+  _globals['_OPERATORSERVICE']._serialized_start=3110
+  _globals['_OPERATORSERVICE']._serialized_end=3634
 # @@protoc_insertion_point(module_scope)

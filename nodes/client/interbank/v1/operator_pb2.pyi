@@ -51,6 +51,7 @@ class GetStatusResponse(google.protobuf.message.Message):
     REJECTIONS_FIELD_NUMBER: builtins.int
     REPLICA_FIELD_NUMBER: builtins.int
     USERS_DIGEST_FIELD_NUMBER: builtins.int
+    CAPS_DIGEST_FIELD_NUMBER: builtins.int
     name: builtins.str
     role: builtins.str
     """"gateway" or "bank"."""
@@ -74,6 +75,8 @@ class GetStatusResponse(google.protobuf.message.Message):
     """Gateway only: the SHA-256 of the users file in force, in hexadecimal. Replicas should agree
     on it, and on `certificate.token_key`.
     """
+    caps_digest: builtins.str
+    """Gateway only: a hash of the net debit caps in force. Replicas should agree on it too."""
     @property
     def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     @property
@@ -115,9 +118,10 @@ class GetStatusResponse(google.protobuf.message.Message):
         rejections: collections.abc.Iterable[Global___Rejections] | None = ...,
         replica: Global___ReplicaStatus | None = ...,
         users_digest: builtins.str = ...,
+        caps_digest: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "commits", b"commits", "detail", b"detail", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
@@ -252,6 +256,12 @@ class GatewayStatus(google.protobuf.message.Message):
     DIVERGED_BANKS_FIELD_NUMBER: builtins.int
     DURATIONS_FIELD_NUMBER: builtins.int
     DURATIONS_SUM_US_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    NET_DEBIT_CAPS_FIELD_NUMBER: builtins.int
+    DAILY_LIMITS_FIELD_NUMBER: builtins.int
+    USERS_NEAR_DAILY_LIMIT_FIELD_NUMBER: builtins.int
+    DECLINED_BY_USER_LIMIT_FIELD_NUMBER: builtins.int
+    DECLINED_BY_CAP_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     committed: builtins.int
     """The number of decisions on record."""
@@ -267,6 +277,15 @@ class GatewayStatus(google.protobuf.message.Message):
     """Why the check could not be repeated since then; empty if it could."""
     durations_sum_us: builtins.int
     """The sum of these times, in microseconds."""
+    currency: builtins.str
+    """The currency of the limits."""
+    users_near_daily_limit: builtins.int
+    """The number of users who have used at least 80 % of their daily limit. This number and the
+    ranking may lag by one second for every 10,000 users who have limits.
+    """
+    declined_by_user_limit: builtins.int
+    """The requests that the limits of users, and the caps of banks, have declined in this epoch."""
+    declined_by_cap: builtins.int
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]: ...
     @property
@@ -280,6 +299,14 @@ class GatewayStatus(google.protobuf.message.Message):
         """A histogram of the time from request to outcome, since the start. The buckets end at
         1 ms, 2, 5, 10 and so on up to 5 s, and the last has no bound.
         """
+
+    @property
+    def net_debit_caps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
+        """Every bank that has a net debit cap."""
+
+    @property
+    def daily_limits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
+        """The five users who have used the largest share of their daily limit, in that order."""
 
     def __init__(
         self,
@@ -296,10 +323,41 @@ class GatewayStatus(google.protobuf.message.Message):
         diverged_banks: collections.abc.Iterable[builtins.str] | None = ...,
         durations: collections.abc.Iterable[builtins.int] | None = ...,
         durations_sum_us: builtins.int = ...,
+        currency: builtins.str = ...,
+        net_debit_caps: collections.abc.Iterable[Global___LimitUse] | None = ...,
+        daily_limits: collections.abc.Iterable[Global___LimitUse] | None = ...,
+        users_near_daily_limit: builtins.int = ...,
+        declined_by_user_limit: builtins.int = ...,
+        declined_by_cap: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "declined", b"declined", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "users_near_daily_limit", b"users_near_daily_limit"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
+
+@typing.final
+class LimitUse(google.protobuf.message.Message):
+    """How much of a limit is used, including open authorizations and payments in flight."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    LIMIT_MINOR_FIELD_NUMBER: builtins.int
+    USED_MINOR_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The bank or the user."""
+    limit_minor: builtins.int
+    used_minor: builtins.int
+    """Negative for a bank that is owed money. It exceeds the limit if that has been lowered."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        limit_minor: builtins.int = ...,
+        used_minor: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["limit_minor", b"limit_minor", "name", b"name", "used_minor", b"used_minor"]) -> None: ...
+
+Global___LimitUse: typing_extensions.TypeAlias = LimitUse
 
 @typing.final
 class BankConnectionStatus(google.protobuf.message.Message):

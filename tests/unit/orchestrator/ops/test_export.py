@@ -73,6 +73,6 @@ def test_a_remote_replica_gets_its_files_and_database_but_not_the_password(tmp_p
     words = export_bank(config, "gateway-2", tmp_path / "export").read_text().split()
     flags = dict(pairwise(words))
     assert (flags["--database"], flags["--database-password-file"]) == (config.gateway.database, "db.password")
-    for flag in ("--users", "--banks", "--token-key", "--key", "--certificate", "--ca"):
+    for flag in ("--users", "--banks", "--caps", "--token-key", "--key", "--certificate", "--ca"):
         assert (tmp_path / "export" / flags[flag]).is_file()
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("export/**/*.*"))

@@ -38,6 +38,11 @@ GATEWAY = GetStatusResponse(
         "durations_sum_us": 13_500,
         "balance_check": "OK 38,000.00 INR",
         "balance_check_age_ms": 2_500,
+        "currency": "INR",
+        "net_debit_caps": [{"name": "HDFC", "limit_minor": 1_000, "used_minor": -30}],
+        "daily_limits": [{"name": "alice", "limit_minor": 200, "used_minor": 180}],
+        "users_near_daily_limit": 1,
+        "declined_by_user_limit": 2,
     },
 )
 BANK = GetStatusResponse(
@@ -93,8 +98,15 @@ def test_the_leader_reports_payments_durations_and_money(scrape):
         "payment_seconds_sum": 0.0135,
         "money_conserved": 1,
         "money_conserved_age_seconds": 2.5,
+        "net_debit_cap_minor HDFC": 1_000,
+        "net_debit_cap_used_minor HDFC": -30,
+        "daily_limit_used_max_ratio": 0.9,
+        "users_near_daily_limit": 1,
+        "limit_declines_total user": 2,
+        "limit_declines_total net_debit_cap": 0,
     }
     assert {name: found.get(name) for name in expected} == expected
+    assert not any("alice" in name for name in found)
 
 
 def test_a_follower_reports_neither_payments_nor_money():
@@ -165,6 +177,7 @@ CASES = {
     "InDoubtTooLong": ("interbank_bank_in_doubt_seconds", ["2x10"], ["0x8 30 90"]),
     "BalanceCheckFailed": ("interbank_money_conserved", ["1x10"], ["1x9 0"]),
     "BalanceCheckOverdue": ("interbank_money_conserved_age_seconds", ["5x10"], ["5+60x10"]),
+    "NetDebitCapNearlyUsed": ("interbank_net_debit_cap_used_minor", ["-900x5 799x4"], ["0x9 800"]),
     "CertificateExpiring": ("interbank_node_certificate_expiry_seconds", ["518400x10"], ["345600x10"]),
     "ProxyCertificateExpiring": ("envoy_server_days_until_first_cert_expiring", ["6x10"], ["4x10"]),
     "NeedsAttention": ("interbank_warnings", ["0x8 1 1"], ["1x10"]),
@@ -177,8 +190,9 @@ def test_each_alert_fires_for_its_fault_and_not_for_an_ordinary_failover(tmp_pat
         {
             "name": f"{name}, expecting {count}",
             "input_series": [
-                {"series": f'{metric}{{job="interbank", node="HDFC", instance="{number}"}}', "values": values}
-                for number, values in enumerate(series)
+                {"series": f'{each}{{job="interbank", node="HDFC", instance="{number}"}}', "values": values}
+                for number, own in enumerate(series)
+                for each, values in ((metric, own), ("interbank_net_debit_cap_minor", "1000x10"))
             ],
             "promql_expr_test": [
                 {

@@ -301,3 +301,23 @@ def test_the_counters_are_the_leaders_not_the_last_ones_of_a_frozen_leader():
 def test_a_replica_whose_files_differ_from_the_leaders_is_named(fields, file):
     [warning] = list_warnings([replica(1, **fields), replica(2, leads=True), replica(3)])
     assert warning.startswith(f"gateway-1: its {file} differs from that of gateway-2")
+
+
+def test_a_replica_whose_caps_differ_from_the_leaders_is_named():
+    [warning] = list_warnings([replica(1, caps_digest="1"), replica(2, leads=True), replica(3)])
+    assert warning.startswith("gateway-1: its net debit caps differ from those of gateway-2")
+
+
+@pytest.mark.parametrize(
+    ("used_minor", "limit_minor", "text"),
+    [
+        (799, 1000, "7.99 used of the net debit cap of 10.00 (79 %)"),
+        (-500, 1000, "-5.00 used of the net debit cap of 10.00 (0 %)"),
+        (500, 0, "5.00 used of the net debit cap of 0.00"),
+    ],
+)
+def test_the_use_of_a_cap_has_a_line(used_minor, limit_minor, text):
+    caps = [{"name": "HDFC", "used_minor": used_minor, "limit_minor": limit_minor}]
+    assert f"HDFC: {text}" in render_status(
+        [node("gateway", counters={"currency": "INR", "net_debit_caps": caps})]
+    )
