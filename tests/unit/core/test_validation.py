@@ -166,7 +166,7 @@ def test_valid_prepares_are_accepted(good):
         ({"kind": Kind.REFUND, "reference": (PACKED_ID, "bob"), "amount_minor": -1}, "a transaction"),
         ({"kind": Kind.AUTHORIZATION}, "a transaction"),
         ({"kind": Kind.CAPTURE, "reference": (PACKED_ID, "bob"), "released_minor": -1}, "a transaction"),
-        ({"kind": Kind.DEPOSIT, "payer": ""}, "a transaction"),
+        ({"kind": Kind.DEPOSIT, "payer": "", "initiator": "@operator"}, "a transaction"),
         ({"kind": Kind.FREEZE, "payee": "", "payee_bank": "ICICI"}, "a transaction"),
         ({"kind": Kind.REFUND, "reference": (PACKED_ID, "Bob")}, "reference"),
         ({"payee": "alice", "payee_bank": "ICICI"}, "payee"),
