@@ -4,18 +4,18 @@ One pass over all records verifies the hash chains and the journals, and matches
 Only the payments that do not match, are held, or have a client receipt are then reconciled one by one.
 """
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from typing import Any, NamedTuple
 
 from interbank.money import format_money
+from nodes.audit.decision_log import DecisionLogChecker
 from nodes.audit.matching import Matcher
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.verify_chain import ChainVerifier, check_peer_checkpoints
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Entry, check_accounts, paid_in_account
-from nodes.core.models import Outcome
+from nodes.core.ledger import Entry, JournalSums, check_accounts, paid_in_account
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, Recovery
 
 
@@ -59,15 +59,16 @@ def audit(
     findings = [Finding("file", GATEWAY, error) for error in gateway.file_errors]
     chain = ChainVerifier(GATEWAY, gateway.chain)
     journals = {bank.name: _JournalChecker(bank) for bank in banks}
-    matcher = Matcher()
+    matcher, log = Matcher(), DecisionLogChecker(gateway)
     for _, node, page in _pages_by_time(gateway, banks):
         if node == GATEWAY:
             findings += chain.feed(page)
+            findings += log.feed(page)
             matcher.add_decisions(page)
         else:
             findings += journals[node].feed(page)
             matcher.add_entries(node, page)
-    findings += chain.finish()
+    findings += [*chain.finish(), *log.finish()]
     for journal in journals.values():
         findings += journal.finish()
     findings += check_peer_checkpoints(gateway, banks)
@@ -76,9 +77,10 @@ def audit(
     receipt_of = {receipt.key: receipt for receipt in receipts}
     keys.update(receipt_of, (hold.key for bank in banks for hold in bank.holds))
     reconciliation = Reconciliation(gateway, keys)
-    if keys:
-        for bank in banks:
+    for bank in banks:
+        if keys:
             reconciliation.check_bank(bank)
+        findings += log.check_reservations(bank, reconciliation)
     reconciliation.check_receipts(receipt_of)
     resolved = {each.transaction for each in gateway.resolutions}
     resolved_payments = {each.key for each in gateway.resolutions}
@@ -134,17 +136,14 @@ class _JournalChecker:
     def __init__(self, bank: BankRecords) -> None:
         self.chain = ChainVerifier(bank.name, bank.chain)
         self._bank = bank
-        self._balances: dict[str, int] = defaultdict(int)
+        self._sums = JournalSums()
         self._opened: set[str] = set()
 
     def feed(self, page: Sequence[Entry]) -> Iterator[Finding]:
         """Check the next page."""
         yield from self.chain.feed(page)
-        balances, committed = self._balances, Outcome.COMMITTED
+        self._sums.add(page)
         for entry in page:
-            if entry.outcome == committed:
-                balances[entry.debit_account] -= entry.amount_minor
-                balances[entry.credit_account] += entry.amount_minor
             if not entry.payment_id:
                 yield from self._check_opening(entry)
 
@@ -163,7 +162,7 @@ class _JournalChecker:
         bank = self._bank
         yield from (Finding("file", bank.name, error) for error in bank.file_errors)
         yield from self.chain.finish()
-        yield from map(self._finding, check_accounts(bank.accounts, bank.holds, self._balances))
+        yield from map(self._finding, check_accounts(bank.accounts, bank.holds, self._sums))
         for account in bank.accounts:
             if account.is_customer and account.available < 0:
                 available = format_money(account.available, account.currency)

@@ -6,10 +6,11 @@ all records, and anything that was decided twice, goes to `nodes.audit.reconcile
 
 from array import array
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from operator import attrgetter
 from typing import TypeVar
 
-from nodes.core.ledger import Entry, Hold, clearing_account
+from nodes.core.ledger import Entry, Hold, clearing_account, paid_in_account
 from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey
 from nodes.core.records import Pages
 
@@ -18,20 +19,13 @@ _Item = TypeVar("_Item", bound=Hashable)
 _PARTITIONS = 64
 """Bounds the memory of the search for duplicate decisions."""
 
-Posting = tuple[str, str, int, str, Kind, PaymentKey | None]
-"""What a payment does within one bank: (debit account, credit account, amount, currency, kind, reference)."""
+Posting = tuple[str, str, int, str, Kind, PaymentKey | None, int, int]
+"""What a payment does within one bank: (debit account, credit account, *`_TERMS`)."""
 
+_TERMS = "amount_minor", "currency", "kind", "reference", "expires_at_us", "released_minor"
 
-def actual_posting(record: Entry | Hold) -> Posting:
-    """Return what a bank has posted or holds."""
-    return (
-        record.debit_account,
-        record.credit_account,
-        record.amount_minor,
-        record.currency,
-        record.kind,
-        record.reference,
-    )
+actual_posting: Callable[[Entry | Hold], Posting] = attrgetter("debit_account", "credit_account", *_TERMS)
+"""Returns what a bank has posted or holds."""
 
 
 def expected_posting(bank: str, payment: Payment) -> Posting:
@@ -39,7 +33,16 @@ def expected_posting(bank: str, payment: Payment) -> Posting:
     currency = payment.currency
     debit = payment.payer if payment.payer_bank == bank else clearing_account(payment.payer_bank, currency)
     credit = payment.payee if payment.payee_bank == bank else clearing_account(payment.payee_bank, currency)
-    return debit, credit, payment.amount_minor, currency, payment.kind, payment.reference
+    return (
+        debit or paid_in_account(currency),
+        credit or paid_in_account(currency),
+        payment.amount_minor,
+        currency,
+        payment.kind,
+        payment.reference,
+        payment.expires_at_us,
+        payment.released_minor,
+    )
 
 
 class Matcher:
@@ -60,11 +63,12 @@ class Matcher:
         counts, committed = self._counts, Outcome.COMMITTED
         for decision in page:
             payment = decision.payment
-            hashed = hash(payment.key)
+            payment_id, payer = key = payment.key
+            hashed = hash(key)
             self._hashes[hashed % _PARTITIONS].append(hashed)
             for bank in payment.banks:
                 posting = expected_posting(bank, payment) if decision.outcome == committed else None
-                _add(counts, (payment.payment_id, payment.payer, decision.epoch, bank, posting), -1)
+                _add(counts, (payment_id, payer, decision.epoch, bank, posting), -1)
 
     def add_entries(self, bank: str, page: Sequence[Entry]) -> None:
         """Record the postings and aborts in a page of a bank's journal."""

@@ -1,6 +1,6 @@
 """Reconciles individual payments: the gateway's decision against journal entries, holds and client receipts."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from enum import IntEnum
 from typing import NamedTuple
@@ -8,8 +8,8 @@ from typing import NamedTuple
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from nodes.audit.matching import Posting, actual_posting, expected_posting
-from nodes.core.ledger import Entry, Hold
-from nodes.core.models import UNKNOWN_USER, Decision, Kind, Outcome, Payment, PaymentKey, TransactionKey
+from nodes.core.ledger import Entry, Hold, counterparty_bank
+from nodes.core.models import TRANSFERS, UNKNOWN_USER, Decision, Kind, Outcome, Payment, PaymentKey, TransactionKey
 from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 
@@ -40,12 +40,15 @@ def summarize_findings(findings: Sequence[Finding]) -> str:
 class Reconciliation:
     """Reconciles the payments in ``keys``. Call `check_bank` for every bank, and `check_receipts`.
 
-    ``findings`` and ``in_transit`` (minor units by currency) then hold the result.
+    ``findings`` and ``in_transit`` (minor units by currency) then hold the result. By bank, ``unposted`` has the
+    commits that it still holds, and ``undecided`` the heuristic commits that it posted without a decision.
     """
 
     def __init__(self, gateway: GatewayRecords, keys: Collection[PaymentKey]) -> None:
         self.findings: list[Finding] = []
         self.in_transit = Counter[str]()
+        self.unposted = defaultdict[str, list[Payment]](list)
+        self.undecided = defaultdict[str, list[Entry]](list)
         self._keys = keys
         self._epoch = gateway.epoch
         self._was_recovered = last_gateway_recovery(gateway.recoveries) is not None
@@ -106,8 +109,9 @@ class Reconciliation:
                 self._report("atomicity", bank, key, message)
         elif self._heuristic_commit.get(entry.transaction):
             # There is no decision to compare with. The money is in transit until the other bank posts it too.
-            sign = entry.credit_account.startswith("@") - entry.debit_account.startswith("@")
-            self.in_transit[entry.currency] += sign * entry.amount_minor
+            sign = bool(counterparty_bank(entry.credit_account)) - bool(counterparty_bank(entry.debit_account))
+            self.in_transit[entry.currency] += sign * entry.amount_minor * (entry.kind in TRANSFERS)
+            self.undecided[bank].append(entry)
         elif decision := self._decisions.get(key):
             decided = f"{_name(Outcome, decision.outcome)} in epoch {decision.epoch}"
             message = f"posted here for epoch {entry.epoch}; the gateway's decision is: {decided}"
@@ -131,7 +135,8 @@ class Reconciliation:
             self._report("atomicity", bank, payment.key, message)
         else:
             sign = (bank == payment.payee_bank) - (bank == payment.payer_bank)
-            self.in_transit[payment.currency] += sign * payment.amount_minor
+            self.in_transit[payment.currency] += sign * payment.amount_minor * (payment.kind in TRANSFERS)
+            self.unposted[bank].append(payment)
 
     def _check_receipt(self, receipt: ClientReceipt, decision: Decision | None) -> str | None:
         if receipt.outcome is None:
@@ -169,11 +174,15 @@ def _is_same_payment(payment: Payment, receipt: ClientReceipt) -> bool:
 
 
 def _describe(posting: Posting) -> str:
-    debit_account, credit_account, amount_minor, currency, kind, reference = posting
+    debit_account, credit_account, amount_minor, currency, kind, reference, expires_at_us, released_minor = posting
     text = f"{format_money(amount_minor, currency)} from {debit_account} to {credit_account}"
     if kind != Kind.PAYMENT:
         text += f" ({_name(Kind, kind)})"
     if reference:
         payment_id, payer = reference
         text += f" with a reference to {format_payment_id(payment_id)} of {payer}"
+    if expires_at_us:
+        text += f" with expires_at_us {expires_at_us}"
+    if released_minor:
+        text += f", releasing {format_money(released_minor, currency)}"
     return text

@@ -88,17 +88,19 @@ class _RemoteReader:
     def gateway_records(self, spool: IO[bytes], epoch: int) -> GatewayRecords:
         """Fetch the gateway's decisions and hash chain into ``spool``, and return all of its records."""
         state = self._state
-        # The gateway also returns the resolutions that were made after the snapshot.
+        # The gateway also returns the resolutions and windows that were recorded after the snapshot.
         resolutions = [each for page in state for each in page.resolutions if each.entry <= self._head.number]
+        windows = [each for page in state for each in page.windows if each.entry <= self._head.number]
         recoveries = [each for page in state for each in page.recoveries]
         return GatewayRecords(
             epoch=epoch,
             decisions=self._spool(spool, self._fetch_records(), list[Decision]),
             contradictions=[each for page in state for each in page.contradictions],
             resolutions=resolutions,
-            chain=self._hash_chain(spool, recoveries).with_actions(resolutions, recoveries),
+            chain=self._hash_chain(spool, recoveries).with_actions(resolutions, recoveries, windows),
             recoveries=recoveries,
             password_overrides={user: each for page in state for user, each in page.password_overrides.items()},
+            windows=windows,
         )
 
     def bank_records(self, spool: IO[bytes]) -> BankRecords:

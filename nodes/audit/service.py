@@ -11,6 +11,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from cachetools import FIFOCache
 from msgspec.msgpack import encode
+from msgspec.structs import astuple
 
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
@@ -18,6 +19,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Record
 from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, PasswordOverride, Recovery
+from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted
@@ -26,6 +28,9 @@ from nodes.telemetry.audit_log import AuditLog
 
 SNAPSHOTS_RETAINED = 3
 """The number of audits that can read at once. Each costs a copy of the accounts that change while it runs."""
+
+_WINDOWS_PAGE = 100
+"""Fewer than of other records, because a window has a flow for each pair of banks."""
 
 Result = TypeVar("Result")
 Store_co = TypeVar("Store_co", bound=Store, covariant=True)
@@ -40,6 +45,7 @@ class StatePage(Record, frozen=True):
     resolutions: Sequence[Resolution] = ()
     recoveries: Sequence[Recovery] = ()
     password_overrides: Mapping[str, PasswordOverride] = {}
+    windows: Sequence[Window] = ()
 
 
 class SnapshotExpired(Exception):
@@ -103,6 +109,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
         """Return a page of the records other than decisions. They are current, not as of the snapshot."""
         rows = slice(request.start, request.start + RECORDS_PAGE)
+        first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
 
         async def read(state: _NodeState[GatewayStore]) -> StatePage:
             store = state.store
@@ -113,13 +120,14 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 resolutions=(await store.resolutions())[rows],
                 recoveries=(await store.recoveries())[rows],
                 password_overrides={user: overrides[user] for user in sorted(overrides)[rows]},
+                windows=(await store.windows())[first_window : first_window + _WINDOWS_PAGE],
             )
 
         if request.include_passwords:
             self._audit_log.record(current_caller(), "read-password-hashes")
         page = await self._query(read)
-        longest = max(map(len, (page.contradictions, page.resolutions, page.recoveries, page.password_overrides)))
-        return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if longest == RECORDS_PAGE else 0)
+        has_more = RECORDS_PAGE in map(len, astuple(page)) or len(page.windows) == _WINDOWS_PAGE
+        return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if has_more else 0)
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of decisions."""

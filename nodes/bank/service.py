@@ -1,7 +1,6 @@
 """A bank's gRPC service: the gateway's Transact stream, and queries about the ledger."""
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
@@ -14,8 +13,8 @@ from nodes.bank.gateway_client import GatewayClient
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
-from nodes.core.ledger import Account, Entry, Hold, check_accounts
-from nodes.core.models import PAYMENT_ID_BYTES, Outcome
+from nodes.core.ledger import Account, Entry, Hold, JournalSums, check_accounts
+from nodes.core.models import PAYMENT_ID_BYTES
 from nodes.core.records import GATEWAY, RECORDS_PAGE
 from nodes.core.settlement import clearing_of
 from nodes.core.validation import EPOCH_MAX, ProtocolError
@@ -174,12 +173,12 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
             accounts = await _read_accounts(self._engine, snapshot)
         finally:
             snapshot.expire()
-        balances = await _sum_journal(self._engine, last_sequence)
+        journal = await _sum_journal(self._engine, last_sequence)
         return pb.GetTotalsResponse(
             bank=self._name,
             totals=_totals_of(accounts),
             in_doubt=len(holds),
-            discrepancies=check_accounts(accounts, holds, balances),
+            discrepancies=check_accounts(accounts, holds, journal),
         )
 
     async def ListInDoubt(self, request: pb.ListInDoubtRequest, context: Context) -> pb.ListInDoubtResponse:
@@ -229,19 +228,16 @@ async def _read_accounts(engine: BankEngine, snapshot: AccountsSnapshot) -> list
             return accounts
 
 
-async def _sum_journal(engine: BankEngine, last_sequence: int) -> Counter[str]:
-    """Return the balance of each account according to the journal up to ``last_sequence``."""
+async def _sum_journal(engine: BankEngine, last_sequence: int) -> JournalSums:
+    """Return the accounts according to the journal up to ``last_sequence``."""
 
     async def read_page(after: int, state: BankState) -> list[Entry]:
         return await state.store.read_entries(after, min(after + RECORDS_PAGE, last_sequence))
 
-    balances = Counter[str]()
+    journal = JournalSums()
     for after in range(0, last_sequence, RECORDS_PAGE):
-        for entry in await engine.query(partial(read_page, after)):
-            if entry.outcome == Outcome.COMMITTED:
-                balances[entry.debit_account] -= entry.amount_minor
-                balances[entry.credit_account] += entry.amount_minor
-    return balances
+        journal.add(await engine.query(partial(read_page, after)))
+    return journal
 
 
 def _totals_of(accounts: list[Account]) -> Iterable[pb.CurrencyTotals]:

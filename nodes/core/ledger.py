@@ -288,18 +288,33 @@ def counterparty_bank(account: str) -> str:
     return account[1:].partition("/")[0] if account.startswith("@") and not account.startswith("@paid-in/") else ""
 
 
+class JournalSums(dict[str, Account]):
+    """The accounts as a journal alone gives them, by name. They have no currency, and nothing held."""
+
+    def __missing__(self, name: str) -> Account:
+        self[name] = account = Account(name, "")
+        return account
+
+    def add(self, entries: Iterable[Entry]) -> None:
+        """Apply the next entries of the journal."""
+        committed = Outcome.COMMITTED
+        for entry in entries:
+            if entry.outcome == committed:
+                post_to(self[entry.debit_account], self[entry.credit_account], entry)
+
+
 def check_accounts(
     accounts: Iterable[Account],
     holds: Iterable[Hold],
-    journal_balances: Mapping[str, int] | None,
+    journal: JournalSums | None,
     omitted_totals: Mapping[str, int] = MappingProxyType({}),
 ) -> Iterator[str]:
     """Yield each discrepancy between a bank's accounts, its holds and its journal.
 
-    ``journal_balances`` holds each account's balance according to the journal, or is None to skip that
-    comparison. Accounts without holds may be omitted if ``omitted_totals`` holds their sum, by currency.
+    Without ``journal``, that comparison is skipped. Accounts without holds may be omitted if ``omitted_totals``
+    holds their sum, by currency.
     """
-    held, missing = Counter[str](), set(journal_balances or ())
+    held, missing = Counter[str](), set(journal or ())
     for hold in holds:
         held[hold.debit_account] += hold.held_minor
         missing |= {hold.debit_account, hold.credit_account}
@@ -310,9 +325,13 @@ def check_accounts(
         totals[account.currency] = totals.get(account.currency, 0) + account.posted
         if not account.is_customer and not name.endswith(f"/{account.currency}"):
             yield f"account {name} is in {account.currency}"
-        actual = account.posted, account.held
-        balance = account.posted if journal_balances is None else journal_balances.get(name, 0)
-        expected = balance, held[name]
+        summed = account if journal is None else journal.get(name) or Account(name, "")
+        if account.reserved != summed.reserved:
+            found, due = (format_amount(each.reserved, account.currency) for each in (account, summed))
+            yield f"account {name} has reserved {found}; the journal gives {due}"
+        if account.status != summed.status:
+            yield f"account {name} is not {summed.status.name.lower()}, as the journal has it"
+        actual, expected = (account.posted, account.held), (summed.posted, held[name])
         if actual != expected:
             found, due = (
                 " / ".join(format_amount(n, account.currency) for n in each) for each in (actual, expected)

@@ -49,6 +49,11 @@ class Debt(Record, frozen=True):
         )
 
 
+def window_number(settlement: Payment) -> int:
+    """Return the number of the window whose debt a settlement cancels."""
+    return int.from_bytes(settlement.reference[0][:8]) if settlement.reference else 0
+
+
 class Window(Record, frozen=True):
     """The decisions with sequences in (after, until]. Times are in microseconds since 1970, and 0 until then.
 

@@ -18,11 +18,13 @@ from typing import cast
 import msgspec
 
 from nodes.common.errors import ConfigError, print_error
-from nodes.core.models import Decision, Kind, Outcome, Reason
+from nodes.core.models import Decision, Kind, Outcome, Payment, Reason
+from nodes.core.settlement import window_number
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.storage.interface import Follower, GatewayStore
 from nodes.telemetry.logs import format_time
 
+_PAYMENT = Kind.PAYMENT
 _KINDS = {kind: kind.name.lower() for kind in Kind}
 _OUTCOMES = {outcome: outcome.name.lower() for outcome in Outcome}
 _REASONS = {reason: reason.name.lower() if reason else None for reason in Reason}
@@ -157,7 +159,19 @@ def _to_line(decision: Decision) -> dict[str, object]:
         "created_at": format_time(decision.created_at_us),
         "decided_at": format_time(decision.decided_at_us),
     }
-    if payment.reference:
-        payment_id, payer = payment.reference
-        line["reference"] = {"payment_id": format_payment_id(payment_id), "payer": payer}
-    return line
+    return line if payment.kind is _PAYMENT else line | _terms(payment)
+
+
+def _terms(payment: Payment) -> dict[str, object]:
+    """Return those of the fields that a plain payment lacks which ``payment`` has."""
+    terms: dict[str, object] = {
+        "initiator": payment.initiator,
+        "actor": payment.actor,
+        "expires_at": payment.expires_at_us and format_time(payment.expires_at_us),
+        "released_minor": payment.released_minor,
+    }
+    if payment.kind is Kind.SETTLEMENT:
+        terms |= {"window": window_number(payment), "debtor": payment.payee_bank, "creditor": payment.payer_bank}
+    elif payment.reference:
+        terms["reference"] = {"payment_id": format_payment_id(payment.reference[0]), "payer": payment.reference[1]}
+    return {name: value for name, value in terms.items() if value}

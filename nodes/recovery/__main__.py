@@ -2,11 +2,12 @@
 
 import asyncio
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import click
 from msgspec import json
 
-from interbank.names import is_user_name
+from interbank.names import is_user_name, parse_time_zone
 from nodes.bank.provisioning import load_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.location import PostgresLocation, parse_database
@@ -31,6 +32,7 @@ _PATH = click.Path(path_type=Path)
 @click.option("--require-standby", multiple=True, metavar="NODE", help="Refuse a PostgreSQL without a standby.")
 @click.option("--cluster-id", default="", help="The id that the PostgreSQL databases have recorded.")
 @click.option("--scratch", type=_PATH, default=".", help="Where to sort, if the gateway's database is no file.")
+@click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option("--accounts", type=_PATH, help="The opening balances of the bank that is recovered.")
 @click.option("--by", "actor", required=True, help="The operator's name; recorded permanently.")
 @click.option("--reason", "reason", required=True, help="The reason; recorded permanently.")
@@ -44,6 +46,7 @@ def main(  # noqa: PLR0913 - one for each option
     require_standby: tuple[str, ...],
     cluster_id: str,
     scratch: Path,
+    time_zone: ZoneInfo,
     accounts: Path | None,
     actor: str,
     reason: str,
@@ -68,7 +71,9 @@ def main(  # noqa: PLR0913 - one for each option
         if node == GATEWAY and databases:
             with external_sort(gateway.parent if isinstance(gateway, Path) else scratch) as sort:
                 result = asyncio.run(
-                    recover_gateway(decisions, databases, actor, reason, sort=sort, dry_run=dry_run)
+                    recover_gateway(
+                        decisions, databases, actor, reason, sort=sort, time_zone=time_zone, dry_run=dry_run
+                    )
                 )
         elif node in databases and accounts:
             bank = LostBank(node, databases.pop(node), load_accounts(accounts))

@@ -23,7 +23,7 @@ from nodes.bank.batch import BankState, Received, commit, load_state, open_accou
 from nodes.bank.provisioning import OpeningAccounts
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint, genesis_head
-from nodes.core.ledger import LedgerChanges, paid_in_account
+from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, Outcome, PaymentKey
 from nodes.core.records import (
     GATEWAY,
@@ -144,7 +144,7 @@ async def _rebuild(
     participant, ledger = state.participant, state.participant.ledger
     # Dated no later than the first payment, because an audit merges all records by time.
     await open_all_accounts(state, bank.accounts, next((page[0].created_at_us for page in gateway.decisions()), 0))
-    opened = await _check_openings(bank, store, confirmed_sequence)
+    opened, paid_in_minor = await _check_openings(bank, store, confirmed_sequence)
     ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
     decisions = chain(chain.from_iterable(gateway.decisions()), _heuristic_commits(gateway))
     for page in pages(decision for decision in decisions if bank.name in decision.payment.banks):
@@ -161,13 +161,12 @@ async def _rebuild(
     state.chain.add_checkpoint(GATEWAY, gateway.chain.newest() or genesis_head(GATEWAY))
     state.chain.flush_checkpoints()
     await store.commit(LedgerChanges(), state.chain.take_changes())
-    paid_in = ledger.accounts.get(paid_in_account(bank.accounts.currency))
     return BankRecoveryResult(
         committed=ended[Outcome.COMMITTED],
         declined=ended[Outcome.DECLINED],
         in_doubt=len(ledger.holds),
         opened=opened,
-        paid_in_minor=-paid_in.posted if paid_in else 0,
+        paid_in_minor=paid_in_minor,
         currency=bank.accounts.currency,
     )
 
@@ -192,15 +191,15 @@ async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -
     return confirmed
 
 
-async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: int) -> int:
-    """Return how many opening balances no checkpoint confirms.
+async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: int) -> tuple[int, int]:
+    """Return how many opening balances no checkpoint confirms, and the sum of all of them.
 
-    Those must match the accounts file, because no other node has a record of money paid in.
+    The former must match the accounts file, because no other node has a record of them.
     """
-    unconfirmed, user = 0, ""
+    unconfirmed, total_minor, user = 0, 0, ""
     while openings := await store.read_openings(user, RECORDS_PAGE):
         for entry in openings:
-            user = entry.payer
+            user, total_minor = entry.payer, total_minor + entry.amount_minor
             if entry.sequence <= confirmed_sequence:
                 continue
             if entry.amount_minor != bank.accounts.opening_minor.get(user):
@@ -209,7 +208,7 @@ async def _check_openings(bank: LostBank, store: BankStore, confirmed_sequence: 
                     f" file, and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
                 )
             unconfirmed += 1
-    return unconfirmed
+    return unconfirmed, total_minor
 
 
 async def _abort_undecided(state: BankState, gateway: GatewayRecords, now_us: int) -> int:

@@ -8,6 +8,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+from datetime import UTC, tzinfo
 from heapq import merge
 from itertools import chain, islice
 from pathlib import Path
@@ -31,9 +32,10 @@ from nodes.core.records import (
     Recovery,
     encode_checkpoints,
 )
+from nodes.core.settlement import Window
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions
+from nodes.recovery.rules import RebuiltRecords, RecoveryError, Sort, rebuild_decisions, recover_windows
 from nodes.storage.copy import copy_gateway, pages
 from nodes.storage.interface import Database, GatewayChanges, GatewayStore
 from nodes.wire.validation import validate_ledger_records
@@ -45,22 +47,27 @@ _SORT_PAGE_LENGTH = 1000
 
 
 class GatewayRecoveryResult(Struct):
-    """The number of rebuilt decisions by outcome, and a line for each hold whose outcome is ``unknown``."""
+    """The number of rebuilt decisions by outcome, and a line for each hold whose outcome is ``unknown``.
+
+    ``windows`` has the numbers of the recovered settlement windows, each with whether it is settled.
+    """
 
     committed: int
     declined: int
     unknown: list[str]
     epoch: int
     previous_file: str | None
+    windows: dict[int, bool]
 
 
-async def recover_gateway(
+async def recover_gateway(  # noqa: PLR0913
     database: Database,
     banks: Mapping[str, Database],
     actor: str,
     reason: str,
     *,
     sort: Sort,
+    time_zone: tzinfo = UTC,
     dry_run: bool = False,
 ) -> GatewayRecoveryResult:
     """Replace ``database`` with one rebuilt from the databases of all ``banks``.
@@ -75,7 +82,8 @@ async def recover_gateway(
             if database.exists():
                 await _copy_addresses(database, store)
             with database.read_gateway() if database.exists() else nullcontext(_NO_RECORDS) as old:
-                rebuilt = await _rebuild(store, old, ledgers, sort, actor, reason)
+                rebuilt = await _rebuild(store, old, ledgers, sort, time_zone, actor=actor, reason=reason)
+            windows = await _store_windows(store, rebuilt, actor)
         _audit_result(staged, ledgers)
         previous = None if dry_run else database.replace_with(staged)
     return GatewayRecoveryResult(
@@ -87,6 +95,7 @@ async def recover_gateway(
         ],
         epoch=rebuilt.epoch,
         previous_file=previous,
+        windows={window.number: bool(window.settled_at_us) for window in windows},
     )
 
 
@@ -134,8 +143,15 @@ async def _copy_addresses(old: Database, store: GatewayStore) -> None:
             await store.save_bank(bank, address)
 
 
-async def _rebuild(
-    store: GatewayStore, old: GatewayRecords, ledgers: Sequence[BankRecords], sort: Sort, actor: str, reason: str
+async def _rebuild(  # noqa: PLR0913
+    store: GatewayStore,
+    old: GatewayRecords,
+    ledgers: Sequence[BankRecords],
+    sort: Sort,
+    time_zone: tzinfo,
+    *,
+    actor: str,
+    reason: str,
 ) -> RebuiltRecords:
     """Write the ``old`` records to ``store``, then the recovery, then the missing decisions."""
     if old.file_errors:
@@ -152,18 +168,32 @@ async def _rebuild(
         for each in old.contradictions
         if each.recorded != RECORDS_LOST and not old.epoch < each.epoch <= rebuilt.epoch
     ]
-    await copy_gateway(replace(old, epoch=max(old.epoch, rebuilt.epoch), contradictions=kept), store)
+    await copy_gateway(replace(old, epoch=max(old.epoch, rebuilt.epoch), contradictions=kept), store, time_zone)
     if not await _is_stale(store, old, checkpoints, rebuilt):
         raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
     entry, now_us = 1 + max([head.number, *(each.number for each in checkpoints)]), time.time_ns() // 1000
     recovery = Recovery(entry, head.number, actor, reason, now_us, encode_checkpoints(checkpoints))
     heads = {ledger.name: newest for ledger in ledgers if (newest := ledger.chain.newest())}
     hash_chain = await record_recovery(store, recovery, heads)
+    totals = await store.totals()
     for decisions in pages(rebuilt.decisions):
+        totals.replay(decisions, time_zone)
         hash_chain.append(decisions, now_us)
         await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
-    await store.commit(GatewayChanges(contradictions=rebuilt.unknown))
+    await store.commit(GatewayChanges(contradictions=rebuilt.unknown, totals=totals))
     return rebuilt
+
+
+async def _store_windows(store: GatewayStore, rebuilt: RebuiltRecords, actor: str) -> list[Window]:
+    """Store and return the windows that stand for lost ones."""
+    last = max(await store.windows(), key=lambda window: window.number, default=Window(0, 0, 0, {}, 0))
+    now_us, hash_chain = time.time_ns() // 1000, HashChain(await store.chain_head())
+    windows = []
+    for window in recover_windows(last, rebuilt.settlements, actor, now_us):
+        hash_chain.append([], now_us, [window.action])
+        windows.append(replace(window, entry=hash_chain.head.number))
+    await store.commit(GatewayChanges(chain=hash_chain.take_changes(), windows=windows))
+    return windows
 
 
 def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:

@@ -11,6 +11,7 @@
 An unknown payment stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started again
 under its id. The ledger of every bank that has a payment is needed, because it may hold the only record. Memos and
 vote times are lost, and so are declines that reached no bank; such a payment is attempted again if it is resent.
+Settlement windows are lost too. `recover_windows` restores what keeps a debt from being settled twice.
 
 `replay` rebuilds a bank's ledger by passing each decision, in order, to the bank's own rules again:
 
@@ -26,6 +27,7 @@ vote times are lost, and so are declines that reached no bank; such a payment is
 
 That order is feasible, because the money that a payment spends arrived through earlier decisions. Rebuilt
 decisions must have the same property. Clocks cannot provide it, so `_merge_journals` derives it from the journals.
+It also keeps an original before its follow-ups, because no bank accepts one before it has posted the original.
 """
 
 from collections import Counter
@@ -47,6 +49,7 @@ from nodes.core.models import (
     Contradiction,
     Decision,
     DecisionMessage,
+    Kind,
     Outcome,
     Payment,
     PaymentKey,
@@ -58,6 +61,8 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.records import RECORDS_LOST, BankRecords
+from nodes.core.settlement import Window, window_number
+from nodes.core.totals import Flow, Flows
 from nodes.core.validation import format_payment_id
 
 Sort = Callable[..., Iterable[Any]]
@@ -82,6 +87,8 @@ class RebuiltRecords(Struct, frozen=True):
     """The transactions that need a heuristic decision."""
     epoch: int
     """The newest epoch that any bank has seen."""
+    settlements: Sequence[tuple[Payment, bool]]
+    """The settlements that committed or may have, each with whether it did."""
 
 
 class _Trace(Record, frozen=True):
@@ -107,6 +114,7 @@ def rebuild_decisions(
     traces = sort(chain(map(_Trace, known), merged), key=attrgetter("key"))
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
+    settlements: list[tuple[Payment, bool]] = []
 
     def decide() -> Iterator[Decision]:
         for key, group in groupby(traces, key=attrgetter("key")):
@@ -119,14 +127,42 @@ def rebuild_decisions(
                     Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
                     for bank, hold in holds.items()
                 )
+                if (payment := infer_payment(key, holds)).kind is Kind.SETTLEMENT:
+                    settlements.append((payment, False))
                 continue
             decision = history.commit() if history.posted else history.decline(currencies)
             ended[decision.outcome] += 1
+            if history.posted and decision.payment.kind is Kind.SETTLEMENT:
+                settlements.append((decision.payment, True))
             yield decision
 
     decisions = sort(decide(), key=attrgetter("sequence"))
     numbered = (replace(each, sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
-    return RebuiltRecords(numbered, ended, unknown, max(epochs))
+    return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements)
+
+
+def recover_windows(
+    last: Window, settlements: Sequence[tuple[Payment, bool]], actor: str, now_us: int
+) -> list[Window]:
+    """Return the windows that stand for those after ``last`` to which `RebuiltRecords.settlements` refer.
+
+    Their ranges are empty, and their flows are what the settlements cancel, which leaves in the open window just
+    what is still owed. One settled window stands for all lost ones. Only a window with a settlement in doubt stays
+    apart and unsettled, so that settling it again completes it, however that is resolved.
+    """
+    lost = {each.reference: each for each, _ in settlements if window_number(each) > last.number}
+    in_doubt = {window_number(each) for each, is_committed in settlements if not is_committed}
+    highest = max(set(map(window_number, lost.values())) - in_doubt, default=0)
+    flows: dict[int, Flows] = {}
+    for payment in lost.values():
+        number = window_number(payment) if window_number(payment) in in_doubt else highest
+        owed = flows.setdefault(number, {}).setdefault(payment.payee_bank, {})
+        owed.setdefault(payment.payer_bank, Flow(payment.currency)).gross_minor += payment.amount_minor
+    closed = Window(0, last.until, last.until, {}, last.closed_at_us, now_us, actor, is_recovered=True)
+    settled = replace(closed, settled_at_us=now_us, settled_by=actor)
+    return [
+        replace(closed if each in in_doubt else settled, number=each, flows=flows[each]) for each in sorted(flows)
+    ]
 
 
 class _PaymentHistory:
@@ -173,9 +209,10 @@ class _PaymentHistory:
         bank, entry = next(iter(self.posted.items()))
         payment = infer_payment(self._key, {**self.posted, **self._held})
         if payment.payee == UNKNOWN_USER:
+            other = next(each for each in payment.banks if each != bank)
             raise RecoveryError(
-                f"payment {format_payment_id(payment.payment_id)} of {payment.payer} is posted at {bank}, but"
-                f" {payment.payee_bank} neither posted nor holds it: its database is an old copy; replace it with"
+                f"payment {format_payment_id(payment.payment_id)} of {entry.payer} is posted at {bank}, but"
+                f" {other} neither posted nor holds it: its database is an old copy; replace it with"
                 " the newest or, if that is lost, restore all nodes from one backup"
             )
         at_us = min(each.at_us for each in self.posted.values())
@@ -189,6 +226,8 @@ class _PaymentHistory:
         else:
             bank = next(iter(self._aborted))
             payment = Payment(*self._key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
+            if payment.payer.startswith("@"):
+                payment = replace(payment, payer=UNKNOWN_USER, initiator=payment.payer)
         epoch = max(each.epoch for each in self.records())
         at_us = min(each.at_us for each in self.records())
         reason = next((entry.reason for entry in self._aborted.values() if entry.reason), Reason.ABORTED_BY_BANK)

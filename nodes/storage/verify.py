@@ -2,13 +2,13 @@
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from operator import attrgetter
 
 from nodes.core.hash_chain import ChainHead, EntryContent, PeerCheckpoint, check_entry
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decision
+from nodes.core.ledger import Account, Entry, Hold, JournalSums, post_to
+from nodes.core.models import Decision, Kind
 from nodes.core.records import Recovery
 from nodes.core.settlement import Window
 from nodes.storage.interface import GatewayStore, Store, TamperDetected
@@ -40,6 +40,19 @@ async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: i
     if last_epoch > epoch:
         errors.append(f"the newest decision is of epoch {last_epoch}, which has not started")
     return errors
+
+
+def sum_journal(rows: Iterable[tuple[str, bool, int, int, int]]) -> JournalSums:
+    """Return the accounts, given the sums of their committed entries by side and kind.
+
+    A row is (account, whether it is debited, kind, amount, released), in order of each group's newest entry.
+    """
+    journal, other, kinds = JournalSums(), Account("@", ""), {kind.value: kind for kind in Kind}
+    for name, is_debit, kind, amount_minor, released_minor in rows:
+        if kind in kinds:
+            total = Hold(b"", "", 0, "", "", amount_minor, "", 0, kinds[kind], released_minor=released_minor)
+            post_to(journal[name] if is_debit else other, other if is_debit else journal[name], total)
+    return journal
 
 
 def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:

@@ -12,14 +12,22 @@ from interbank.money import EXPONENTS
 from interbank.names import is_bank_name, is_user_name
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
-from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank
-from nodes.core.models import Kind, Outcome
+from nodes.core.ledger import Entry, Hold, clearing_account, counterparty_bank, paid_in_account
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, ENDINGS, STATUS_CHANGES, Kind, Outcome
 from nodes.core.validation import ProtocolError, validate_keys, validate_references
 from nodes.wire.codec import head_from_proto, hold_from_proto, keys_from_proto
 
 _COUNTERPARTIES_MAX = 1000
 _YEAR_9999_US = 253_370_764_800_000_000
 """Python cannot format the year 10000, which rounding or a time zone could reach from late in 9999."""
+_CUSTOMERS_SIDES = {("customer", "customer"), ("customer", "clearing"), ("clearing", "customer")}
+_OPERATORS_SIDES = {
+    Kind.DEPOSIT: {("paid-in", "customer")},
+    Kind.SETTLEMENT: {("paid-in", "clearing"), ("clearing", "paid-in")},
+    **{kind: {("customer", "paid-in")} for kind in (Kind.WITHDRAWAL, *STATUS_CHANGES)},
+}
+"""The kinds that only an operator orders, with the types of account that they may (debit, credit)."""
+_FOLLOWUPS = ENDINGS | {Kind.REFUND, Kind.SETTLEMENT}
 
 
 def validate_bank_snapshot(bank: str, snapshot: pb.BankSnapshot) -> None:
@@ -62,7 +70,7 @@ def _validate_balances(balances: Sequence[payment_pb2.Balance]) -> None:
 
 
 def validate_transactions(response: pb.GetTransactionsResponse) -> None:
-    """Require each transaction to be aborted, or else prepared or committed for a customer of the bank."""
+    """Require each transaction to be aborted, or else prepared or committed as its kind allows."""
     keys_from_proto(transaction.key for transaction in response.transactions)
     for transaction in response.transactions:
         _validate_time(transaction.at_us)
@@ -121,14 +129,31 @@ def _validate_time(at_us: int) -> None:
 
 def _validate_transfer(record: Entry | Hold) -> None:
     _validate_currencies("transactions", [record.currency])
-    accounts = record.debit_account, record.credit_account
-    if not any(map(is_user_name, accounts)) or not all(_is_account(name, record.currency) for name in accounts):
-        raise ProtocolError("transactions: must debit and credit accounts, one of them a customer's")
-    if record.amount_minor <= 0:
-        raise ProtocolError("transactions: must have an amount")
+    kind, payer = record.kind, record.payer
+    sides = (
+        _account_type(record.debit_account, record.currency),
+        _account_type(record.credit_account, record.currency),
+    )
+    if sides not in _OPERATORS_SIDES.get(kind, _CUSTOMERS_SIDES):
+        raise ProtocolError("transactions: must debit and credit the accounts of their kind")
+    if record.amount_minor < 0 or (record.amount_minor == 0) != (kind in STATUS_CHANGES):
+        raise ProtocolError("transactions: must have an amount, unless they change an account's status")
+    _validate_time(record.expires_at_us)
     validate_references([record.reference] if record.reference else [])
+    has_terms = (
+        (record.reference is not None) == (kind in _FOLLOWUPS)
+        and (record.expires_at_us > 0) == (kind is Kind.AUTHORIZATION)
+        and (record.released_minor == 0 or (record.released_minor > 0 and kind is Kind.CAPTURE))
+        and (payer == BY_GATEWAY) == (kind is Kind.EXPIRY)
+        and ((payer == BY_OPERATOR) == (kind in _OPERATORS_SIDES) or kind is Kind.VOID)
+    )
+    if not has_terms:
+        raise ProtocolError("transactions: must have the initiator and the fields of their kind")
 
 
-def _is_account(name: str, currency: str) -> bool:
-    bank = counterparty_bank(name)
-    return is_user_name(name) or (is_bank_name(bank) and name == clearing_account(bank, currency))
+def _account_type(name: str, currency: str) -> str:
+    if is_user_name(name):
+        return "customer"
+    if is_bank_name(bank := counterparty_bank(name)) and name == clearing_account(bank, currency):
+        return "clearing"
+    return "paid-in" if name == paid_in_account(currency) else ""

@@ -138,7 +138,8 @@ def recover(
     The gateway's decisions are rebuilt from the latest ledgers of all banks. A payment that any bank has posted
     was committed. One that all of its banks hold is unknown, and stays in doubt until `cluster indoubt
     resolve`. Any other was declined. These are lost: memos, payments that were declined before they reached a
-    bank, and password changes made after the old copy. All users must log in again.
+    bank, and the reports of settlement windows and password changes after the old copy. All users must log in
+    again.
 
     \b
     Examples:
@@ -174,6 +175,13 @@ def _require_node(node: str, known: Collection[str]) -> None:
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
     yield "A payment that was declined before it reached a bank is attempted again if it is resent."
     yield "All users must log in again. Password changes are lost, unless the previous database had them."
+    yield "Settlement windows that the previous database lacked are lost. What they still owe is in the open one."
+    for number, is_settled in result["windows"].items():
+        yield (
+            f"Window {number} now stands for the lost windows that were settled."
+            if is_settled
+            else f"Window {number} has a settlement in doubt: resolve that, then settle the window again."
+        )
     yield from (f"unknown: {payment}" for payment in result["unknown"])
     if result["unknown"]:
         yield "Unknown payments stay in doubt: run `cluster up`, then `cluster indoubt ls` and `resolve`."

@@ -158,6 +158,8 @@ def payment() -> None:
 def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
     """List the latest payments, including declined ones, even while the cluster is down.
 
+    All kinds are listed. For a settlement, the table shows which bank paid which outside the cluster.
+
     \b
     Examples:
       cluster payment ls
@@ -179,15 +181,18 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
         (
             f"{to_local(datetime.fromisoformat(each['decided_at'])):%Y-%m-%d %H:%M:%S}",
             each["payment_id"],
-            each["payer"],
-            each["payee"],
+            each["kind"],
+            each.get("debtor", each["payer"]),
+            each.get("creditor", each["payee"]),
             format_money(each["amount_minor"], each["currency"]),
             f"{each['outcome']}: {each['reason'].replace('_', ' ')}" if each["reason"] else each["outcome"],
         )
         for each in payments
     ]
     _echo(
-        render_table([("TIME", "ID", "PAYER", "PAYEE", "AMOUNT", "OUTCOME"), *rows]) if rows else ["No payments."]
+        render_table([("TIME", "ID", "KIND", "PAYER", "PAYEE", "AMOUNT", "OUTCOME"), *rows])
+        if rows
+        else ["No payments."]
     )
 
 
@@ -219,7 +224,7 @@ def payment_show(*, payment_id: str, output: str, folder: ClusterFolder) -> None
 
 def _describe_trace(trace: "PaymentTrace") -> list[str]:
     from interbank.v1.bank_pb2 import TransactionState
-    from orchestrator.ops.explain import describe_outcome
+    from orchestrator.ops.explain import describe_outcome, describe_transaction
 
     paid = trace.payment
     requested, decided = (_timestamp(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
@@ -232,7 +237,7 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
             state = TransactionState.Name(each.state).removeprefix("TRANSACTION_STATE_").lower()
             banks.append((f"{bank.bank}:", f"{state} at {_timestamp(each.at_us)}, epoch {each.key.epoch}"))
     return [
-        f"{format_money(paid.amount_minor, paid.currency)} from {paid.payer_account} to {paid.payee_account}",
+        *describe_transaction(trace),
         *render_table([("gateway:", decision), *banks]),
         *([] if banks else ["no bank has a record of it"]),
     ]
@@ -254,16 +259,17 @@ def payment_explain(*, payment_id: str, output: str, folder: ClusterFolder) -> N
       cluster payment explain salary-2026-12 -o json
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.explain import conclude, gather_evidence, make_timeline
+    from orchestrator.ops.explain import conclude, describe_transaction, gather_evidence, make_timeline
 
     for evidence in gather_evidence(load_config(folder.config), payment_id):
         rows = [(_timestamp(each.at_us), each.node, each.text) for each in make_timeline(evidence)]
-        conclusion = conclude(evidence)
+        summary, conclusion = describe_transaction(evidence.trace) if evidence.trace else [], conclude(evidence)
         if output == "json":
             timeline = [{"at": at, "node": node, "event": event} for at, node, event in rows]
-            click.echo(json.dumps({"payment_id": payment_id, "timeline": timeline, "conclusion": conclusion}))
+            parts = {"summary": summary, "timeline": timeline, "conclusion": conclusion}
+            click.echo(json.dumps({"payment_id": payment_id, **parts}))
         else:
-            _echo([*render_table(rows), conclusion])
+            _echo([*summary, *render_table(rows), conclusion])
 
 
 # -- indoubt --------------------------------------------------------------------
@@ -296,11 +302,13 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
     if output == "json":
         click.echo(json.dumps({"in_doubt": [each._asdict() for each in transactions], "errors": errors}))
     elif transactions:
-        rows = [("BANK", "ID", "PAYER", "EPOCH", "AGE", "AMOUNT", "GATEWAY")]
+        rows = [("BANK", "ID", "KIND", "BY", "EPOCH", "AGE", "AMOUNT", "GATEWAY")]
         for each in transactions:
             age = f"{max(0.0, time.time() - each.at_us / 1_000_000):.1f} s"
             amount = format_money(each.amount_minor, each.currency)
-            rows.append((each.bank, each.payment_id, each.payer, str(each.epoch), age, amount, each.gateway))
+            rows.append(
+                (each.bank, each.payment_id, each.kind, each.payer, str(each.epoch), age, amount, each.gateway)
+            )
         _echo(render_table(rows))
     elif not errors:
         click.echo("Nothing is in doubt.")

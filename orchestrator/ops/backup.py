@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from zoneinfo import ZoneInfo
 
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
@@ -117,18 +118,20 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
                     f"cluster.yaml has the banks {', '.join(sorted(config.banks))}, but the running ones are"
                     f" {', '.join(running)}: run `cluster up` first"
                 )
-            _copy_records(gateway, banks, staging)
+            _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone))
         copy_configuration(config, staging)
 
 
-def _copy_records(gateway: GatewayRecords, banks: Sequence[BankRecords], staging: ClusterFolder) -> None:
+def _copy_records(
+    gateway: GatewayRecords, banks: Sequence[BankRecords], staging: ClusterFolder, time_zone: ZoneInfo
+) -> None:
     nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
     # The copy would not show the damage of a file, but may lack records because of it.
     if any(records.file_errors for records in nodes.values()):
         require_clean(audit(gateway, banks), _INCONSISTENT)
     for node, records in nodes.items():
         try:
-            asyncio.run(copy_node(records, database_at(staging.database(node))))
+            asyncio.run(copy_node(records, database_at(staging.database(node)), time_zone))
         except Exception as error:
             # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
             require_clean(audit(gateway, banks), _INCONSISTENT)

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from mmap import ACCESS_READ, mmap
 from operator import attrgetter, itemgetter
 from pathlib import Path
@@ -21,8 +21,9 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
-from nodes.core.models import Outcome, Reason
+from nodes.core.models import BY_OPERATOR, ORDERED_BY_PAYER, STATUS_CHANGES, TRANSFERS, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
+from nodes.core.validation import format_payment_id
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.logs import LogFilter, LogLine, read_last
@@ -30,6 +31,21 @@ from orchestrator.output.errors import CommandError
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 _REPLICA = re.compile(r"-[0-9]+$")
+_REQUESTS = {"pay", *(kind.name.lower() for kind in Kind)}
+"""The actions in the audit log that request a transaction."""
+_GATEWAY_RULES: dict[int, str] = {
+    Reason.NOT_REFUNDABLE: "only a committed payment or capture can be refunded",
+    Reason.EXCEEDS_REFUNDABLE: "the refunds would have exceeded the original, or nothing was left of it",
+    Reason.NOT_AN_AUTHORIZATION: "its original is not a committed authorization",
+    Reason.AUTHORIZATION_EXPIRED: "the authorization had expired",
+    Reason.ALREADY_CAPTURED: "the authorization had already been captured",
+    Reason.ALREADY_VOIDED: "the authorization had already been voided",
+    Reason.EXCEEDS_AUTHORIZED: "the amount exceeds the authorization",
+    Reason.USER_LIMIT_EXCEEDED: "it would have exceeded a limit of the payer",
+    Reason.BANK_LIMIT_EXCEEDED: "it would have exceeded the net debit cap of the payer's bank",
+    Reason.ALREADY_SETTLED: "the debt had already been settled",
+}
+"""The reasons for which the gateway declines without asking a bank."""
 _NODE_EVENTS_MAX = 10_000
 _CONTEXT_US = 1_000_000
 """Node events this long before and after a payment are shown with it."""
@@ -73,7 +89,7 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
     try:
         with suppress(NotFound), connect_gateway(config) as gateway:
             found = gateway.show_payment(payment_id).traces
-            traces = {trace.payment.payer_account.partition("@")[0]: trace for trace in found}
+            traces = {trace.initiator: trace for trace in found}
     except (Unavailable, OutcomeUnknown):
         errors[GATEWAY] = NO_RESPONSE
     statuses: dict[str, str] = {}
@@ -135,12 +151,13 @@ def audit_log_events(logs: Path, payment_id: str) -> dict[str, list[TimelineEven
     files = sorted(paths, key=lambda path: path.stat().st_mtime)
     first_requests: dict[str, Mapping[str, Any]] = {}
     for line in sorted(_search(files, payment_id), key=itemgetter("at")):
-        if line["action"] == "pay":
-            first_requests.setdefault(line["session"], line)
+        if line["action"] in _REQUESTS and line.get("payment_id") == payment_id:
+            first_requests.setdefault(line.get("session") or line["thumbprint"], line)
     events = defaultdict[str, list[TimelineEvent]](list)
     for session, line in first_requests.items():
-        user, certificate = line["user"], line["certificate"].partition("/")[2]
-        text = f"requested by {user} with the certificate {certificate}, {_describe_session(files, session)}"
+        user, certificate = line.get("user", BY_OPERATOR), line["certificate"].partition("/")[2]
+        text = f"requested by {line.get('actor', user)} with the certificate {certificate or line['certificate']}"
+        text += f", {_describe_session(files, session)}" if "session" in line else ""
         events[user].append(TimelineEvent(_microseconds(line["at"]), GATEWAY, text))
     return events
 
@@ -202,7 +219,8 @@ def _record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
         yield TimelineEvent(int(item.saved_at * 1_000_000), "client", text)
     if trace := evidence.trace:
         payment = trace.payment
-        text = f"started in epoch {trace.epoch}: sent prepare to {' and '.join(_banks_of(payment))}"
+        sent = "asked no bank" if _is_unasked(trace) else f"sent prepare to {' and '.join(_banks_of(payment))}"
+        text = f"started in epoch {trace.epoch}: {sent}"
         yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text)
         for bank_name, at_us in zip(
             _banks_of(payment), (trace.payer_voted_at_us, trace.payee_voted_at_us), strict=False
@@ -226,6 +244,41 @@ def _record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
             else:
                 text = f"voted no: {Reason(each.reason).name.lower()}" if each.reason else "recorded the abort"
             yield TimelineEvent(each.at_us, bank.bank, text)
+
+
+def _is_unasked(trace: PaymentTrace) -> bool:
+    return trace.payment.reason in _GATEWAY_RULES and not (trace.payer_voted_at_us or trace.payee_voted_at_us)
+
+
+def describe_transaction(trace: PaymentTrace) -> list[str]:
+    """Return a line on what was requested, and one for each term and each link to another transaction."""
+    payment, kind = trace.payment, Kind(trace.kind)
+    payer, payee, original = payment.payer_account, payment.payee_account, trace.reference
+    amount, refunded, released = (
+        format_money(each, payment.currency)
+        for each in (payment.amount_minor, payment.refunded_minor, payment.released_minor)
+    )
+    text = f"{amount} from {payer} to {payee}"
+    if kind is Kind.SETTLEMENT:
+        window = int.from_bytes(original.payment_id[:8])
+        text = f"window {window}, for which {payee[1:]} paid {payer[1:]} {amount} outside the cluster"
+    lines = [
+        text if kind is Kind.PAYMENT else f"{kind.name.lower()} of {payer if kind in STATUS_CHANGES else text}"
+    ]
+    if trace.initiator.startswith("@"):
+        lines.append(f"ordered by {trace.actor or trace.initiator}{f': {payment.memo}' if payment.memo else ''}")
+    if original.payer and kind is not Kind.SETTLEMENT:
+        lines.append(f"original: {format_payment_id(original.payment_id)} of {original.payer}")
+    if payment.HasField("expires_at"):
+        lines.append(f"deadline: {payment.expires_at.ToDatetime(UTC):%Y-%m-%dT%H:%M:%SZ}")
+    if payment.released_minor:
+        lines.append(f"released: {released}")
+    if payment.ended_by_id:
+        state = payment_pb2.AuthorizationState.Name(payment.authorization_state).rpartition("_")[2].lower()
+        lines.append(f"{state} by {payment.ended_by_id}")
+    if payment.refund_ids:
+        lines.append(f"refunded: {refunded} by {', '.join(payment.refund_ids)}")
+    return list(map(escape_unprintable, lines))
 
 
 def describe_outcome(payment: payment_pb2.Payment) -> str:
@@ -252,13 +305,14 @@ def conclude(evidence: Evidence) -> str:
 def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     payment = trace.payment
     heuristic = trace.resolution and f"an operator resolved it ({trace.resolution})"
+    done = "paid" if payment.kind in TRANSFERS - {Kind.SETTLEMENT} else "applied"
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
-        sentence = f"It was paid: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
+        sentence = f"It was {done}: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
         if waiting := _banks_in_state(evidence, _PREPARED):
             sentence += f"; {' and '.join(waiting)} will post it when the decision arrives"
         return sentence
     if payment.outcome == payment_pb2.OUTCOME_DECLINED:
-        return f"It was not paid: {heuristic or _explain_decline(payment)}"
+        return f"It was not {done}: {heuristic or _explain_decline(payment)}"
     vote = _PREPARED, trace.epoch  # A hold of an earlier attempt is no vote on this one.
     voted = {bank.bank for bank in evidence.banks for it in bank.transactions if (it.state, it.key.epoch) == vote}
     if missing := [bank for bank in _banks_of(payment) if bank not in voted]:
@@ -286,6 +340,7 @@ def _conclude_without_trace(evidence: Evidence) -> str:
 def _explain_decline(payment: payment_pb2.Payment) -> str:
     banks = _banks_of(payment)
     amount = format_money(payment.amount_minor, payment.currency)
+    orderer = payment.payer_account if payment.kind in ORDERED_BY_PAYER else "its initiator"
     explanations: dict[int, str] = {
         Reason.BANK_UNAVAILABLE: "not all votes arrived before its deadline",
         Reason.INSUFFICIENT_FUNDS: f"{banks[0]} found less than {amount} available on {payment.payer_account}",
@@ -294,7 +349,12 @@ def _explain_decline(payment: payment_pb2.Payment) -> str:
         Reason.CURRENCY_MISMATCH: f"an account is not in {payment.currency}",
         Reason.BALANCE_LIMIT_EXCEEDED: "a balance would have exceeded the maximum",
         Reason.ABORTED_BY_BANK: "a bank had already recorded this attempt as aborted",
-        Reason.NOT_AUTHORIZED: f"a bank could not verify that {payment.payer_account} authorized it",
+        Reason.NOT_AUTHORIZED: f"a bank could not verify that {orderer} authorized it",
+        Reason.ACCOUNT_FROZEN: f"{payment.payer_account} is frozen",
+        Reason.ACCOUNT_CLOSED: f"{payment.payer_account} is closed",
+        Reason.PAYEE_CANNOT_RECEIVE: f"{payment.payee_account} is frozen or closed",
+        Reason.ACCOUNT_NOT_EMPTY: f"{payment.payer_account} has money, or is about to receive some",
+        **_GATEWAY_RULES,
     }
     return explanations.get(payment.reason, f"the reason has the unknown number {payment.reason}")
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from interbank import NotFound, OutcomeUnknown, Unavailable
 from interbank.v1 import bank_pb2, operator_pb2
+from nodes.core.models import Kind
 from nodes.core.validation import format_payment_id, parse_payment_id
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import AdminClient, connect_bank, connect_gateway, query_banks
@@ -17,6 +18,8 @@ class InDoubtTransaction(NamedTuple):
     bank: str
     payment_id: str
     payer: str
+    """Who ordered it: the payer, or else the payee, ``@operator`` or ``@gateway``."""
+    kind: str
     epoch: int
     at_us: int
     amount_minor: int
@@ -37,6 +40,7 @@ def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict
             bank=bank,
             payment_id=format_payment_id(hold.key.payment_id),
             payer=hold.key.payer,
+            kind=Kind(hold.kind).name.lower(),
             epoch=hold.key.epoch,
             at_us=hold.at_us,
             amount_minor=hold.amount_minor,

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 import yaml
 
@@ -67,7 +68,7 @@ def migrate_node(
         if target.exists():
             raise CommandError(f"{target} is not empty: choose another database, or drop it and create it again")
         with target.staging() as staged:
-            _copy(node, database_at(file), staged)
+            _copy(node, database_at(file), staged, ZoneInfo(config.time_zone))
             report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
             require_clean(report, f"{node} was not moved, because the databases are inconsistent")
             target.replace_with(staged)
@@ -96,11 +97,11 @@ def _target(config: ClusterConfig, node: str, url: str, password_file: Path | No
     return config.supervised_database(node)
 
 
-def _copy(node: str, source: Database, staged: Database) -> None:
+def _copy(node: str, source: Database, staged: Database, time_zone: ZoneInfo) -> None:
     with read_node(source, node) as records:
         if records.file_errors:
             raise CommandError(f"{source} is damaged: {records.file_errors[0]}; see `cluster recover --help`")
-        asyncio.run(copy_node(records, staged))
+        asyncio.run(copy_node(records, staged, time_zone))
     asyncio.run(_finish_copy(node, source, staged))
 
 

@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 from interbank import Outbox, OutboxError, OutboxItem
 from nodes.audit.checks import AuditReport
@@ -216,7 +217,7 @@ def _replace_postgres_databases(staging: ClusterFolder, config: ClusterConfig) -
             if not source.exists():  # The bank is newer than the backup, and starts again with an empty ledger.
                 asyncio.run(_open_and_close(source, node))
             with read_node(source, node) as records:
-                asyncio.run(copy_node(records, loaded[node][1]))
+                asyncio.run(copy_node(records, loaded[node][1], ZoneInfo(config.time_zone)))
             staging.database(node).unlink()
         if loaded:
             _block_start(config.folder)
@@ -267,6 +268,7 @@ def recover_node(
         node,
         f"--cluster-id={folder.read_cluster_id()}",
         f"--scratch={folder.state}",
+        f"--time-zone={config.time_zone}",
     ]
     command += [f"--by={actor}", f"--reason={reason}", *(["--dry-run"] if dry_run else [])]
     with stopped(folder), postgres.running(config):

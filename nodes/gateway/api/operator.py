@@ -15,8 +15,9 @@ from nodes.core.heuristic import (
     heuristic_decision,
     is_valid_justification,
 )
-from nodes.core.ledger import counterparty_bank
-from nodes.core.models import Decision, TransactionKey
+from nodes.core.ledger import Hold, counterparty_bank
+from nodes.core.models import BY_OPERATOR, Decision, TransactionKey
+from nodes.gateway.api.transactions import describe_payment
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import keys_from_request, payment_id_from_request, payment_to_proto
@@ -39,7 +40,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self._audit = audit
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
-        """Return the gateway's and the banks' records of a payment id, for each user who used it."""
+        """Return the gateway's and the banks' records of a payment id, for each initiator who used it."""
         payment_id = payment_id_from_request(request.payment_id)
         if not await self._engine.query(lambda state: _traces(state, payment_id)):
             raise NotFound(f"no user has a payment {request.payment_id}")
@@ -102,9 +103,10 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             for bank, record in records.items()
             if record and states[bank] is not TransactionState.ABORTED
         }
-        # A decision has one amount. A compromised bank must not get its own recorded as what another bank owes it.
-        if request.commit and len({(hold.amount_minor, hold.currency) for hold in holds.values()}) > 1:
-            raise FailedPrecondition(f"{' and '.join(holds)} report different amounts, so it can only be aborted")
+        # A decision has one set of terms. A compromised bank must not get its own recorded as another bank's debt.
+        if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
+            message = f"{' and '.join(holds)} report different amounts or terms, so it can only be aborted"
+            raise FailedPrecondition(message)
         resolution = Resolution(
             *key.key, key.epoch, request.commit, request.actor, request.reason, time.time_ns() // 1000
         )
@@ -144,17 +146,30 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
 
 
+def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
+    """Return what the holds of one transaction have in common at both of its banks."""
+    banks = (counterparty_bank(each) or bank for each in (hold.debit_account, hold.credit_account))
+    amounts = hold.amount_minor, hold.released_minor, hold.currency
+    return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us
+
+
 async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.PaymentTrace]:
-    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by payer."""
+    """Return the gateway's part of the trace of each decided or in-flight payment with an id, by initiator."""
     resolutions = {each.transaction: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
     pending = [each for each in state.coordinator.in_flight.values() if each.payment.payment_id == payment_id]
     records: list[Decision | PendingPayment] = [*await state.store.decisions_of(payment_id), *pending]
     traces = {}
     for record in records:
         payment = record.payment
-        epoch = record.epoch if isinstance(record, Decision) else state.coordinator.epoch
-        traces[payment.payer] = pb.PaymentTrace(
-            payment=payment_to_proto(record, payment.payer),
+        if isinstance(record, Decision):
+            epoch, message = record.epoch, await describe_payment(state.store, record, BY_OPERATOR)
+        else:
+            epoch, message = state.coordinator.epoch, payment_to_proto(record, BY_OPERATOR)
+        message.ClearField("direction")  # The operator is not a party.
+        traces[payment.key[1]] = pb.PaymentTrace(
+            payment=message,
+            initiator=payment.key[1],
+            actor=payment.actor,
             epoch=epoch,
             resolution=resolutions.get(TransactionKey(*payment.key, epoch), ""),
             kind=payment_pb2.TransactionKind.ValueType(payment.kind),

@@ -7,13 +7,13 @@ from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
-from nodes.core.models import TRANSFERS, PaymentKey, TransactionKey
+from nodes.core.models import PaymentKey, TransactionKey
 from nodes.storage.hold_batch import are_valid, from_rows, to_row
 from nodes.storage.interface import BankStore
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import ACCOUNT, HOLD_BATCH, JOURNAL, HoldRow, Write, array
-from nodes.storage.verify import check_chain, check_holds
+from nodes.storage.verify import check_chain, check_holds, sum_journal
 
 _KEY = attrgetter("payment_id", "payer")
 _PAYMENT_ID = attrgetter("payment_id")
@@ -33,11 +33,10 @@ SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id) > 0
 ORDER BY sequence DESC LIMIT 1
 """
-_JOURNAL_BALANCES = f"""
-SELECT name, sum(amount)
-FROM journal,
-    LATERAL (VALUES (debit_account, -amount_minor), (credit_account, amount_minor)) AS side (name, amount)
-WHERE outcome = 2 AND kind IN {tuple(map(int, TRANSFERS))} GROUP BY name
+_JOURNAL_SUMS = """
+SELECT name, is_debit, kind, sum(amount_minor), sum(released_minor)
+FROM journal, LATERAL (VALUES (debit_account, true), (credit_account, false)) AS side (name, is_debit)
+WHERE outcome = 2 GROUP BY name, is_debit, kind ORDER BY max(sequence)
 """
 
 
@@ -56,7 +55,7 @@ class PostgresBankStore(PostgresStore, BankStore):
         return errors + check_holds(holds, await self._select_payments(JOURNAL, self._row_of))
 
     async def _check_accounts(self, holds: list[Hold], last_sequence: int) -> list[str]:
-        accounts, balances, others = await self.read_accounts("", _FULL_CHECK_ROWS_MAX), None, dict[str, int]()
+        accounts, journal, others = await self.read_accounts("", _FULL_CHECK_ROWS_MAX), None, dict[str, int]()
         if len(accounts) == _FULL_CHECK_ROWS_MAX:  # Check those with holds, and leave the others to an audit.
             accounts = await self.load_accounts(
                 {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
@@ -64,8 +63,9 @@ class PostgresBankStore(PostgresStore, BankStore):
             for account in accounts:
                 others[account.currency] = others.get(account.currency, 0) - account.posted
         elif last_sequence <= _FULL_CHECK_ROWS_MAX:
-            balances = {name: int(total) for name, total in await self._connection.execute(_JOURNAL_BALANCES)}
-        return list(check_accounts(accounts, holds, balances, others))
+            rows = await self._connection.execute(_JOURNAL_SUMS)
+            journal = sum_journal((row[0], row[1], row[2], int(row[3]), int(row[4])) for row in rows)
+        return list(check_accounts(accounts, holds, journal, others))
 
     # -- writes -----------------------------------------------------------------
 

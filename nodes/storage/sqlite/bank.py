@@ -14,15 +14,15 @@ import apsw
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import ChainPage
-from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
-from nodes.core.models import TRANSFERS, PaymentKey, TransactionKey
+from nodes.core.ledger import Account, Entry, Hold, JournalSums, LedgerChanges, check_accounts
+from nodes.core.models import PaymentKey, TransactionKey
 from nodes.storage.interface import BankStore, DatabaseError
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.holds import HoldTable, read_holds
 from nodes.storage.sqlite.integrity import quick_check
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import ACCOUNT, JOURNAL
-from nodes.storage.verify import check_chain, check_holds, require_untampered
+from nodes.storage.verify import check_chain, check_holds, require_untampered, sum_journal
 
 _NAME = attrgetter("name")
 _PAYMENT_ID = attrgetter("payment_id")
@@ -39,10 +39,11 @@ SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id)
 ORDER BY sequence DESC LIMIT 1
 """
-_JOURNAL_SUMS = f"""
-SELECT {{side}}, sum(amount_minor >> 32), sum(amount_minor & 0xffffffff)
-FROM journal WHERE outcome = 2 AND kind IN {tuple(map(int, TRANSFERS))} GROUP BY {{side}}
-"""  # noqa: S608 - the kinds are constants
+_JOURNAL_SUMS = """
+SELECT {side}_account, kind, sum(amount_minor >> 32), sum(amount_minor & 0xffffffff),
+    sum(released_minor >> 32), sum(released_minor & 0xffffffff)
+FROM journal WHERE outcome = 2 GROUP BY 1, 2 ORDER BY max(sequence)
+"""
 """It sums the two halves separately: an account's turnover can exceed 64 bits, and SQLite rejects such a sum."""
 _TOTALS = "SELECT currency, sum(posted >> 32), sum(posted & 0xffffffff) FROM account GROUP BY currency"
 
@@ -80,7 +81,7 @@ class SqliteBankStore(SqliteStore, BankStore):
         holds, errors = read_holds(self._connection)
         errors += await check_chain(self, self.read_entries, last_sequence)
         if last_sequence + self._execute("SELECT count(*) FROM account").get <= _FULL_CHECK_ROWS_MAX:
-            errors += check_accounts(ACCOUNT.select(self._connection, ""), holds, self._journal_balances())
+            errors += check_accounts(ACCOUNT.select(self._connection, ""), holds, self._sum_journal())
         else:
             errors += await self._check_accounts_with_holds(holds)
         entries = JOURNAL.select_in(self._connection, "payment_id", list({hold.payment_id for hold in holds}))
@@ -97,13 +98,14 @@ class SqliteBankStore(SqliteStore, BankStore):
             others[account.currency] -= account.posted
         return list(check_accounts(sorted(accounts.values(), key=_NAME), holds, None, others))
 
-    def _journal_balances(self) -> dict[str, int]:
-        """Return the balance of each account according to the journal."""
-        balances: dict[str, int] = {}
-        for side, sign in (("debit_account", -1), ("credit_account", 1)):
-            for name, high, low in self._execute(_JOURNAL_SUMS.format(side=side)):
-                balances[name] = balances.get(name, 0) + sign * ((high << 32) + low)
-        return balances
+    def _sum_journal(self) -> JournalSums:
+        return sum_journal(
+            (name, side == "debit", kind, (high << 32) + low, (released_high << 32) + released_low)
+            for side in ("debit", "credit")
+            for name, kind, high, low, released_high, released_low in self._execute(
+                _JOURNAL_SUMS.format(side=side)
+            )
+        )
 
     # -- writes -----------------------------------------------------------------
 

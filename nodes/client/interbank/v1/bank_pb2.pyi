@@ -882,7 +882,7 @@ class CurrencyTotals(google.protobuf.message.Message):
     customers_minor: builtins.int
     """The sum of the customers' posted balances."""
     paid_in_minor: builtins.int
-    """The sum of the accounts' opening balances, paid in from outside."""
+    """Paid in from outside, net: opening balances, deposits, withdrawals and settlements."""
     held_minor: builtins.int
     """Held for payments in flight."""
     @property

@@ -435,7 +435,7 @@ class TracePaymentResponse(google.protobuf.message.Message):
     TRACES_FIELD_NUMBER: builtins.int
     @property
     def traces(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PaymentTrace]:
-        """One for each user who has used this id."""
+        """One for each initiator who has used this id."""
 
     def __init__(
         self,
@@ -458,6 +458,8 @@ class PaymentTrace(google.protobuf.message.Message):
     REFERENCE_FIELD_NUMBER: builtins.int
     PAYER_VOTED_AT_US_FIELD_NUMBER: builtins.int
     PAYEE_VOTED_AT_US_FIELD_NUMBER: builtins.int
+    INITIATOR_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     resolution: builtins.str
     """The actor and the reason of a heuristic decision; empty if there was none."""
@@ -468,6 +470,10 @@ class PaymentTrace(google.protobuf.message.Message):
     """
     payee_voted_at_us: builtins.int
     """The same for the payee's bank."""
+    initiator: builtins.str
+    """Who ordered it, and so owns its id: a user, "@operator" or "@gateway"."""
+    actor: builtins.str
+    """The person who acted as the operator. The payment's memo has the reason."""
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment: ...
     @property
@@ -487,9 +493,11 @@ class PaymentTrace(google.protobuf.message.Message):
         reference: interbank.v1.bank_pb2.PaymentKey | None = ...,
         payer_voted_at_us: builtins.int = ...,
         payee_voted_at_us: builtins.int = ...,
+        initiator: builtins.str = ...,
+        actor: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payment", b"payment", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "epoch", b"epoch", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "reference", b"reference", "resolution", b"resolution"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "reference", b"reference", "resolution", b"resolution"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 

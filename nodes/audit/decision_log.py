@@ -1,0 +1,144 @@
+"""Checks the rules that span several decisions: follow-ups, reservations and settlement windows."""
+
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from interbank.money import format_money
+from nodes.audit.reconcile import Finding, Reconciliation
+from nodes.core.followups import Followups, add_followup, check_followup
+from nodes.core.ledger import Entry
+from nodes.core.models import ENDINGS, Decision, Kind, Outcome, Payment, PaymentKey
+from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
+from nodes.core.settlement import Debt, Window, Windows, window_number
+from nodes.core.totals import Totals
+
+
+class DecisionLogChecker:
+    """Pass the gateway's pages to `feed` in order, then call `finish`, and `check_reservations` for each bank."""
+
+    def __init__(self, gateway: GatewayRecords) -> None:
+        self._gateway = gateway
+        first_records = {each.number: each for each in reversed(gateway.windows)}
+        self._unchecked = deque(sorted(first_records.values(), key=lambda window: window.entry))
+        self._windows, self._totals = Windows(), Totals()
+        self._references: set[PaymentKey] = set()
+        self._settlements: list[Payment] = []
+        self._reserved = Counter[tuple[str, str]]()
+        """The open authorizations, by (bank, user)."""
+
+    def feed(self, page: Sequence[Decision]) -> Iterator[Finding]:
+        """Check the windows that end before the last decision of this page."""
+        committed, plain, unchecked = Outcome.COMMITTED, Kind.PAYMENT, self._unchecked
+        for decision in page:
+            while unchecked and unchecked[0].until < decision.sequence:
+                yield from self._check_range(unchecked.popleft())
+            self._totals.sequence, payment = decision.sequence, decision.payment
+            if decision.outcome != committed:
+                continue
+            if unchecked:
+                self._totals.add(payment)
+            if payment.kind is not plain:
+                self._reserved[payment.payer_bank, payment.payer] += _reserved_by(payment)
+                if payment.reference:
+                    self._references.add(payment.reference)
+                if payment.kind is Kind.SETTLEMENT:
+                    self._settlements.append(payment)
+
+    def finish(self) -> Iterator[Finding]:
+        """Check the remaining windows, the settlements and the follow-ups."""
+        while self._unchecked:
+            yield from self._check_range(self._unchecked.popleft())
+        yield from _check_settlements(self._gateway.windows, self._settlements)
+        if self._references:
+            yield from self._check_followups()
+
+    def check_reservations(self, bank: BankRecords, reconciliation: Reconciliation) -> Iterator[Finding]:
+        """Compare a bank's reservations with the open authorizations, as far as their decisions have arrived."""
+        expected = Counter({user: minor for (name, user), minor in self._reserved.items() if name == bank.name})
+        for payment in reconciliation.unposted[bank.name]:
+            expected[payment.payer] -= _reserved_by(payment) * (payment.payer_bank == bank.name)
+        for entry in reconciliation.undecided[bank.name]:
+            expected[entry.debit_account] += _reserved_by(entry)
+        for account in bank.accounts:
+            if account.reserved != (open_minor := expected[account.name] * account.is_customer):
+                reserved, due = (format_money(each, account.currency) for each in (account.reserved, open_minor))
+                message = f"account {account.name} has {reserved} reserved; its open authorizations are {due}"
+                yield Finding("reservation", bank.name, message)
+
+    def _check_range(self, window: Window) -> Iterator[Finding]:
+        """Require that a window is what closing the open one would give now."""
+        current = self._windows.current(self._totals)
+        if window.is_recovered:
+            current = replace(current, number=max(current.number, window.number), flows=window.flows)
+        if (window.number, window.after, window.until) != (current.number, current.after, current.until):
+            yield _window_finding(window, f"is not window {current.number}, after decision {current.after}")
+        elif window.flows != current.flows:
+            yield _window_finding(window, f"differs from decisions {window.after + 1} to {window.until}")
+        self._windows.record(current)
+
+    def _check_followups(self) -> Iterator[Finding]:
+        """Read the decisions again, keeping only those that others refer to, and apply the rules once more."""
+        originals: dict[PaymentKey, Payment] = {}
+        followups: dict[PaymentKey, Followups] = {}
+        for page in self._gateway.decisions():
+            for payment in [each.payment for each in page if each.outcome == Outcome.COMMITTED]:
+                if reference := payment.reference:
+                    earlier = followups.get(reference)
+                    if error := _check_followup(payment, originals.get(reference), earlier):
+                        yield Finding("follow-up", GATEWAY, f"committed, although {error}", payment.key)
+                    else:
+                        followups[reference] = add_followup(earlier, payment.kind, payment.amount_minor)
+                if payment.key in self._references:
+                    originals[payment.key] = payment
+
+
+def _reserved_by(record: Payment | Entry) -> int:
+    if record.kind in ENDINGS:
+        return -record.amount_minor - record.released_minor
+    return record.amount_minor if record.kind is Kind.AUTHORIZATION else 0
+
+
+def _check_followup(payment: Payment, original: Payment | None, earlier: Followups | None) -> str | None:
+    if payment.kind not in (Kind.REFUND, Kind.SETTLEMENT, *ENDINGS):
+        return "its kind refers to no other transaction"
+    if reason := check_followup(payment, original, earlier):
+        return f"it had to be declined: {reason.name.lower().replace('_', ' ')}"
+    accounts = [(payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)]
+    if payment.kind is Kind.REFUND:
+        accounts.reverse()
+    if original and accounts != [(original.payer, original.payer_bank), (original.payee, original.payee_bank)]:
+        return "its accounts are not those of its original"
+    return None
+
+
+def _check_settlements(records: Iterable[Window], settlements: Iterable[Payment]) -> Iterator[Finding]:
+    """Require that settling changes no report, and that it cancels exactly the window's debts."""
+    windows: dict[int, Window] = {}
+    for window in records:
+        unsettled = replace(window, settled_at_us=0, settled_by="", reference="", entry=0)
+        if (closed := windows.get(window.number)) and replace(closed, entry=0) != unsettled:
+            yield _window_finding(window, "was changed after it had closed")
+        windows[window.number] = window
+    paid = {number: Counter[tuple[str, str]]() for number in sorted(windows)}
+    for payment in settlements:
+        number, pair = window_number(payment), (payment.payee_bank, payment.payer_bank)
+        # A recovered window also stands for the lost ones before it.
+        covering = number if number in paid else next((each for each in paid if each > number), None)
+        if covering is None or payment.reference != Debt(number, *pair, 0, "").reference:
+            yield Finding("window", GATEWAY, "it settles no debt of a closed window", payment.key)
+        else:
+            paid[covering][pair] += payment.amount_minor
+    for number, window in windows.items():
+        owed = Counter({(debt.debtor, debt.creditor): debt.amount_minor for debt in window.debts()})
+        if window.is_recovered:
+            owed = Counter({(a, b): flow.gross_minor for a in window.flows for b, flow in window.flows[a].items()})
+        for pair in sorted({*paid[number], *(owed if window.settled_at_us else ())}):
+            if paid[number][pair] != owed[pair]:
+                amounts = f"{owed[pair]} minor units, but {paid[number][pair]} were settled"
+                yield _window_finding(window, f"has a debt of {' to '.join(pair)} of {amounts}")
+
+
+def _window_finding(window: Window, message: str) -> Finding:
+    return Finding("window", GATEWAY, f"window {window.number} {message}")
