@@ -59,6 +59,7 @@ def shell(
       4  the payment is queued, and the next shell will send it: do not pay again
       5  no new payment: the line repeats one whose outcome was never shown, and that was paid
       6  the same, but that one was not paid
+      7  a refund, authorize, capture or void got no response: repeat it with the same id
     \b
     Examples:
       cluster shell

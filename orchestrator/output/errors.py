@@ -17,6 +17,8 @@ ALREADY_PAID = 5
 """Non-interactive `cluster shell`: a line repeated a payment whose outcome was never shown. It had been paid."""
 ALREADY_FAILED = 6
 """The same, but it had not been paid."""
+OUTCOME_UNKNOWN = 7
+"""Non-interactive `cluster shell`: a refund, authorization, capture or void got no response, and is not queued."""
 AUDIT_FAILED = 8
 """`cluster audit`, and one bit of `cluster status`: records disagree, or money was created or lost."""
 STATUS_UNKNOWN = 64

@@ -16,8 +16,9 @@ from dataclasses import replace
 
 import click
 
-from interbank import CannotCancel, ClientError, NotFound, OutboxError, OutboxItem, OutboxState
+from interbank import CannotCancel, ClientError, NotFound, OutboxError, OutboxItem, OutboxState, new_payment_id
 from interbank.names import payment_id_from_key
+from interbank.retry import is_transient
 from interbank.sanitize import quote
 from orchestrator.output.console import fit_terminal
 from orchestrator.output.errors import (
@@ -26,6 +27,7 @@ from orchestrator.output.errors import (
     DECLINED,
     FAILED,
     OK,
+    OUTCOME_UNKNOWN,
     QUEUED,
     USAGE,
     CommandError,
@@ -74,7 +76,7 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
         case parser.ShowPayment(key, user):
             with _errors_with_key(key):
                 view = session.query(lambda client: client.payment(key, user))
-            return rendering.render_history(user or session.user, [view])
+            return rendering.render_lookup(user or session.user, view)
         case parser.ShowStatement(period, user):
             return rendering.render_statements(period, session.statements(period, user))
         case parser.CancelPayment(key):
@@ -108,7 +110,7 @@ class Interpreter:
         self._is_json = is_json
         self._is_interactive = is_interactive
         self._prompt = prompt
-        self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of failed lines by number
+        self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of other lines by number
         self._late_outcomes: list[OutboxItem] = []
         self._requested: set[str] = set()  # the ids of this shell's `pay` commands
         self._repeats: set[str] = set()  # those of them that an earlier shell requested first
@@ -153,7 +155,7 @@ class Interpreter:
         if self.exit_code in (OK, ALREADY_PAID) and not self.has_quit and any(map(str.strip, self._remaining)):
             self._print_error(CommandError("the lines after the queued payment were not run"), FAILED)
 
-    def _run(self, command: Command) -> int:
+    def _run(self, command: Command) -> int:  # noqa: PLR0911 - one case per command
         match command:
             case Simple.QUIT:
                 self.has_quit = True
@@ -167,6 +169,8 @@ class Interpreter:
                 return self._run(parser.LogIn(self._prompt_until_valid("User: ", parser.parse_user)))
             case parser.Pay():
                 return self._pay(command)
+            case parser.Authorize() | parser.FollowUp():
+                return self._transact(command)
             case Simple.SEND_OUTBOX:
                 return self._send_outbox()
             case _:
@@ -220,6 +224,30 @@ class Interpreter:
             raise
         finally:
             self._session.pending.release_current()
+
+    def _transact(self, command: parser.Authorize | parser.FollowUp) -> int:
+        """Run a command that the outbox does not keep. Without an outcome, tell the user how to repeat it."""
+        given = (command.payment if isinstance(command, parser.Authorize) else command).key
+        key = given or new_payment_id()
+        repeat = f"It is not queued: repeat the line with {'the same id' if given else f'`id {key}`'}"
+        unknown = f"The outcome is unknown. {repeat}, which cannot take effect twice."
+        try:
+            result = self._session.transact(command, key)
+        except (KeyboardInterrupt, SystemExit):
+            with suppress(OSError):  # after SIGHUP there is no terminal
+                click.echo(unknown, err=True)
+            raise
+        except ClientError as error:
+            message = error.message
+            if isinstance(command, parser.FollowUp):
+                message = message.replace(payment_id_from_key(command.original), quote(command.original))
+            if error.may_have_moved or is_transient(error):
+                message += f". {unknown}" if error.may_have_moved else f". This attempt was not started. {repeat}."
+            code = OUTCOME_UNKNOWN if error.may_have_moved else FAILED
+            return self._print_error(CommandError(message), code, payment_id=payment_id_from_key(key))
+        self._print(rendering.render_transaction(result), is_outcome=True)
+        code = self._exit_codes[len(self._exit_codes)] = OK if result.outcome == "committed" else DECLINED
+        return code
 
     def _find_earlier(self, command: parser.Pay) -> OutboxItem | None:
         """Return the payment that this one probably repeats. Equal lines of one script are separate payments."""
@@ -311,7 +339,7 @@ class Interpreter:
 
     # Output
 
-    def _print(self, output: Output) -> int:
+    def _print(self, output: Output, *, is_outcome: bool = False) -> int:
         """Print a result, and return its exit code."""
         try:
             if self._is_json:
@@ -319,7 +347,7 @@ class Interpreter:
             else:
                 click.echo("\n".join(fit_terminal(output.lines)))
         except OSError as error:
-            if not output.payments:
+            if not (output.payments or is_outcome):
                 raise
             # An error would make the user pay again.
             discard_stdout()
@@ -327,11 +355,11 @@ class Interpreter:
             click.echo(f"This could not be printed ({error.strerror}): " + "\n".join(output.lines), err=True)
         return self._record_exit_codes(output.payments)
 
-    def _print_error(self, error: Exception, code: int) -> int:
+    def _print_error(self, error: Exception, code: int, **fields: str) -> int:
         self._exit_codes[len(self._exit_codes)] = code
         message = relabel_fields(str(error))
         if self._is_json:
-            click.echo(json.dumps({"error": message, "exit_code": code}, ensure_ascii=False))
+            click.echo(json.dumps({"error": message, "exit_code": code, **fields}, ensure_ascii=False))
         click.echo(f"error: {message}", err=True)
         return code
 

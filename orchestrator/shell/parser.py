@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
+from functools import partial
+from itertools import takewhile
 
 from interbank.names import (
     fold_bank,
@@ -30,6 +32,12 @@ balance [BANK]                               your balance at one bank, or at all
 pay USER@BANK AMOUNT from BANK [memo "..."]  pay from your account at a bank
 pay ... id KEY                               pay once, however often it is run
 pay ... --force                              pay even if it looks like a repeat
+refund ID [AMOUNT]                           return a payment, or a part of it
+authorize USER@BANK AMOUNT from BANK         reserve money; add: for 3d
+capture ID [AMOUNT]                          take what was authorized for you
+void ID                                      release what was authorized for you
+refund, capture, void ... of PAYER           if several payers have used the ID
+refund, authorize, ... [memo "..."] id KEY   once, however often it is run
 history [-n COUNT]                           your payments, newest first
 payment ID                                   one payment, by its ID or KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
@@ -65,6 +73,9 @@ _QUOTES = {
     "\uff02": "\uff02",
 }
 """Maps each opening quote to those that close it. Languages pair the typographic ones in different ways."""
+_DURATION = re.compile(r"([0-9]{1,7})([smhd])")
+_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+_OPTIONS = {"memo": 'memo "..."', "id": "id KEY", "--force": "--force", "for": "for 3d", "of": "of PAYER"}
 _WORD = re.compile(r"\S+")
 
 
@@ -103,6 +114,26 @@ class Pay:
     memo: str
     key: str = ""
     is_forced: bool = False
+
+
+@dataclass(frozen=True)
+class Authorize:
+    """Reserve the amount of a payment. Without a ``duration``, the gateway's default applies."""
+
+    payment: Pay
+    duration: timedelta | None = None
+
+
+@dataclass(frozen=True)
+class FollowUp:
+    """Refund, capture or void the transaction with the id or key ``original``. No ``amount`` means all of it."""
+
+    verb: str
+    original: str
+    amount: str | None = None
+    payer: str = ""
+    memo: str = ""
+    key: str = ""
 
 
 @dataclass(frozen=True)
@@ -162,6 +193,8 @@ Command = (
     Simple
     | LogIn
     | Pay
+    | Authorize
+    | FollowUp
     | CancelPayment
     | ShowBalance
     | ShowHistory
@@ -287,42 +320,65 @@ def _parse_key(text: str) -> str:
     return text
 
 
-def _parse_pay(words: list[str]) -> Command:
-    usage = 'write: pay bob@HDFC 1000 from ICICI memo "rent"'
+def _parse_pay(verb: str, words: list[str]) -> Command:
+    usage = f'write: {verb} bob@HDFC 1000 from ICICI memo "rent"'
     keywords = [word.lower() for word in words]
     if "from" not in keywords[2:-1]:
         raise ParseError(f"a payment needs a payee, an amount, and `from` with your bank; {usage}")
     end = keywords.index("from", 2)
     payee, bank = parse_account(words[0]), parse_bank(words[end + 1])
-    amount = " ".join(words[1:end])  # a symbol or a code may stand apart
-    if sum(any(map(str.isdigit, word)) for word in words[1:end]) > 1:
-        raise ParseError(f"{quote(amount)} is more than one number; write the amount without spaces, like 1000.50")
-    options = _parse_pay_options(words[end + 2 :])
+    amount = _join_amount(words[1:end])
+    options = _parse_options(words[end + 2 :], ("memo", "id", "--force" if verb == "pay" else "for"), "the bank")
     if "id" in options and "--force" in options:
         raise ParseError("a payment with an id is never made twice; omit --force, and use a new id to pay again")
     key = _parse_key(options["id"]) if "id" in options else ""
-    return Pay(payee, amount, bank, options.get("memo", ""), key, is_forced="--force" in options)
+    payment = Pay(payee, amount, bank, options.get("memo", ""), key, is_forced="--force" in options)
+    if "for" not in options:
+        return payment if verb == "pay" else Authorize(payment)
+    if not (match := _DURATION.fullmatch(options["for"])):
+        raise ParseError(f"{quote(options['for'])} is not a duration; write: for 3d, or 12h, 30m or 90s")
+    return Authorize(payment, timedelta(**{_UNITS[match[2]]: int(match[1])}))
 
 
-def _parse_pay_options(words: list[str]) -> dict[str, str]:
-    """Return the values of ``memo``, ``id`` and ``--force``, which may come in any order."""
+def _parse_followup(verb: str, words: list[str]) -> Command:
+    names = ("memo", "id", "of")
+    amount = list(takewhile(lambda word: word.lower() not in names, words[1:]))
+    if not words or (amount and verb == "void"):
+        raise ParseError(f"write: {verb} ID{'' if verb == 'void' else ' [AMOUNT]'} [of PAYER] [id KEY]")
+    options = _parse_options(words[1 + len(amount) :], names, "the ID and the amount")
+    payer = parse_user(options["of"]) if "of" in options else ""
+    key = _parse_key(options["id"]) if "id" in options else ""
+    part = _join_amount(amount) if amount else None  # an empty text is an invalid amount, not the whole
+    return FollowUp(verb, _parse_key(words[0]), part, payer, options.get("memo", ""), key)
+
+
+def _join_amount(words: list[str]) -> str:
+    amount = " ".join(words)  # a symbol or a code may stand apart
+    if sum(any(map(str.isdigit, word)) for word in words) > 1:
+        raise ParseError(f"{quote(amount)} is more than one number; write the amount without spaces, like 1000.50")
+    return amount
+
+
+def _parse_options(words: list[str], names: tuple[str, str, str], after: str) -> dict[str, str]:
+    """Return the values of the options with these ``names``, which may come in any order."""
     options: dict[str, str] = {}
     remaining, previous = iter(words), ""
     for word in remaining:
         name = word.lower()
         if name in options:
             raise ParseError(f"`{name}` is given twice; write it once, and put text of several words in quotes")
-        if name not in ("memo", "id", "--force"):
+        if name not in names:
             if word.startswith("#"):
                 advice = "a comment needs a line of its own, and a memo of several words needs quotes"
             elif previous in ("memo", "id"):
                 advice = f'put several words in quotes: {previous} "May rent"'
             else:
-                advice = 'only memo "...", id KEY and --force may follow the bank'
+                advice = "only {}, {} and {} may follow {}".format(*map(_OPTIONS.get, names), after)
             raise ParseError(f"{quote(word)} is unexpected; {advice}")
         value = "" if name == "--force" else next(remaining, None)
         if value is None or value == "--force":
-            raise ParseError(f'`{name}` needs a text after it; write: {name} "May rent"')
+            example = f'{name} "May rent"' if name in ("memo", "id") else _OPTIONS[name]
+            raise ParseError(f"`{name}` needs a text after it; write: {example}")
         options[name], previous = value, name
     return options
 
@@ -390,7 +446,8 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "login": _parse_login,
     "logout": _parse_logout,
     "balance": _parse_balance,
-    "pay": _parse_pay,
+    **{verb: partial(_parse_pay, verb) for verb in ("pay", "authorize")},
+    **{verb: partial(_parse_followup, verb) for verb in ("refund", "capture", "void")},
     "history": _parse_history,
     "payment": _parse_payment,
     "statement": _parse_statement,
@@ -413,6 +470,8 @@ _KEYWORDS = {
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),
+    "authorize": ("from", "for", "memo", "id"),
+    **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id")),
     "payment": ("of",),
     "statement": ("of",),
     "watch": ("--for",),
@@ -426,6 +485,6 @@ def complete(line: str, banks: Iterable[str]) -> list[str]:
     if before:
         command = before.split()[0].lower()
         user, at, _ = word.rpartition("@")
-        accounts = [f"{user}{at}{bank}" for bank in banks] if command in ("balance", "pay") else []
+        accounts = [f"{user}{at}{bank}" for bank in banks] if command in ("balance", "pay", "authorize") else []
         candidates = (*_KEYWORDS.get(command, ()), *accounts)
     return [each for each in candidates if each.lower().startswith(word.lower())]

@@ -6,10 +6,22 @@ JSON has amounts in minor units and times in UTC. Text has local times.
 import re
 from collections.abc import Sequence
 from dataclasses import asdict
+from dataclasses import fields as dataclass_fields
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from interbank import ActiveSession, Balances, OutboxItem, OutboxState, PaymentRequest, PaymentView, SessionInfo
+from interbank import (
+    ActiveSession,
+    Balance,
+    Balances,
+    OutboxItem,
+    OutboxState,
+    PaymentRequest,
+    PaymentView,
+    SessionInfo,
+    TransactionResult,
+    describe_reason,
+)
 from interbank.errors import GATEWAY
 from interbank.money import format_money
 from interbank.sanitize import quote
@@ -26,9 +38,24 @@ _STATES = {
     OutboxState.EXPIRED: "expired",
     OutboxState.CANCELLED: "cancelled",
 }
+_DONE = {
+    "payment": "paid",
+    "refund": "refunded",
+    "authorization": "authorized",
+    "capture": "captured",
+    "void": "voided",
+    "expiry": "expired",
+    "deposit": "deposited",
+    "withdrawal": "withdrawn",
+    "freeze": "account frozen",
+    "unfreeze": "account unfrozen",
+    "close": "account closed",
+}
 _FIELD_LABELS = {
     "amount_minor": "amount",
     "new_password": "new password",
+    "original_id": "ID",
+    "original_payer": "`of PAYER`",
     "payee_account": "payee",
     "payer_account": "payer",
     "payment_id": "ID",
@@ -89,11 +116,7 @@ def render_sessions(sessions: Sequence[ActiveSession]) -> Output:
 def render_balances(found: Balances) -> Output:
     """Render `balance`."""
     rows = [
-        (
-            balance.account,
-            format_money(balance.available_minor, balance.currency),
-            f"({format_money(balance.held_minor, balance.currency)} held)" if balance.held_minor else "",
-        )
+        (balance.account, format_money(balance.available_minor, balance.currency), _balance_notes(balance))
         for balance in found.balances
     ]
     missing = [f"{bank} is unavailable; its balance is unknown." for bank in found.unavailable_banks]
@@ -101,13 +124,40 @@ def render_balances(found: Balances) -> Output:
 
 
 def render_history(user: str, payments: Sequence[PaymentView], *, has_more: bool = False) -> Output:
-    """Render `history`, `payment` and `watch`, from the point of view of ``user``."""
+    """Render `history` and `watch`, from the point of view of ``user``."""
     header = ("TIME", "ID", "DIRECTION", "COUNTERPARTY", "AMOUNT", "OUTCOME", "MEMO")
     rows = [_history_row(view, user) for view in payments]
     lines = render_table([header, *rows]) if rows else ["No payments."]
     if has_more:
         lines.append("There are older ones: `history -n COUNT` and `statement` show them.")
     return Output(lines, {"payments": [*map(_json_fields, payments)]})
+
+
+def render_lookup(user: str, view: PaymentView) -> Output:
+    """Render `payment`: its row of the history, and the transactions that it is linked with."""
+    output = render_history(user, [view])
+    links = [
+        (f"{view.kind.capitalize()} of", view.original_id),
+        (f"{view.authorization_state.capitalize()} by", view.ended_by_id),
+        *(("Refunded by", refund_id) for refund_id in view.refund_ids),
+    ]
+    return output._replace(lines=output.lines + [f"{label} {linked}" for label, linked in links if linked])
+
+
+def render_transaction(result: TransactionResult) -> Output:
+    """Render `refund`, `authorize`, `capture` and `void`."""
+    done, amount = _DONE[result.kind], format_money(result.amount_minor, result.currency)
+    what = f"{amount} {'to' if result.moved_minor else 'for'} {result.payee_account} from {result.payer_account}"
+    if result.outcome != "committed":
+        line = f"Not {done}: {describe_reason(result.reason)}"
+    elif result.expires_at:
+        line = f"Authorized {what} until {_local(result.expires_at)}"
+    else:
+        released = f"; {format_money(result.released_minor, result.currency)} released"
+        line = f"{done.capitalize()} {what}{released if result.released_minor else ''}"
+    return Output(
+        [f"{line}.  {result.payment_id}"], {"payment": {**_json_fields(result), "state": result.outcome}}
+    )
 
 
 def render_statements(period: Period, statements: Sequence[Statement]) -> Output:
@@ -188,7 +238,30 @@ def _describe_wait(request: PaymentRequest, wait_reason: str) -> str:
 
 
 def _describe_state(item: OutboxItem) -> str:
-    return _STATES[item.state] + (f": {relabel_fields(item.reason).replace('_', ' ')}" if item.reason else "")
+    return _STATES[item.state] + (f": {describe_reason(relabel_fields(item.reason))}" if item.reason else "")
+
+
+def _balance_notes(balance: Balance) -> str:
+    amounts = {"held": balance.held_minor, "reserved": balance.reserved_minor}
+    notes = [f"{format_money(minor, balance.currency)} {name}" for name, minor in amounts.items() if minor]
+    notes += [] if balance.status == "active" else [balance.status]
+    return f"({', '.join(notes)})" if notes else ""
+
+
+def _describe_outcome(view: PaymentView) -> str:
+    if view.outcome != "committed":
+        outcome = f"failed: {view.reason.replace('_', ' ')}" if view.outcome == "declined" else view.outcome
+        return outcome if view.kind == "payment" else f"{view.kind} {outcome}"
+    parts = [_DONE.get(view.kind, view.kind)]
+    if view.amount_minor and not view.moved_minor:
+        parts[0] += f" {format_money(view.amount_minor, view.currency)}"
+    if view.authorization_state == "authorized" and view.expires_at:
+        parts[0] += f" until {_local(view.expires_at)}"
+    elif view.authorization_state in ("voided", "expired"):
+        parts.append(view.authorization_state)
+    amounts = {"captured": view.captured_minor, "released": view.released_minor, "refunded": view.refunded_minor}
+    parts += [f"{format_money(minor, view.currency)} {name}" for name, minor in amounts.items() if minor]
+    return ", ".join(parts)
 
 
 def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
@@ -196,14 +269,19 @@ def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
     if view.direction == "incoming":
         own, counterparty = counterparty, own
     direction = {"incoming": "in to", "outgoing": "out of"}.get(view.direction, "own, from")
-    outcomes = {"committed": "paid", "declined": f"failed: {view.reason.replace('_', ' ')}", "pending": "pending"}
+    amount = format_money(view.amount_minor, view.currency)
+    if view.kind != "payment" and not view.moved_minor:
+        direction, amount = "at", "-"
+        counterparty = (
+            f"{'by' if view.direction == 'incoming' else 'for'} {counterparty}" if view.amount_minor else "-"
+        )
     return (
         _local(view.decided_at or view.created_at),
         view.payment_id,
         f"{direction} {own.removeprefix(f'{user}@')}",
         counterparty,
-        format_money(view.amount_minor, view.currency),
-        outcomes[view.outcome],
+        amount,
+        _describe_outcome(view),
         view.memo,
     )
 
@@ -247,7 +325,7 @@ def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:
 
 
 def _json_fields(record: ActiveSession | PaymentRequest | PaymentView | SessionInfo) -> dict[str, Any]:
-    values = {name: getattr(record, name) for name in record.__slots__}
+    values = {field.name: getattr(record, field.name) for field in dataclass_fields(record)}
     return {name: _utc(value) if isinstance(value, datetime) else value for name, value in values.items()}
 
 

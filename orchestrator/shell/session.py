@@ -13,6 +13,8 @@ from functools import partial
 from itertools import takewhile
 from typing import TypeVar
 
+from tenacity import Retrying
+
 from interbank import (
     Client,
     NotFound,
@@ -25,12 +27,14 @@ from interbank import (
     PaymentView,
     ResourceExhausted,
     SessionInfo,
+    TransactionResult,
     Unauthenticated,
     new_payment_id,
 )
 from interbank.failpoints import failpoint
 from interbank.money import parse_amount
 from interbank.names import Identity, PeerKind, payment_id_from_key
+from interbank.retry import policy
 from nodes.core.validation import ValidationError, parse_payment
 from nodes.rpc.channels import ClientLoggingInterceptor
 from nodes.telemetry.logs import open_event_log
@@ -39,7 +43,7 @@ from orchestrator.config.paths import require_certificates
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments
-from orchestrator.shell.parser import Pay
+from orchestrator.shell.parser import Authorize, FollowUp, Pay
 from orchestrator.shell.rendering import describe_conflict
 from orchestrator.shell.statement import Period, Statement, make_statements
 
@@ -270,7 +274,7 @@ class ShellSession:
     # Queries
 
     def query(self, call: Callable[[Client], T]) -> T:
-        """Make a read-only call, renewing the session if it has ended."""
+        """Make an idempotent call, renewing the session if it has ended."""
         worker = self._require_worker()
         try:
             try:
@@ -347,6 +351,20 @@ class ShellSession:
         except OutboxError as error:
             # After an error the user would pay again, although this payment is sent once the outbox works.
             return replace(item, state=OutboxState.UNKNOWN), str(error)
+
+    def transact(self, command: Authorize | FollowUp, key: str) -> TransactionResult:
+        """Send a refund, an authorization, a capture or a void under ``key``. The outbox holds only payments."""
+        call: Callable[..., TransactionResult]
+        if isinstance(command, Authorize):
+            request = self._build_request(command.payment)
+            accounts = request.payer_account, request.payee_account
+            call = partial(self._client.authorize, *accounts, request.amount, request.currency)
+            call = partial(call, duration=command.duration, memo=request.memo)
+        else:
+            amount = () if command.amount is None else (command.amount, self._currency)
+            call = getattr(self._client, command.verb)
+            call = partial(call, command.original, *amount, payer=command.payer, memo=command.memo)
+        return Retrying(**policy(self._patience_s))(self.query, lambda _: call(idempotency_key=key))
 
     def _is_resendable(self, item: OutboxItem) -> bool:
         """Return whether the gateway decides about an item's key, which may have been paid from elsewhere."""
