@@ -58,6 +58,10 @@ banks:
 # removing it here is not enough.
 # clients: []
 
+# When settlement windows close by themselves, in `time_zone`. By default, only `cluster settlement close` closes one.
+# For example, {close_at: "17:00"}, {close_at: ["09:00", "17:00"]} or {close_every: 1h}.
+# settlement: {}
+
 # The proxy that `cluster export envoy` configures. `address` (default: port 50443 of localhost), `listen` and
 # `monitoring` are as for a node. Each client may make this many calls per second; a stream counts as one call.
 # envoy: {rate_limit: 200}

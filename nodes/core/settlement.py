@@ -168,28 +168,6 @@ def check_positions(positions: Positions) -> list[str]:
     ]
 
 
-def subtract(later: Positions, earlier: Positions) -> dict[str, dict[str, Clearing]]:
-    """Return the change between two snapshots. A position that one of them lacks counts as zero.
-
-    ``later`` can lack positions too, if a backup was restored in between.
-    """
-    zero = Clearing(0, {})
-    change: dict[str, dict[str, Clearing]] = {}
-    for bank in {**later, **earlier}:
-        after, before = later.get(bank, {}), earlier.get(bank, {})
-        change[bank] = {
-            currency: _subtract(after.get(currency, zero), before.get(currency, zero))
-            for currency in {**after, **before}
-        }
-    return change
-
-
-def _subtract(later: Clearing, earlier: Clearing) -> Clearing:
-    due_to = Counter(later.due_to)
-    due_to.subtract(earlier.due_to)
-    return Clearing(later.paid_in - earlier.paid_in, dict(due_to))
-
-
 def sum_paid_in(positions: Positions) -> dict[str, int]:
     """Return the money paid in at all banks, by currency."""
     paid_in: dict[str, int] = {}

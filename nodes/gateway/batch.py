@@ -154,7 +154,8 @@ async def process_batch(
 async def close_window(state: GatewayState, actor: str, now_us: int) -> Window:
     """Close the open settlement window after the newest decision, and return it. Call it in a `Query`."""
     current = state.windows.current(state.coordinator.totals)
-    return await store_window(state, replace(current, closed_at_us=now_us, closed_by=actor), now_us)
+    closed_at_us = max(now_us, current.opened_at_us)  # The clock of a former leader may have been ahead.
+    return await store_window(state, replace(current, closed_at_us=closed_at_us, closed_by=actor), now_us)
 
 
 async def store_window(state: GatewayState, window: Window, now_us: int) -> Window:

@@ -54,6 +54,7 @@ from nodes.gateway.expiry import expire_authorizations
 from nodes.gateway.limits import ConfiguredLimits
 from nodes.gateway.status import GatewayStatusReporter
 from nodes.gateway.transaction_log import TransactionLog
+from nodes.gateway.window_schedule import DAY_S, close_windows, parse_times
 from nodes.replica.node import Node, Term
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import Unavailable
@@ -91,10 +92,17 @@ class GatewayOptions(NodeOptions):
     payment_timeout: float
     time_zone: ZoneInfo
     currency: str
+    close_at: list[int] | None
+    close_every: int | None
     banks: Path | None
     caps: Path | None
     max_concurrent_calls: int
     rate_limit: int | None
+
+    @property
+    def closing_times_s(self) -> list[int]:
+        """When settlement windows close, in seconds since midnight, ascending."""
+        return sorted({*(self.close_at or ()), *(range(0, DAY_S, self.close_every) if self.close_every else ())})
 
 
 @click.command()
@@ -108,6 +116,10 @@ class GatewayOptions(NodeOptions):
     default="2s",
     show_default=True,
     help="How long banks may take to vote.",
+)
+@click.option("--close-at", type=parse_times, metavar="HH:MM,...", help="When to close the settlement window.")
+@click.option(
+    "--close-every", type=click.IntRange(1, DAY_S), metavar="SECONDS", help="The same, from midnight on."
 )
 @click.option("--time-zone", type=parse_time_zone, metavar="NAME", default="UTC", help="Of calendar days (IANA).")
 @click.option("--currency", type=normalize_currency, metavar="CODE", default="INR", help="Of limits and caps.")
@@ -230,6 +242,7 @@ class Gateway(Node[GatewayStore]):
             await banks.start(self._options.banks)
             background = [term.spawn(component.run()) for component in (term.watch, balance_monitor)]
             background.append(term.spawn(expire_authorizations(engine)))
+            background.append(term.spawn(close_windows(engine, self._options.closing_times_s)))
             if self._router is not None:
                 # Calls are being held. A moment longer, and they are not rejected for lack of a bank.
                 await banks.wait_for_first_attempts(_TAKEOVER_CONNECT_S)

@@ -1,4 +1,4 @@
-"""The commands that inspect payments and ledgers: `audit`, `settlement`, `payment` and `indoubt`."""
+"""The commands that inspect payments and ledgers: `audit`, `payment` and `indoubt`."""
 
 import json
 import sys
@@ -102,42 +102,6 @@ def audit(
                 if not watch:
                     sys.exit(AUDIT_FAILED if report.findings else OK)
             time.sleep(_WATCH_INTERVAL_S)
-
-
-@click.command()
-@click.option(
-    "--between",
-    nargs=2,
-    type=_EXISTING_FILE,
-    metavar="EARLIER LATER",
-    help="Show the change between two files, each written with `-o json`.",
-)
-@output_option
-@folder_option
-def settlement(*, between: tuple[Path, Path] | None, output: str, folder: ClusterFolder) -> None:
-    """Show the net position of each bank: + is what the others owe it, - is what it owes them.
-
-    All positions are from one consistent snapshot, so they sum to zero. They accumulate from the first payment
-    on, and ignore what banks pay each other outside the system: save them every day, and settle the difference.
-    With more than ten banks, `-o wide` shows who owes whom.
-
-    Exit code: 0, or 8 if the positions do not sum to zero.
-
-    \b
-    Examples:
-      cluster settlement
-      cluster settlement -o json > friday.json
-      cluster settlement --between thursday.json friday.json
-    """
-    from nodes.core.settlement import check_positions
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.settlement import current_settlement, settlement_between
-
-    result = settlement_between(*between) if between else current_settlement(load_config(folder.config))
-    _echo([json.dumps(result.to_json())] if output == "json" else result.describe(wide=output == "wide"))
-    imbalances = check_positions(result.positions)
-    _echo(imbalances, err=True)
-    sys.exit(AUDIT_FAILED if imbalances else OK)
 
 
 # -- payment --------------------------------------------------------------------

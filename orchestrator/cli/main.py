@@ -34,7 +34,7 @@ COMMANDS = {
     "restore": ("backup:restore", "Replace the databases with those of a backup."),
     "recover": ("backup:recover", "Rebuild a lost database from the other nodes."),
     "migrate": ("backup:migrate", "Move a node's data from SQLite to PostgreSQL."),
-    "settlement": ("ledger:settlement", "Show what the banks owe each other."),
+    "settlement": ("settlement:settlement", "Show what the banks owe each other; close and settle windows."),
     "payment": ("ledger:payment", "List payments, show the records of one, and explain its outcome."),
     "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
     "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),

@@ -74,6 +74,23 @@ def _parse_rate_limit(value: object) -> int | None:
     return None if value == "off" else _parse_count(value)
 
 
+def _parse_times(value: object) -> str:
+    times = value if isinstance(value, list) and value else [value]
+    for each in times:
+        if not (isinstance(each, str) and re.fullmatch("([01]?[0-9]|2[0-3]):[0-5][0-9]", each)):
+            raise ValueError(f"{each!r} is not a time of day; write 17:00, or a list such as ['09:00', '17:00']")
+    return ",".join(times)
+
+
+def _parse_part_of_day(value: object, info: ValidationInfo) -> int:
+    if info.data.get("close_at"):
+        raise ValueError("cannot be combined with close_at")
+    seconds = parse_duration(value)
+    if not (seconds and seconds.is_integer()) or 86_400 % seconds:
+        raise ValueError("must divide a day into equal parts of whole seconds, as 15m, 1h and 24h do")
+    return int(seconds)
+
+
 def _validate_path(value: object) -> object:
     if not (isinstance(value, str) and value and value.isprintable()):
         raise ValueError(f"{value!r} is not the path of a file")
@@ -234,6 +251,15 @@ class EnvoyConfig(ProcessConfig):
     rate_limit: Annotated[int, BeforeValidator(_parse_count)] = 200
 
 
+class SettlementConfig(_Section):
+    """When the gateway closes settlement windows, in the cluster's time zone. By default, never."""
+
+    close_at: Annotated[str | None, BeforeValidator(_parse_times)] = None
+    """Times of the day, with commas between them."""
+    close_every: Annotated[int | None, BeforeValidator(_parse_part_of_day)] = None
+    """Seconds, counted from midnight."""
+
+
 class RestartConfig(_Section):
     """The backoff between restarts, and the start limit."""
 
@@ -262,6 +288,7 @@ class ClusterConfig(_Section):
     postgres: PostgresConfig | None = None
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
+    settlement: SettlementConfig = SettlementConfig()
     envoy: EnvoyConfig = EnvoyConfig()
     restart: RestartConfig = RestartConfig()
     liveness: LivenessConfig = LivenessConfig()

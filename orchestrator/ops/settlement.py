@@ -1,20 +1,20 @@
-"""Net settlement positions: what the banks owe each other at a snapshot, or the change between two."""
+"""What the banks owe each other, for people and as JSON: the positions at a snapshot, and settlement windows."""
 
-import json
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import NamedTuple
 
-import click
+from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank.money import format_amount
-from interbank.sanitize import decode_text
-from nodes.core.settlement import Clearing, Positions, check_positions, subtract
+from interbank.money import format_amount, format_money
+from interbank.v1 import settlement_pb2 as pb
+from nodes.core.settlement import Positions, check_positions
 from nodes.wire.codec import clearing_from_proto
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
+from orchestrator.output.local_time import to_local
 
 _BILATERAL_COLUMNS_MAX = 10
 _ATTEMPTS = 3
@@ -22,15 +22,14 @@ _ATTEMPTS = 3
 
 
 class Settlement(NamedTuple):
-    """The positions at the time ``at`` (RFC 3339) after that many ``decisions``, or their change ``since``."""
+    """The positions at the time ``at`` (RFC 3339) after that many ``decisions``."""
 
     at: str
     decisions: int
     positions: Positions
-    since: str | None = None
 
     def describe(self, *, wide: bool = False) -> list[str]:
-        """Return a table for each currency, and a line with the period.
+        """Return a table for each currency, and a line with the time.
 
         With more than ten banks, the bilateral positions are shown only if ``wide``.
         """
@@ -48,14 +47,12 @@ class Settlement(NamedTuple):
                 rows.append([bank, *owed, _signed(net_minor, currency), currency])
             rows.append(["sum", *("" for _ in others), _signed(total_minor, currency), currency])
             lines += render_table(rows)
-        period = f"from {self.since} to {self.at}" if self.since else f"at {self.at}"
-        return [*lines, f"{period}, {pluralize(self.decisions, 'decision')}"]
+        return [*lines, f"at {self.at}, {pluralize(self.decisions, 'decision')}"]
 
     def to_json(self) -> list[dict[str, object]]:
         """Return the document that `cluster settlement -o json` prints: an entry for each bank and currency."""
         return [
             {
-                "since": self.since,
                 "at": self.at,
                 "decisions": self.decisions,
                 "bank": bank,
@@ -79,33 +76,82 @@ def current_settlement(config: ClusterConfig) -> Settlement:
     return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), snapshot.head.last_sequence, positions)
 
 
-def settlement_between(earlier_file: Path, later_file: Path) -> Settlement:
-    """Return the change between two files with the output of `Settlement.to_json`. Raises `click.UsageError`."""
-    earlier, later = _load(earlier_file), _load(later_file)
-    # Either alone proves nothing: a clock may have been ahead, and a restored backup has fewer decisions.
-    if earlier.at > later.at and earlier.decisions >= later.decisions:
-        raise click.UsageError(
-            f"{earlier_file} is from {earlier.at}, after {later_file} from {later.at}: swap them"
+# -- windows --------------------------------------------------------------------
+
+
+def describe_windows(windows: Sequence[pb.Window]) -> list[str]:
+    """Return a table with a row for each window."""
+    rows = [("WINDOW", "STATE", "FROM", "TO", "TRANSFERS", "REFERENCE")]
+    rows += [
+        (str(each.number), _state(each), *_period(each), f"{each.transfers:,}", each.reference) for each in windows
+    ]
+    return render_table(rows)
+
+
+def describe_report(window: pb.Window) -> list[str]:
+    """Return a window's history, a table of its banks, and the transfers that settle it."""
+    (start, end), transfers = _period(window), pluralize(window.transfers, "transfer")
+    lines = [f"Window {window.number}, {_state(window)}: {transfers} from {start} to {end}"]
+    if window.is_recovered:
+        lines.append("It stands for windows lost with the gateway's database, and has only what they settled.")
+    if window.settled_by:
+        lines.append(
+            f"Settled at {_local(window.settled_at)} by {window.settled_by}, reference {window.reference}"
         )
-    positions = subtract(later.positions, earlier.positions)
-    return Settlement(later.at, later.decisions - earlier.decisions, positions, earlier.at)
+    rows = [("BANK", "SENT", "GROSS OUT", "RECEIVED", "GROSS IN", "WITHIN", "NET", "CURRENCY")]
+    for each in window.banks:
+        out, in_, within = (
+            format_amount(int(minor), each.currency)
+            for minor in (each.out_minor, each.in_minor, each.within_minor)
+        )
+        net = _signed(int(each.net_minor), each.currency)
+        rows.append((each.bank, f"{each.out_count:,}", out, f"{each.in_count:,}", in_, within, net, each.currency))
+    lines += render_table(rows) if window.banks else []
+    debts = [describe_debt(each, "paid" if window.settled_by else "pays") for each in window.debts]
+    return lines + (debts or ["No bank owes another anything for this window."])
 
 
-def _load(path: Path) -> Settlement:
-    positions: dict[str, dict[str, Clearing]] = {}
-    try:
-        rows = json.loads(decode_text(path.read_bytes()))
-        for row in rows:
-            due_to = {other: -owed_minor for other, owed_minor in row["owed_by_minor"].items()}
-            positions.setdefault(row["bank"], {})[row["currency"]] = Clearing(0, due_to)
-        [(at, decisions, since)] = {(row["at"], row["decisions"], row["since"]) for row in rows}
-    except UnicodeError as error:
-        raise click.UsageError(f"{path} {error}") from error
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise click.UsageError(f"{path} was not written by `cluster settlement -o json`") from error
-    if since:
-        raise click.UsageError(f"{path} has the changes since {since}, not the positions at one time")
-    return Settlement(at, decisions, positions)
+def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
+    """Return the transfer outside the cluster that settles a debt, such as ``ICICI pays HDFC ₹10.00``."""
+    return f"{debt.debtor} {verb} {debt.creditor} {format_money(int(debt.amount_minor), debt.currency)}"
+
+
+def summary_to_json(window: pb.Window) -> dict[str, object]:
+    """Return a window without its report. Times are in RFC 3339, or None."""
+    document = {
+        name: getattr(window, name) for name in window.DESCRIPTOR.fields_by_name if name not in ("banks", "debts")
+    }
+    times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
+    return (
+        document
+        | {name: at.ToJsonString() if at.seconds else None for name, at in times.items()}
+        | {"state": _state(window)}
+    )
+
+
+def report_to_json(window: pb.Window) -> dict[str, object]:
+    """Return a window with its banks and debts. Amounts are integers in minor units."""
+    return summary_to_json(window) | {
+        "banks": [*map(_row_to_json, window.banks)],
+        "debts": [*map(_row_to_json, window.debts)],
+    }
+
+
+def _row_to_json(row: pb.WindowPosition | pb.Debt) -> dict[str, object]:
+    values = {name: getattr(row, name) for name in row.DESCRIPTOR.fields_by_name if name != "error"}
+    return {name: int(value) if name.endswith("_minor") else value for name, value in values.items()}
+
+
+def _state(window: pb.Window) -> str:
+    return pb.WindowState.Name(window.state).removeprefix("WINDOW_STATE_").lower()
+
+
+def _period(window: pb.Window) -> tuple[str, str]:
+    return _local(window.opened_at) or "the start", _local(window.closed_at) or "now"
+
+
+def _local(at: Timestamp) -> str:
+    return f"{to_local(at.ToDatetime(UTC)):%Y-%m-%d %H:%M:%S}" if at.seconds else ""
 
 
 def _signed(amount_minor: int, currency: str) -> str:

@@ -113,6 +113,7 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
             transactions=folder.transaction_log(member.name),
             payment_timeout=f"{config.gateway.payment_timeout:g}s",
             time_zone=config.time_zone,
+            **config.settlement.model_dump(exclude_none=True),
             **config.gateway.limits.model_dump(exclude_none=True),
             **flags,
         )

@@ -199,6 +199,10 @@ class RunningNodes:
             stub = operator_pb2_grpc.OperatorServiceStub(channel)
             return stub.CollectTotals(operator_pb2.CollectTotalsRequest(), timeout=20)
 
+    def admin(self, at: str = "gateway") -> AdminClient:
+        """Return the operator's client of the gateway."""
+        return AdminClient(self.addresses[at], load_tls(self.operator_files, kind=PeerKind.OPERATOR))
+
     def audit(self) -> AuditReport:
         """Audit all nodes at one snapshot."""
         tls = load_tls(self.operator_files, kind=PeerKind.OPERATOR)

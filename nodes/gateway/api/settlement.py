@@ -86,12 +86,11 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
             return await store_window(state, window, now_us), False, []
 
         window, replayed, debts = await self._engine.query(settle)
-        errors = dict(
-            zip(debts, await asyncio.gather(*(self._cancel(each, request) for each in debts)), strict=True)
-        )
+        errors = await asyncio.gather(*(self._cancel(each, request) for each in debts))
+        error_of = dict(zip(debts, errors, strict=True))
         if debts:
             window, replayed, debts = await self._engine.query(settle)
-        remaining = [_debt(each, errors[each]) for each in debts]
+        remaining = [_debt(each, error_of[each]) for each in debts]
         return pb.SettleWindowResponse(window=_report(window), replayed=replayed, remaining=remaining)
 
     async def _cancel(self, debt: Debt, request: pb.SettleWindowRequest) -> str:

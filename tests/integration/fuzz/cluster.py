@@ -31,6 +31,7 @@ from interbank.v1 import (
     operator_pb2_grpc,
     payment_pb2_grpc,
     registry_pb2_grpc,
+    settlement_pb2_grpc,
 )
 from nodes.audit.service import BankAuditService, GatewayAuditService
 from nodes.bank.authorization import TokenVerifier
@@ -44,6 +45,8 @@ from nodes.core.models import PayerAuthorization, Payment, Prepare
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
+from nodes.gateway.api.settlement import SettlementService
+from nodes.gateway.api.transactions import Transactions
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.sessions import SessionManager
@@ -95,6 +98,7 @@ SERVICES = {
         "interbank.v1.PaymentService",
         "interbank.v1.RegistryService",
         "interbank.v1.OperatorService",
+        "interbank.v1.SettlementService",
         *_COMMON_SERVICES,
     ],
     "bank": ["interbank.v1.BankService", *_COMMON_SERVICES],
@@ -156,6 +160,8 @@ class _NullAuditLog:
     def record_payments(self, *_: Any) -> None: ...
 
     def record(self, *_: Any, **__: Any) -> None: ...
+
+    def record_request(self, *_: Any) -> None: ...
 
     def deny_payment(self, *_: Any) -> None: ...
 
@@ -439,6 +445,10 @@ class FuzzCluster:
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
+        settlement = SettlementService(
+            self.gateway, audit_log, Transactions(self.gateway, audit_log, self._issuer)
+        )
+        settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         audit = GatewayAuditService(self.gateway.query, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG))

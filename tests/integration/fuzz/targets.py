@@ -21,7 +21,7 @@ from grpc_health.v1 import health_pb2
 from msgspec.structs import replace
 
 from interbank.names import Identity
-from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2
+from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
@@ -241,6 +241,22 @@ class BankResponses(RpcTarget):
         )
 
 
+_CLOSE = settlement_pb2.CloseWindowRequest(number=1, actor="priya")
+_SETTLE = settlement_pb2.SettleWindowRequest(number=1, actor="priya", reference="RTGS 1")
+
+
+class Settlements(RpcTarget):
+    """SettleWindow, at a gateway that has a closed window."""
+
+    async def _current_cluster(self) -> FuzzCluster:
+        cluster = await super()._current_cluster()
+        if self._used == 1:
+            await cluster.call(
+                "gateway", "SettlementService/CloseWindow", _CLOSE.SerializeToString(), OPERATOR, "alice"
+            )
+        return cluster
+
+
 class TextTarget:
     """A text that people write. ``read`` accepts it, or raises one of ``errors``."""
 
@@ -334,6 +350,12 @@ def all_targets() -> list[Target]:
         ),
         RpcTarget("OperatorService/GetInDoubtStatus", OPERATOR, _get_in_doubt_status),
         RpcTarget("OperatorService/ResolveInDoubt", OPERATOR, _resolve),
+        RpcTarget(
+            "SettlementService/ListWindows", OPERATOR, lambda _: settlement_pb2.ListWindowsRequest(before=2)
+        ),
+        RpcTarget("SettlementService/GetWindow", OPERATOR, lambda _: settlement_pb2.GetWindowRequest(number=1)),
+        RpcTarget("SettlementService/CloseWindow", OPERATOR, lambda _: _CLOSE),
+        Settlements("SettlementService/SettleWindow", OPERATOR, lambda _: _SETTLE),
         Transactions(),
         RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
         RpcTarget(

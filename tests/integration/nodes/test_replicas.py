@@ -217,3 +217,22 @@ def test_leader_and_follower_report_the_users_file_in_force(nodes):
     path.write_text(json.dumps(json.loads(path.read_text()), indent=1))
     for name in REPLICAS["gateway"]:
         wait_until(lambda name=name: nodes.status(name).users_digest != before, f"the reload at {name}")
+
+
+def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
+    leader, follower = nodes.roles("gateway")
+    with nodes.client(at=follower) as alice, nodes.admin(follower) as admin, ThreadPoolExecutor(1) as pool:
+        for payee in ("bob@HDFC", "charlie@SBI"):
+            assert pay_until_decided(alice, alice.request(payee, 1000)) == pb.OUTCOME_COMMITTED
+        window, committed = admin.close_window(1, "priya").window, nodes.status(leader).gateway.committed
+        nodes.kill("SBI", signal.SIGSTOP)
+        settling = pool.submit(admin.settle_window, 1, "RTGS 1", "priya")
+        wait_until(lambda: nodes.status(leader).gateway.committed > committed, "the debt that does not need SBI")
+        nodes.kill(leader)
+        nodes.kill("SBI", signal.SIGCONT)
+        settling.result()  # The follower repeats the call once it leads.
+        wait_until(lambda: not admin.settle_window(1, "RTGS 1", "priya").remaining, "all debts cancelled")
+        again = admin.close_window(1, "priya")
+        assert (again.replayed, again.window.reference, again.window.debts) == (True, "RTGS 1", window.debts)
+        assert admin.get_window().number == 2
+        assert not any(any(bank.totals[0].due_to_minor.values()) for bank in admin.take_snapshot().banks)

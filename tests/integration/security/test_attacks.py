@@ -245,6 +245,11 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         call("BankService/GetTotals", CLIENT, "shell", node="SBI"),
         CODE.PERMISSION_DENIED,
     ),
+    *(
+        (f"{name} calls {rpc}", call(f"SettlementService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
+        for rpc in ("ListWindows", "GetWindow", "CloseWindow", "SettleWindow")
+        for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
+    ),
     ("a bank pays", call(PAY, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank logs in", call(LOGIN, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank commits at another", transact_as(BANK, "HDFC"), CODE.PERMISSION_DENIED),

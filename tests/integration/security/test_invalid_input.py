@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, operator_pb2, payment_pb2, registry_pb2
+from interbank.v1 import bank_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
 from nodes.core.models import DecisionMessage
 from tests.integration.security.target import CODE, AttackTarget, CallResult, transact_request
 from tests.support.prepares import make_prepare
@@ -48,6 +48,11 @@ def read(rpc: str, request: Message, *, user: str = "alice") -> Attack:
 
 def as_operator(rpc: str, request: Message, *, node: str = "gateway") -> Attack:
     return lambda target: target.call(rpc, request, node=node, files=target.operator)
+
+
+def settle(**wrong: Any) -> Attack:
+    request = settlement_pb2.SettleWindowRequest(**{"number": 1, "actor": "priya", "reference": "RTGS 1"} | wrong)
+    return as_operator("SettlementService/SettleWindow", request)
 
 
 def as_bank(rpc: str, request: Message, bank: str = "HDFC") -> Attack:
@@ -179,6 +184,15 @@ REGISTRY: list[tuple[str, Attack, Any]] = [
 ]
 
 OPERATORS: list[tuple[str, Attack, Any]] = [
+    (
+        "no window",
+        as_operator("SettlementService/CloseWindow", settlement_pb2.CloseWindowRequest(actor="a")),
+        INVALID,
+    ),
+    ("a future window", settle(number=2**64 - 1), NOT_FOUND),
+    ("the schedule as the actor", settle(actor="@gateway"), INVALID),
+    ("a blank reference", settle(reference=" "), INVALID),
+    ("a reference of two lines", settle(reference="a\nb"), INVALID),
     ("no id", as_operator("OperatorService/TracePayment", operator_pb2.TracePaymentRequest()), INVALID),
     (
         "an unknown id",

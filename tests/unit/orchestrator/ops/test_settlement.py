@@ -1,4 +1,4 @@
-"""Net positions at a snapshot and between two. Only an imbalance that persists is reported."""
+"""Net positions at a snapshot. Only an imbalance that persists is reported."""
 
 import json
 from contextlib import nullcontext
@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from interbank.v1 import bank_pb2
 from nodes.core.settlement import Clearing
-from orchestrator.cli.ledger import settlement
+from orchestrator.cli.settlement import settlement
 from orchestrator.ops.settlement import Settlement
 
 BALANCED, IMBALANCED = -5, -4
@@ -44,43 +44,6 @@ def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(
     assert {(each["bank"], each["decisions"]) for each in json.loads(done.stdout)} == {("HDFC", 7), ("SBI", 7)}
 
 
-def write_positions(path, at, decisions, owed_minor, since=None):
-    moment = {"since": since, "at": at, "decisions": decisions, "currency": "INR"}
-    path.write_text(
-        json.dumps(
-            [
-                {**moment, "bank": "HDFC", "net_minor": owed_minor, "owed_by_minor": {"SBI": owed_minor}},
-                {**moment, "bank": "SBI", "net_minor": -owed_minor, "owed_by_minor": {"HDFC": -owed_minor}},
-            ]
-        )
-    )
-    return str(path)
-
-
-def test_a_settlement_between_two_files_is_their_difference(tmp_path):
-    thursday = write_positions(tmp_path / "thursday.json", "2026-12-17T18:00:00Z", 100, 2_000)
-    friday = write_positions(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
-    both = CliRunner().invoke(settlement, ["--between", thursday, friday])
-    assert both.output.splitlines() == [
-        "BANK  WITH HDFC  WITH SBI     NET  CURRENCY",
-        "HDFC          -    -30.00  -30.00  INR",
-        "SBI      +30.00         -  +30.00  INR",
-        "sum                          0.00  INR",
-        "from 2026-12-17T18:00:00Z to 2026-12-18T18:00:00Z, 250 decisions",
-    ]
-    difference = tmp_path / "difference.json"
-    difference.write_text(CliRunner().invoke(settlement, ["--between", thursday, friday, "-o", "json"]).output)
-    other = tmp_path / "other.json"
-    other.write_text('[{"bank": "HDFC"}]')
-    for files, message in (
-        ([friday, thursday], "swap them"),
-        ([str(difference), friday], "has the changes since 2026-12-17T18:00:00Z"),
-        ([thursday, str(other)], "was not written by `cluster settlement -o json`"),
-    ):
-        refused = CliRunner().invoke(settlement, ["--between", *files])
-        assert (refused.exit_code, message in refused.output) == (2, True)
-
-
 def test_banks_without_payments_between_them_owe_nothing_on_either_side():
     """After a declined first payment, only the payer's bank has an entry for the other, of zero."""
     due = {"HDFC": {"SBI": 0}, "SBI": {}}
@@ -90,14 +53,6 @@ def test_banks_without_payments_between_them_owe_nothing_on_either_side():
         ["HDFC", "-", "0.00", "0.00", "INR"],
         ["SBI", "0.00", "-", "0.00", "INR"],
     ]
-
-
-def test_files_are_ordered_by_their_decisions_and_not_by_the_clock(tmp_path):
-    """With the files swapped, each bank would pay what it is owed."""
-    thursday = write_positions(tmp_path / "thursday.json", "2027-12-17T18:00:00Z", 100, 2_000)
-    friday = write_positions(tmp_path / "friday.json", "2026-12-18T18:00:00Z", 350, -1_000)
-    both = CliRunner().invoke(settlement, ["--between", thursday, friday])
-    assert "HDFC          -    -30.00  -30.00  INR" in both.output.splitlines()
 
 
 def test_with_many_banks_only_net_positions_are_shown_unless_the_output_wide():

@@ -1,0 +1,55 @@
+"""Closes settlement windows at fixed times of the day.
+
+The next time follows from when the open window began, which is in the database. So a restart or a failover
+closes no window twice, and any number of missed times close one.
+"""
+
+import asyncio
+import time
+from bisect import bisect_right
+from collections.abc import Sequence
+from datetime import datetime, timedelta, tzinfo
+
+from nodes.core.models import BY_GATEWAY
+from nodes.gateway.batch import GatewayState, close_window
+from nodes.gateway.engine import PaymentEngine
+
+DAY_S = 86_400
+_SLEEP_MAX_S = 30.0
+"""Bounds the delay after the clock has been set forward."""
+
+
+def parse_times(text: str) -> list[int]:
+    """Return the seconds since midnight of ``09:00,17:00``. Raises ValueError."""
+    return [(datetime.strptime(each, "%H:%M") - datetime(1900, 1, 1)).seconds for each in text.split(",")]
+
+
+def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> int:
+    """Return when local clocks next show one of ``times_s``, which are seconds since midnight in ascending order.
+
+    A time that daylight saving repeats counts once, and one that it skips is late by the length of the gap.
+    """
+    after = datetime.fromtimestamp(after_us // 1_000_000, time_zone)
+    midnight = after.replace(hour=0, minute=0, second=0)
+    days, index = divmod(bisect_right(times_s, (after - midnight).seconds), len(times_s))
+    return int((midnight + timedelta(days, times_s[index])).replace(fold=after.fold).timestamp()) * 1_000_000
+
+
+async def close_windows(engine: PaymentEngine, times_s: Sequence[int]) -> None:
+    """Close the open window whenever one of ``times_s`` has passed since it began, until cancelled."""
+    started_at_us = time.time_ns() // 1000
+
+    async def close_if_due(state: GatewayState) -> float:
+        began_at_us = state.windows.current(state.coordinator.totals).opened_at_us
+        if not began_at_us:
+            began_at_us = min(
+                [started_at_us, *(each.decided_at_us for each in await state.store.read_decisions(0, 1))]
+            )
+        now_us = time.time_ns() // 1000
+        if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:
+            await close_window(state, BY_GATEWAY, now_us)
+        return wait_us / 1_000_000
+
+    while times_s:
+        wait_s = await engine.query(close_if_due)
+        await asyncio.sleep(min(wait_s, _SLEEP_MAX_S))
