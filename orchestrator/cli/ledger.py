@@ -14,6 +14,7 @@ import click
 
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, payment_id_from_key
+from orchestrator.cli.accounts import payment_void
 from orchestrator.cli.options import (
     PAYMENT_ID,
     Group,
@@ -110,6 +111,9 @@ def audit(
 @click.group(cls=Group)
 def payment() -> None:
     """List payments, and find out what happened to one."""
+
+
+payment.add_command(payment_void)
 
 
 @payment.command("ls")

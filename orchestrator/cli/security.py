@@ -1,7 +1,6 @@
-"""The commands `certs` and `user`."""
+"""The command `certs`."""
 
 import json
-import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -11,10 +10,8 @@ from orchestrator.cli.options import (
     DURATION,
     Group,
     complete_node,
-    decode_password,
     folder_option,
     output_option,
-    password_option,
 )
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result, render_table
@@ -247,40 +244,3 @@ def _describe_use(row: "CertificateStatus", served: str | None) -> str:
     if served is None:
         return "-"
     return "yes" if served == row.serial else f"no, still {served}"
-
-
-@click.group(cls=Group)
-def user() -> None:
-    """Tools for users.json, the only place where users are defined."""
-
-
-@user.command("hash-password")
-@password_option
-@output_option
-def hash_password(*, password: str | None, output: str) -> None:
-    """Print the hash of a password, for "password_hash" in users.json.
-
-    The password is prompted for, read from --password-file, or piped in. It is never taken from the command
-    line, where others could see it, nor from CLUSTER_PASSWORD, which is the one that you log in with.
-
-    \b
-    Examples:
-      cluster user hash-password
-      cluster user hash-password --password-file new-password.txt
-    """
-    from nodes.security.passwords import hash_password, validate_new_password
-
-    password = _read_password() if password is None else password
-    try:
-        validate_new_password(password)
-    except ValueError as error:
-        raise click.ClickException(f"the password {error}") from None
-    hashed = hash_password(password)
-    click.echo(json.dumps({"password_hash": hashed}) if output == "json" else hashed)
-
-
-def _read_password() -> str:
-    if not sys.stdin.isatty():
-        return decode_password(sys.stdin.buffer.read(), "the piped password")
-    password: str = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
-    return password

@@ -88,7 +88,7 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
         return
     yield CheckResult("users", "ok", f"{len(users)} users")
     if names := users_with_demo_password(config):
-        advice = "before real use, replace them with `cluster user hash-password`"
+        advice = "before real use, replace them with `cluster user passwd NAME`"
         yield CheckResult("passwords", "warn", f"well-known demo passwords: {', '.join(names)}", advice)
 
 

@@ -8,7 +8,7 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.followups import void_of
-from nodes.core.models import BY_OPERATOR, STATUS_CHANGES, THE_BANK, Kind, Payment
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, STATUS_CHANGES, THE_BANK, Kind, Payment
 from nodes.core.validation import ValidationError, validate_followup
 from nodes.gateway.api.transactions import Transactions
 from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
@@ -42,9 +42,9 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         """Release an authorization without its payee."""
         key = _parse_order(request, None), BY_OPERATOR
         found = await self._transactions.find_original(Kind.VOID, key, request.original_id, request.original_payer)
-        if found.kind is not Kind.AUTHORIZATION:
-            # Not a recorded decline: a void of a deposit, for example, is not a valid transaction.
-            raise invalid_fields(("original_id", f"must be an authorization, not a {found.kind.name.lower()}"))
+        if found.initiator in (BY_OPERATOR, BY_GATEWAY):
+            # Not a recorded decline: a void of a deposit, for example, would not be a well-formed record.
+            raise invalid_fields(("original_id", "must be the id of an authorization"))
         answer = await self._transactions.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
@@ -83,7 +83,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
 
 def _parse_change(request: pb.ChangeAccountRequest) -> Payment:
     """Return the transaction that a request describes. A bank would end its stream over a malformed one."""
-    if request.kind not in _FUNDING | STATUS_CHANGES:
+    if int(request.kind) not in _FUNDING | STATUS_CHANGES:
         raise invalid_fields(("kind", "must be DEPOSIT, WITHDRAWAL, FREEZE, UNFREEZE or CLOSE"))
     kind, account = Kind(request.kind), split_account(request.account)
     payment_id = _parse_order(request, request.amount_minor if kind in _FUNDING else None)

@@ -1,0 +1,169 @@
+"""The operator's commands for accounts, `account` and `payment void`. Each change is a transaction."""
+
+import json
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from interbank.money import format_money, parse_amount
+from interbank.names import fold_bank, fold_user, normalize_account, payment_id_from_key
+from nodes.core.models import Kind, Reason
+from orchestrator.cli.options import Group, by_option, folder_option, output_option
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import print_result, render_table
+from orchestrator.output.errors import DECLINED, FAILED, OK, CommandError
+
+_RETRY_FOR_S = 30.0
+_SUMS = "posted", "held", "reserved", "available"
+_ADVICE = {
+    "payer_account_not_found": "there is no such account",
+    "payee_account_not_found": "there is no such account",
+    "payee_cannot_receive": "the account is frozen or closed",
+    "account_not_empty": "void its authorizations and withdraw its balance first",
+    "bank_unavailable": "when the bank is back, try again under a new --id",
+}
+
+
+@click.group(cls=Group)
+def account() -> None:
+    """List, fund, freeze and close accounts."""
+
+
+@account.command("ls")
+@click.option("--bank", type=fold_bank, default="", metavar="BANK", help="Only the accounts at this bank.")
+@click.option("--of", "user", type=fold_user, default="", metavar="USER", help="Only this user's accounts.")
+@click.option("--status", type=click.Choice(["active", "frozen", "closed"]))
+@output_option
+@folder_option
+def account_ls(*, bank: str, user: str, status: str | None, output: str, folder: ClusterFolder) -> None:
+    """List the accounts, with their status and balances.
+
+    Exit code: 0, or 1 if a bank is unavailable.
+
+    \b
+    Examples:
+      cluster account ls --of alice
+      cluster account ls --bank HDFC --status frozen -o json
+    """
+    from nodes.core.ledger import AccountStatus
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        listed = gateway.list_accounts(bank=bank, user=user, status=status and AccountStatus[status.upper()])
+    names = {each.value: each.name.lower() for each in AccountStatus}
+    accounts: list[dict[str, Any]] = [
+        {"account": each.account, "status": names.get(each.status, "unknown"), "currency": each.currency}
+        | {f"{name}_minor": getattr(each, f"{name}_minor") for name in _SUMS}
+        for each in listed.accounts
+    ]
+    if output == "json":
+        click.echo(json.dumps({"accounts": accounts, "unavailable_banks": list(listed.unavailable_banks)}))
+    elif accounts:
+        rows = [["ACCOUNT", "STATUS", *map(str.upper, _SUMS)]]
+        for each in accounts:
+            sums = [format_money(each[f"{name}_minor"], each["currency"]) for name in _SUMS]
+            rows.append([each["account"], each["status"], *sums])
+        click.echo("\n".join(render_table(rows)))
+    elif not listed.unavailable_banks:
+        click.echo("No accounts.")
+    for name in listed.unavailable_banks:
+        click.echo(f"{name} is unavailable, so its accounts are missing", err=True)
+    sys.exit(FAILED if listed.unavailable_banks else OK)
+
+
+def _transaction_options(command: Any, *, is_id_required: bool = False) -> Any:
+    key = "The idempotency key: any text. Repeating a command with the same key changes nothing more."
+    id_option = click.option(
+        "--id", "payment_id", type=payment_id_from_key, required=is_id_required, metavar="KEY", help=key
+    )
+    reason_option = click.option("--reason", "memo", required=True, help="Why; recorded permanently.")
+    return id_option(reason_option(by_option(output_option(folder_option(command)))))
+
+
+def _add_change(name: str, kind: Kind, summary: str, example: str) -> None:
+    """Add the command ``account NAME``, which orders a transaction of ``kind``."""
+
+    def change(*, amount: str = "0", output: str, folder: ClusterFolder, **fields: Any) -> None:
+        from interbank.v1.account_pb2 import ChangeAccountRequest
+        from interbank.v1.payment_pb2 import TransactionKind
+        from orchestrator.config.cluster_yaml import load_config
+        from orchestrator.ops.admin_client import connect_gateway
+
+        config = load_config(folder.config)
+        try:
+            fields |= {"amount_minor": parse_amount(amount, config.currency), "currency": config.currency}
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="AMOUNT") from None
+        request = ChangeAccountRequest(kind=TransactionKind.ValueType(kind), **fields)
+        with connect_gateway(config) as gateway:
+            _order(gateway.change_account, request, output)
+
+    moves_money = kind in (Kind.DEPOSIT, Kind.WITHDRAWAL)
+    command = _transaction_options(change, is_id_required=moves_money)
+    command = click.argument("amount")(command) if moves_money else command
+    text = f"{summary}\n\nExit code: 0, or 3 if it is declined.\n\n\b\nExamples:\n  cluster account {name} "
+    account.command(name, help=f"{text}alice@HDFC {example}")(
+        click.argument("account", type=normalize_account)(command)
+    )
+
+
+_add_change("deposit", Kind.DEPOSIT, "Add money to an account.", "100 --id slip-17 --reason cash")
+_add_change("withdraw", Kind.WITHDRAWAL, "Take money out of an account.", "100 --id slip-18 --reason cash")
+_add_change("freeze", Kind.FREEZE, "Stop an account from paying and receiving.", '--reason "case 12"')
+_add_change("unfreeze", Kind.UNFREEZE, "Let a frozen account pay and receive again.", '--reason "case 12"')
+_add_change("close", Kind.CLOSE, "Close an empty account, permanently.", '--reason "moved abroad"')
+
+
+@click.command("void")
+@click.argument("original_id", metavar="ID|KEY", type=payment_id_from_key)
+@click.option("--of", "original_payer", type=fold_user, metavar="PAYER", help="If several payers used the id.")
+@_transaction_options
+def payment_void(*, output: str, folder: ClusterFolder, **fields: Any) -> None:
+    """End an authorization without its payee, and release the reservation.
+
+    Exit code: 0, or 3 if it is declined.
+
+    \b
+    Examples:
+      cluster payment void order-1042 --of alice --reason "the shop has closed"
+    """
+    from interbank.v1.account_pb2 import VoidAuthorizationRequest
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.ops.admin_client import connect_gateway
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        _order(gateway.void_authorization, VoidAuthorizationRequest(**fields), output)
+
+
+def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
+    """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
+    from tenacity import Retrying
+
+    from interbank import ClientError, FailedPrecondition, retry
+    from interbank.models import new_payment_id
+
+    request.payment_id = request.payment_id or new_payment_id()
+    try:
+        response = Retrying(**retry.policy(_RETRY_FOR_S))(call, request)
+    except FailedPrecondition as error:
+        raise CommandError(
+            f"this --id was used for a different request: `cluster payment show {request.payment_id}` shows it"
+        ) from error
+    except ClientError as error:
+        if retry.is_transient(error):
+            error.add_note(f"the outcome is unknown: repeat the command with --id {request.payment_id}")
+        raise
+    decided = response.payment
+    kind, reason = Kind(decided.kind).name.lower(), Reason(decided.reason).name.lower() if decided.reason else ""
+    name = decided.payee_account if decided.kind == Kind.DEPOSIT else decided.payer_account
+    amount = f" of {format_money(decided.amount_minor, decided.currency)}" if decided.amount_minor else ""
+    outcome = "declined" if reason else "committed"
+    details = [f"{name}: {kind}{amount} {outcome}", reason.replace("_", " "), _ADVICE.get(reason)]
+    replay = " (the recorded outcome of this --id; nothing was done again)" if response.replayed else ""
+    fields = {"payment_id": decided.payment_id, "kind": kind, "account": name, "outcome": outcome}
+    fields |= {"reason": reason, "amount_minor": decided.amount_minor, "currency": decided.currency}
+    print_result(output, ": ".join(filter(None, details)) + replay, **fields, replayed=response.replayed)
+    sys.exit(DECLINED if reason else OK)

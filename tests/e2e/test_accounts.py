@@ -1,0 +1,34 @@
+"""`cluster user` and `cluster account` on a running cluster with replicas. docs/accounts.md shows the rest."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from tests.support.replicated import ReplicatedCluster
+
+pytestmark = pytest.mark.cluster
+PASSWORD = "correct horse battery"
+
+
+def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(tmp_path):
+    with ReplicatedCluster(tmp_path, lease_duration="3s") as cluster:
+        cluster.run("up")
+        added = cluster.run("user", "add", "frank", "--account", "hdfc=5", "-o", "json", stdin=PASSWORD)
+        assert json.loads(added.stdout) == {"user": "frank", "change": "added", "notes": []}
+        balance = "shell", "-u", "frank", "-e", "balance"
+        assert "₹5.00" in cluster.run(*balance, password=PASSWORD).stdout
+
+        deposit = "account", "deposit", "frank@HDFC", "10", "--id", "slip-1", "--reason", "cash", "-o", "json"
+        os.kill(cluster.nodes()[cluster.leader("gateway")]["pid"], signal.SIGKILL)
+        results = [json.loads(cluster.run(*deposit).stdout) for _ in range(2)]
+        assert [(each["outcome"], each["replayed"]) for each in results] == [
+            ("committed", False),
+            ("committed", True),
+        ]
+        [listed] = json.loads(cluster.run("account", "ls", "--of", "frank", "-o", "json").stdout)["accounts"]
+        assert (listed["account"], listed["status"], listed["posted_minor"]) == ("frank@HDFC", "active", 1500)
+
+        cluster.run("user", "disable", "frank")
+        assert "wrong" in cluster.run(*balance, password=PASSWORD, expect=1).stderr

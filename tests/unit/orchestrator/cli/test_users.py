@@ -1,0 +1,107 @@
+"""`cluster user` hashes passwords, and edits the users.json of a stopped cluster."""
+
+import json
+import stat
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from click.testing import CliRunner
+
+from nodes.security import passwords
+from nodes.security.passwords import verify_password
+from orchestrator.cli.users import hash_password, user
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops.users import write_user
+
+PASSWORD = "correct horse battery"
+HASH = passwords.hash_password("alice123")
+
+
+@pytest.fixture
+def users(tmp_path):
+    banks = "banks: {HDFC: {address: localhost:1001}, SBI: {address: sbi.example.org:1002, runs: elsewhere}}"
+    (tmp_path / "cluster.yaml").write_text(f"gateway: {{address: gateway.example.org:1000}}\n{banks}\n")
+    entry = f'"name": "Alice", "role": "customer", "password_hash": "{HASH}", "accounts": {{"HDFC": 10.10}}'
+    (tmp_path / "users.json").write_text(f'{{"users": [{{{entry}}}]}}')
+    (tmp_path / "users.json").chmod(0o640)
+    return tmp_path / "users.json"
+
+
+def invoke(users, command, password=PASSWORD):
+    return CliRunner().invoke(user, [*command.split(), "-f", str(users.with_name("cluster.yaml"))], input=password)
+
+
+def test_adding_a_user_keeps_the_other_entries_and_the_mode_and_names_the_remote_bank(users):
+    [alice] = json.loads(users.read_text())["users"]
+    output = invoke(users, "add Frank --account hdfc --account SBI=1,500").output
+    kept, frank = json.loads(users.read_text())["users"]
+    assert (kept, "10.10" in users.read_text(), stat.S_IMODE(users.stat().st_mode)) == (alice, True, 0o640)
+    assert verify_password(PASSWORD, frank.pop("password_hash"))
+    assert frank == {"name": "frank", "role": "customer", "accounts": {"HDFC": "0.00", "SBI": "1,500.00"}}
+    assert "SBI runs elsewhere" in output
+    exported = load_config(users.with_name("cluster.yaml")).folder.accounts("SBI")
+    assert json.loads(exported.read_text())["accounts"] == {"frank": 150_000}
+
+
+def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_show(users):
+    for command, status in ("disable", "disabled"), ("passwd", "disabled"), ("enable", "enabled"):
+        assert invoke(users, f"{command} alice").exit_code == 0
+        listed = json.loads(invoke(users, "ls -o json").output)["users"]
+        assert listed == [{"name": "alice", "role": "customer", "status": status, "banks": ["HDFC"]}]
+    assert verify_password(PASSWORD, json.loads(users.read_text())["users"][0]["password_hash"])
+
+
+@pytest.mark.parametrize(
+    ("command", "password", "error"),
+    [
+        ("add ALICE", PASSWORD, "alice is already in users.json"),
+        ("add fr@nk", PASSWORD, "not a valid name"),
+        ("add frank --account AXIS", PASSWORD, "must be one of HDFC, SBI"),
+        ("add frank --account HDFC --account hdfc", PASSWORD, "only once"),
+        ("add frank --account HDFC=-1", PASSWORD, "--account"),
+        ("add zaphod", "zaphod2026", "easy to guess"),
+        ("passwd frank", PASSWORD, "there is no user frank"),
+    ],
+)
+def test_a_refused_change_leaves_the_file_alone(users, command, password, error):
+    before = users.read_bytes()
+    result = invoke(users, command, password)
+    assert error in f"{result.output}{result.exception}"
+    assert (result.exit_code != 0, users.read_bytes()) == (True, before)
+
+
+def test_concurrent_changes_all_count(users):
+    config, fields = load_config(users.with_name("cluster.yaml")), {"role": "auditor", "password_hash": HASH}
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda number: write_user(config, f"u{number}", fields, is_new=True), range(8)))
+    assert len(json.loads(users.read_text())["users"]) == 9
+
+
+def test_the_new_password_is_hashed_and_not_the_one_in_the_environment(monkeypatch):
+    monkeypatch.setenv("CLUSTER_PASSWORD", "alice123")
+    result = CliRunner().invoke(hash_password, input="new secret\n")
+    assert verify_password("new secret", result.output.strip())
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_password_from_windows_is_the_same_password(tmp_path, encoding):
+    content = "žluťoučký kůň\r\n".encode(encoding)
+    (tmp_path / "password").write_bytes(content)
+    for arguments in ([], ["--password-file", str(tmp_path / "password")]):
+        result = CliRunner().invoke(hash_password, arguments, input=content)
+        assert verify_password("žluťoučký kůň", result.output.strip())
+
+
+def test_a_password_in_a_legacy_encoding_is_rejected():
+    result = CliRunner().invoke(hash_password, input="žluťoučký kůň".encode("cp1250"))
+    assert "save it as UTF-8" in str(result.exception)
+
+
+def test_a_short_password_is_rejected():
+    result = CliRunner().invoke(hash_password, input="bob1234\n")
+    assert (result.exit_code, "at least 8 characters" in result.output) == (1, True)
+
+
+def test_an_empty_input_is_rejected():
+    result = CliRunner().invoke(hash_password)
+    assert (result.exit_code, "password" in result.output) == (1, True)
