@@ -364,7 +364,7 @@ class ShellSession:
             amount = () if command.amount is None else (command.amount, self._currency)
             call = getattr(self._client, command.verb)
             call = partial(call, command.original, *amount, payer=command.payer, memo=command.memo)
-        return Retrying(**policy(self._patience_s))(self.query, lambda _: call(idempotency_key=key))
+        return Retrying(**policy(self._patience_s))(lambda: self.query(lambda _: call(idempotency_key=key)))
 
     def _is_resendable(self, item: OutboxItem) -> bool:
         """Return whether the gateway decides about an item's key, which may have been paid from elsewhere."""

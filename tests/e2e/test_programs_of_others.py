@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -78,3 +79,15 @@ def test_a_client_in_node_does_not_send_for_ever_what_is_too_large(cluster, with
     currency = 'currency: "INR",'
     done = pay_from_node(cluster, with_packages, currency, f'{currency} memo: "x".repeat(200_000),')
     assert re.search("RESOURCE_EXHAUSTED: .*larger than max", done.stderr)
+
+
+def test_a_random_mix_of_all_kinds_from_node_agrees_with_its_model_through_a_crash(cluster, with_packages):
+    shutil.copy(Path(__file__).parent / "mix.mjs", with_packages)
+    arguments = cluster.folder, ROOT / "proto", cluster.gateway_port, cluster.nodes()["gateway"]["pid"], 1
+    done = run(with_packages, "node", "mix.mjs", *map(str, arguments))
+    assert done.returncode == 0, done.stderr
+    assert set(json.loads(done.stdout)) >= {
+        *("Pay", "Refund", "Authorize", "Capture", "Void", "retried UNAVAILABLE"),
+        *("NOT_REFUNDABLE", "EXCEEDS_REFUNDABLE", "NOT_AN_AUTHORIZATION", "ALREADY_CAPTURED", "ALREADY_VOIDED"),
+    }
+    cluster.run("audit")

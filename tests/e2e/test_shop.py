@@ -143,6 +143,21 @@ def test_a_smaller_payment_under_the_key_of_an_order_does_not_pay_for_it(shops, 
     assert (shop.show(order), shop.pay(order)) == ((200, "open"), (400, "open"))
 
 
+def test_an_authorization_under_the_key_of_an_order_does_not_pay_for_it(shops, cluster):
+    shop = shops["sync"]
+    order = shop.order()
+    reserved = cluster.client("alice").authorize("alice@ICICI", "bob@HDFC", "499", "INR", idempotency_key=order)
+    assert (reserved.outcome, shop.show(order), shop.pay(order)) == ("committed", (200, "open"), (400, "open"))
+
+
+def test_a_return_is_refunded_once(shops, cluster, orders_paid):
+    shop = shops["sync"]
+    assert shop.pay(order := shop.order()) == COMMITTED
+    command, env = [sys.executable, "-m", "flask", "--app=shop", "refund", order, "1"], shop.server.environ()
+    outputs = [subprocess.check_output(command, cwd=shop.folder, env=env).strip() for _ in range(2)]
+    assert (outputs, orders_paid()) == ([b"committed"] * 2, 0)
+
+
 def test_the_faults_of_the_fixture_last_as_long_as_their_block(cluster):
     with cluster.pause("SBI"), cluster.delay("HDFC->gateway", 0.25):
         active = json.loads(cluster.run("chaos", "ls", "-o", "json").stdout)

@@ -24,10 +24,12 @@ from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
 
 
 class Shell:
-    def __init__(self, path, *, is_json=False, is_interactive=False, passwords=None, answers=()):
+    def __init__(self, path, *, is_json=False, is_interactive=False, passwords=None, answers=(), **options):
         self.gateway = FakeGateway()
         passwords = passwords or Passwords("alice123")
-        self.session = ShellSession(self.gateway, Outbox(path / "outbox.db"), "INR", passwords=passwords)
+        self.session = ShellSession(
+            self.gateway, Outbox(path / "outbox.db"), "INR", passwords=passwords, **options
+        )
         given = iter(answers)
         self.interpreter = Interpreter(
             self.session, is_json=is_json, is_interactive=is_interactive, prompt=lambda _: next(given)

@@ -1,0 +1,71 @@
+"""Refunds and authorizations through the shell and the asyncio client. docs/refunds.md has the ordinary cases."""
+
+import asyncio
+import json
+from datetime import timedelta
+
+import pytest
+
+import interbank
+from interbank.names import payment_id_from_key
+from tests.support.timing import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+def run_lines(cluster, user, *lines):
+    """Return the exit code, and the JSON result of each line."""
+    options = "-u", user, "-o", "json", "--keep-going"
+    done = cluster.run("shell", *options, stdin="\n".join(lines), password=f"{user}123", expect=None)
+    return done.returncode, [json.loads(line) for line in done.stdout.splitlines()[1:]]
+
+
+def test_a_key_that_two_payers_have_used_needs_of_and_a_repeated_refund_returns_nothing_more(cluster):
+    for user in ("alice", "charlie"):
+        cluster.shell(user, "pay bob@HDFC 10 from ICICI id shared")
+    refund = "refund shared of charlie id back"
+    lines = "refund shared of alice id again", "refund shared of alice", "refund shared", "refund nothing"
+    code, (first, again, other, nothing_left, ambiguous, unknown, conflict, original) = run_lines(
+        cluster, "bob", refund, refund, *lines, "refund shared 1 of charlie id back", "payment back"
+    )
+    assert code == 3
+    assert (first["payment"]["payee_account"], first["payment"]["amount_minor"]) == ("charlie@ICICI", 1000)
+    assert again["payment"] == first["payment"] | {"replayed": True}
+    assert (other["payment"]["state"], nothing_left["payment"]["reason"]) == ("committed", "exceeds_refundable")
+    assert "`of PAYER`: is required, because 'shared' was used by alice, charlie" in ambiguous["error"]
+    assert unknown["error"] == "bob has received no payment 'nothing'"
+    assert "idempotency key of another payment" in conflict["error"]
+    assert original["payments"][0]["original_id"] == payment_id_from_key("shared")
+
+
+def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires(cluster):
+    lines = "authorize bob@HDFC 7 from SBI id long", "authorize bob@HDFC 5 from SBI for 1s id short", "void long"
+    code, (*_, void) = run_lines(cluster, "alice", *lines)
+    assert (code, void["error"]) == (1, "only the payee of 'long' may void it")
+    wait_until(lambda: "(₹7.00 reserved)" in cluster.shell("alice", "balance SBI"), "one has expired")
+    shown = cluster.shell("bob", "payment short", "capture short", expect=3)
+    assert "authorized ₹5.00, expired\nExpired by " in shown
+    assert "Not captured: authorization expired (ask the payer" in shown
+
+
+async def test_concurrent_refunds_of_the_asyncio_client_return_only_what_it_captured(cluster):
+    options = f"localhost:{cluster.gateway_port}", cluster.folder / "certs", "shell"
+    async with interbank.AsyncClient(*options) as alice, interbank.AsyncClient(*options) as bob:
+        await alice.login("alice", "alice123")
+        await bob.login("bob", "bob123")
+        terms = "alice@ICICI", "bob@HDFC", "10", "INR"
+        kept, dropped = [await alice.authorize(*terms, duration=timedelta(hours=1)) for _ in range(2)]
+        assert (await bob.void(dropped.payment_id)).outcome == "committed"
+        assert (await bob.capture(kept.payment_id, "7", "INR")).released_minor == 300
+        refunds = await asyncio.gather(*(bob.refund(kept.payment_id, amount_minor=200) for _ in range(6)))
+        assert sum(each.moved_minor for each in refunds) == 600
+        assert (await alice.payment(kept.payment_id)).refunded_minor == 600
+
+
+def test_a_refund_is_not_queued_while_the_gateway_is_down(cluster):
+    cluster.shell("alice", "pay bob@HDFC 3 from ICICI id late")
+    cluster.run("down")
+    done = cluster.run("shell", "-u", "bob", "--wait=1ms", "-e", "refund late", password="bob123", expect=1)
+    assert "This attempt was not started. It is not queued: repeat the line with `id " in done.stderr
+    cluster.run("up")
+    assert "Refunded ₹3.00" in cluster.shell("bob", f"refund late {done.stderr.split('`')[-2]}")

@@ -1,0 +1,120 @@
+"""What both clients send for refunds and authorizations, and what a payee may conclude from a transaction."""
+
+import inspect
+from datetime import timedelta
+
+import pytest
+
+from interbank import (
+    AsyncClient,
+    Client,
+    ClientError,
+    DeadlineExceeded,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    PaymentRequest,
+    PaymentView,
+    describe_reason,
+    retry,
+)
+from interbank.names import payment_id_from_key
+from interbank.v1 import payment_pb2 as pb
+from nodes.core.models import TRANSFERS
+from tests.unit.client.test_retry import ACCOUNTS, ID, TLS
+
+DONE = pb.RefundResponse(payment=pb.Payment(outcome=pb.OUTCOME_COMMITTED), replayed=True)
+ORIGINAL = {"payment_id": ID, "original_id": payment_id_from_key("a")}
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+def call(request, monkeypatch):
+    """Return a function that calls a method, and returns its result or error and the messages that it sent."""
+    monkeypatch.setattr(retry, "_BACKOFF", lambda _: 0.001)
+
+    async def call(method, *arguments, answers=(DONE,), **options):
+        client, sent = request.param("nowhere:1", TLS), []
+
+        def respond(_, message, *__, **___):
+            sent.append(message)
+            if isinstance(answer := answers[len(sent) - 1], Exception):
+                raise answer
+            return answer
+
+        async def respond_async(*arguments):
+            return respond(*arguments)
+
+        client._authorized = respond if request.param is Client else respond_async
+        try:
+            result = getattr(client, method)(*arguments, idempotency_key="order-1", **options)
+            return await result if inspect.isawaitable(result) else result, sent
+        except ClientError as error:
+            return error, sent
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "message"),
+    [
+        (("refund", "a"), {}, pb.RefundRequest(**ORIGINAL)),
+        (("refund", "a"), {"amount_minor": 0}, pb.RefundRequest(**ORIGINAL, amount_minor=0)),  # not "all"
+        (("capture", "a", "1.50", "inr"), {}, pb.CaptureRequest(**ORIGINAL, amount_minor=150)),
+        (("void", "a"), {"payer": "al", "memo": "m"}, pb.VoidRequest(**ORIGINAL, original_payer="al", memo="m")),
+        (
+            ("authorize", *ACCOUNTS, "1", "INR"),
+            {"duration": timedelta(0), "memo": "m"},  # not the default duration
+            pb.AuthorizeRequest(
+                payment_id=ID,
+                payer_account=ACCOUNTS[0],
+                payee_account=ACCOUNTS[1],
+                amount_minor=100,
+                currency="INR",
+                memo="m",
+                duration={},
+            ),
+        ),
+    ],
+)
+async def test_the_same_request_is_repeated_until_it_has_an_outcome(call, arguments, options, message):
+    result, sent = await call(*arguments, answers=(DeadlineExceeded("x"), DONE), **options)
+    assert (result.outcome, result.replayed, sent) == ("committed", True, [message] * 2)
+
+
+async def test_a_rejection_after_an_attempt_without_a_response_leaves_the_outcome_unknown(call):
+    error, _ = await call("refund", "a", answers=(DeadlineExceeded("x"), NotFound("x")))
+    assert (type(error), error.payment_id) == (OutcomeUnknown, ID)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options"),
+    [
+        (("refund", ""), {}),
+        (("refund", "a", "1"), {}),
+        (("refund", "a", "", "INR"), {}),
+        (("refund", "a", 1.5, "INR"), {}),
+        (("capture", "a"), {"amount_minor": 2**63}),
+        (("void", "a"), {"memo": 1}),
+        (("authorize", *ACCOUNTS, "1", "INR"), {"duration": 3}),
+    ],
+)
+async def test_an_invalid_request_is_not_sent(call, arguments, options):
+    error, sent = await call(*arguments, **options)
+    assert (type(error), error.payment_id, sent) == (InvalidArgument, ID, [])
+
+
+@pytest.mark.parametrize("kind", [*pb.TransactionKind.values(), 99])
+def test_only_a_payment_fulfills_an_order_and_only_transfers_move_money(kind):
+    order = PaymentRequest.create(*ACCOUNTS, "1", "INR")
+    message = pb.Payment.FromString(order.to_proto().SerializeToString())
+    message.kind, message.outcome = kind, pb.OUTCOME_COMMITTED
+    view = PaymentView.from_proto(message)
+    assert view.fulfills(order) == (kind == pb.TRANSACTION_KIND_PAYMENT)
+    assert view.moved_minor == (100 if kind in TRANSFERS else 0)
+
+
+def test_every_reason_that_is_not_obvious_comes_with_advice():
+    names = [name for name, number in pb.DeclineReason.items() if number > pb.DECLINE_REASON_NOT_AUTHORIZED]
+    assert [
+        name for name in names if "(" not in describe_reason(name.removeprefix("DECLINE_REASON_").lower())
+    ] == []
