@@ -57,7 +57,7 @@ WHERE sequence = ANY (ARRAY(
 _HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC")
 _HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC")
 _FOLLOWUPS = """
-WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome = 2
+WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome <> 3
 ORDER BY reference_payer, sequence LIMIT $3
 """
 _DUE = """

@@ -87,7 +87,7 @@ class Table(Columns[Stored]):
         """Return the sum of the committed records that refer to each transaction, for those that have any."""
         rows = await connection.execute(
             f"SELECT reference_id, reference_payer, min(kind), sum(amount_minor) FROM {self._name}"
-            " WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome = 2 GROUP BY 1, 2",
+            " WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome <> 3 GROUP BY 1, 2",
             array({payment_id for payment_id, _ in references}, "bytea"),
         )
         found = {(id_, payer): Followups(Kind(kind), int(total)) for id_, payer, kind, total in rows}

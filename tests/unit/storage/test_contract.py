@@ -1,14 +1,17 @@
-"""The contract that every store must pass. It uses only `nodes.storage.interface`.
+"""The contract that every store must pass. It uses SQL only to tamper and to build an old database.
 
 To test another kind of store, add it to `KINDS`.
 """
 
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
+from zoneinfo import ZoneInfo
 
+import apsw
 import pytest
 from msgspec.structs import fields, replace
 
 from nodes.common.file_watch import FileWatch
+from nodes.core.followups import Followups
 from nodes.core.hash_chain import (
     ChainHead,
     ChainPage,
@@ -19,13 +22,26 @@ from nodes.core.hash_chain import (
     genesis_head,
 )
 from nodes.core.heuristic import Resolution
-from nodes.core.ledger import BALANCE_MAX, Account, Entry, Hold, LedgerChanges
-from nodes.core.models import Contradiction, Decision, Outcome, TransactionKey
+from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Contradiction, Decision, Kind, Outcome, TransactionKey
 from nodes.core.records import GATEWAY, PasswordOverride, Recovery
+from nodes.core.settlement import Window
+from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at
 from nodes.storage.copy import copy_bank, copy_gateway
-from nodes.storage.interface import Counters, DatabaseError, DatabaseInUse, GatewayChanges, Session, SessionChanges
+from nodes.storage.interface import (
+    Counters,
+    DatabaseError,
+    DatabaseInUse,
+    GatewayChanges,
+    Session,
+    SessionChanges,
+    TamperDetected,
+)
 from nodes.storage.postgres import lease
+from nodes.storage.postgres import schema as postgres_schema
+from nodes.storage.sqlite import schema as sqlite_schema
+from tests.support.databases import alter
 from tests.support.stored_records import (
     DECLINED,
     HOLD,
@@ -77,6 +93,20 @@ class Node:
 def new_database(request, monkeypatch):
     monkeypatch.setattr(lease, "_EXPIRY_MS", 0)  # A store that has failed does not resign.
     return lambda name: database_at(KINDS[request.param](request.getfixturevalue, name))
+
+
+@pytest.fixture
+def tamper(request):
+    """Provide a function that executes SQL on the database of a stopped node, past its triggers."""
+
+    def tamper(database, statement):
+        if database.is_shared:
+            statement = f"SET search_path = interbank; SET session_replication_role = replica; {statement}"
+            request.getfixturevalue("postgres").sql(statement, database.location)
+        else:
+            alter(database.path, statement)
+
+    return tamper
 
 
 @pytest.fixture
@@ -252,8 +282,18 @@ async def test_decisions_are_counted_and_read_by_sequence_after_a_restart(gatewa
         decision(3, Outcome.PENDING),
         decision(3, amount_minor=0),
         decision(3, payment_id=b"short"),
+        decision(3, payment_id=bytes([1]) * 16, payer="carol", initiator="alice"),
+        decision(3, amount_minor=0, kind=Kind.VOID),
     ],
-    ids=["same payment", "same sequence", "pending", "commits nothing", "short id"],
+    ids=[
+        "same payment",
+        "same sequence",
+        "pending",
+        "commits nothing",
+        "short id",
+        "same initiator",
+        "voids nothing",
+    ],
 )
 async def test_an_impossible_decision_fails_its_whole_batch(gateway, refused):
     await commit_gateway(gateway.store, [decision(1)])
@@ -370,6 +410,159 @@ async def test_sessions_and_passwords_are_created_changed_and_removed(gateway):
     assert (await store.sessions(), await store.password_overrides()) == ([c, a], {"alice": new})
 
 
+# -- kinds of transaction -------------------------------------------------------
+
+
+def key(sequence):
+    return bytes([sequence]) * 16, "alice"
+
+
+def authorization(sequence, expires_at_us, *outcome, **changed):
+    return decision(sequence, *outcome, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, **changed)
+
+
+def followup(sequence, kind, original, *outcome, **changed):
+    return decision(sequence, *outcome, kind=kind, reference=key(original), **changed)
+
+
+def sequences(decisions):
+    return [each.sequence for each in decisions]
+
+
+async def test_an_idempotency_key_belongs_to_whoever_ordered_the_transaction(gateway):
+    own = decision(1, payment_id=ID)
+    freeze = decision(2, payment_id=ID, kind=Kind.FREEZE, amount_minor=0, initiator=BY_OPERATOR)
+    await commit_gateway(gateway.store, [own, freeze])
+    store = await gateway.restart()
+    assert await store.load_decisions([(ID, BY_OPERATOR), (ID, "bob")]) == {(ID, BY_OPERATOR): freeze}
+    assert await store.newest_committed("HDFC") == TransactionKey(ID, BY_OPERATOR, 1)
+
+
+async def test_a_history_has_what_is_visible_to_the_user_in_both_directions(gateway):
+    initiators = "", "bob", BY_OPERATOR, BY_GATEWAY
+    cases = [(each, outcome) for each in initiators for outcome in (Outcome.COMMITTED, Outcome.DECLINED)]
+    await commit_gateway(
+        gateway.store, [decision(n, outcome, initiator=each) for n, (each, outcome) in enumerate(cases, 1)]
+    )
+    for user, expected in {"alice": [1, 2, 3, 5, 7], "bob": [1, 3, 4, 5, 7], "carol": []}.items():
+        assert sequences(await gateway.store.history(user, END, 9)) == expected[::-1]
+        assert sequences(await gateway.store.history_after(user, 0, 9)) == expected
+        assert sequences(await gateway.store.history_after(user, 1, 3)) == expected[1:4]
+        await gateway.restart()
+
+
+async def test_the_followups_of_a_transaction_are_those_that_committed(gateway):
+    written = [
+        followup(1, Kind.REFUND, 90, amount_minor=30),
+        followup(2, Kind.REFUND, 90, Outcome.DECLINED),
+        followup(3, Kind.CAPTURE, 91),
+        decision(4, kind=Kind.REFUND, reference=(key(90)[0], "carol")),
+        followup(5, Kind.REFUND, 90, amount_minor=12),
+    ]
+    await commit_gateway(gateway.store, written)
+    found = await gateway.store.load_followups([key(90), key(91), key(92)])
+    assert repr(found) == repr({key(90): Followups(Kind.REFUND, 42), key(91): Followups(Kind.CAPTURE, 100)})
+    assert [sequences(await gateway.store.read_followups(key(90), limit)) for limit in (9, 1)] == [[1, 5], [1]]
+
+
+async def test_a_bank_sums_the_committed_followups_in_its_journal(bank):
+    refund = replace(PAID, kind=Kind.REFUND, reference=key(90), credit_account="alice")
+    entries = [refund, replace(refund, payer="bob"), replace(refund, payer="eve", outcome=Outcome.DECLINED)]
+    await commit_ledger(bank.store, entries=entries)
+    assert await bank.store.load_followups([key(90), key(91)]) == {key(90): Followups(Kind.REFUND, 800)}
+
+
+async def test_an_authorization_is_due_from_its_deadline_until_a_committed_decision_ends_it(gateway):
+    async def due(now_us=50, banks=("HDFC", "ICICI"), limit=9):
+        return sequences(await gateway.store.due_authorizations(now_us, banks, limit))
+
+    first = [
+        authorization(1, 30),
+        authorization(2, 20),
+        authorization(3, 10, Outcome.DECLINED),
+        authorization(4, 10, payee_bank="SBI"),
+        authorization(5, 10),
+        followup(6, Kind.VOID, 5),
+        authorization(7, 40, payer="carol", payment_id=key(1)[0]),
+    ]
+    await commit_gateway(gateway.store, first)
+    assert (await due(), await due(now_us=20), await due(limit=1)) == ([2, 1, 7], [2], [2])
+    assert (await due(banks=["HDFC", "SBI"]), await due(banks=["SBI"]), await due(banks=[])) == ([4], [], [])
+    await commit_gateway(
+        gateway.store, [followup(8, Kind.EXPIRY, 1), followup(9, Kind.CAPTURE, 2, Outcome.DECLINED)]
+    )
+    await gateway.restart()
+    assert await due() == [2, 7]
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert not records.file_errors
+
+
+@pytest.mark.parametrize("change", ["DELETE FROM {}", "UPDATE {} SET expires_at_us = 99"])
+async def test_a_reader_finds_a_changed_open_authorization(gateway, tamper, change):
+    await commit_gateway(gateway.store, [authorization(1, 30)])
+    await gateway.stop()
+    tamper(gateway.database, change.format("open_authorization"))
+    with gateway.database.read_gateway() as records:
+        assert records.file_errors == ["its table open_authorization does not match the decisions"]
+
+
+FLOWS = {"HDFC": {"ICICI": Flow("INR", 3, 2**70)}}
+
+
+async def test_totals_of_any_size_are_read_back_unless_they_are_damaged_or_ahead(gateway, tamper):
+    assert await gateway.store.totals() == Totals()
+    totals = Totals(1, FLOWS, {"HDFC": -(2**70)}, spent={"alice": 5})
+    await gateway.store.commit(GatewayChanges(totals=totals))
+    assert await gateway.store.totals() == Totals()
+    await commit_gateway(gateway.store, [decision(1)])
+    assert await (await gateway.restart()).totals() == totals
+    await gateway.stop()
+    tamper(gateway.database, "UPDATE totals SET sums = replace(sums, 'alice', 'carol')")
+    assert await (await gateway.restart()).totals() == Totals()
+
+
+async def store_window(store, window):
+    chain = HashChain(await store.chain_head())
+    chain.append([], 5, [window.action])
+    window = replace(window, entry=chain.head.number)
+    await store.commit(GatewayChanges(chain=chain.take_changes(), windows=[window]))
+    return window
+
+
+WINDOW = Window(1, 0, 0, FLOWS, 0, 5, "eve")
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ("UPDATE {} SET record = replace(record, 'eve', 'bob')", "were altered"),
+        ("UPDATE {} SET record = 'x'", "settlement window 1 .* cannot be read"),
+        ("DELETE FROM {} WHERE entry = 2", "were altered"),
+    ],
+)
+async def test_windows_are_read_back_and_covered_by_the_chain(gateway, tamper, change, error):
+    written = [await store_window(gateway.store, each) for each in (WINDOW, replace(WINDOW, settled_at_us=9))]
+    assert await (await gateway.restart()).windows() == written
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert (records.windows, records.chain.actions) == (written, [(w.entry, w.action) for w in written])
+    tamper(gateway.database, change.format("settlement_window"))
+    with pytest.raises(TamperDetected, match=error):
+        await gateway.restart()
+
+
+async def test_reservations_and_changes_of_status_are_stored_and_move_no_money(bank):
+    freeze = replace(HOLD, kind=Kind.FREEZE, amount_minor=0, credit_account="@paid-in/INR")
+    entries = [replace(PAID, kind=Kind.AUTHORIZATION, credit_account="bob", epoch=1)]
+    entries += [replace(entries[0], kind=Kind.FREEZE, amount_minor=0, epoch=2)]
+    await commit_ledger(bank.store, entries=entries, holds=[freeze])
+    for account in (Account("alice", "INR", 1000, 0, 400, AccountStatus.FROZEN), Account("alice", "INR", 1000)):
+        await commit_ledger(bank.store, accounts=[account])
+        assert repr(await (await bank.restart()).load_accounts(["alice"])) == repr([account])
+    assert await bank.store.holds() == [freeze]
+
+
 # -- a bank ---------------------------------------------------------------------
 
 
@@ -461,6 +654,8 @@ REFUSED = {
     "an overdraft": {"accounts": [Account("bob", "INR", -1)]},
     "more held than posted": {"accounts": [Account("alice", "INR", 1000, 1001)]},
     "less than nothing held": {"accounts": [Account("alice", "INR", 1000, -1)]},
+    "more held and reserved than posted": {"accounts": [Account("alice", "INR", 1000, 400, 601)]},
+    "less than nothing reserved": {"accounts": [Account("alice", "INR", 1000, 400, -1)]},
     "a second hold": {"holds": [replace(HOLD, epoch=4)]},
     "two holds at once": {"holds": [HOLDS[1], HOLDS[1]]},
     "a hold of nothing": {"holds": [replace(HOLDS[1], amount_minor=0)]},
@@ -542,6 +737,54 @@ async def test_a_staged_database_replaces_the_contents_only_when_asked_to(gatewa
         await gateway.stop()
 
 
+async def create_first_version(node, new_database, tamper, tables):
+    """Return a database that has only the first migration, and those columns of the ``tables`` of ``node``."""
+    await node.stop()
+    old, source = new_database(f"old_{node.name}"), node.database
+    if not old.is_shared:
+        kind = "gateway" if node.name == GATEWAY else "bank"
+        with closing(apsw.Connection(str(old.path))) as connection:
+            connection.execute(sqlite_schema.pending_migrations(connection, kind)[0])
+            connection.execute("ATTACH ? AS new; PRAGMA user_version = 1", (str(source.path),))
+            connection.pragma("application_id", connection.pragma("application_id", schema="new"))
+            names = "SELECT name FROM pragma_table_info(?, 'main')"
+            for table in tables:
+                columns = ", ".join(name for (name,) in connection.execute(names, (table,)))
+                connection.execute(f"DELETE FROM {table}; INSERT INTO {table} SELECT {columns} FROM new.{table}")
+        return old
+    first, common = (postgres_schema.migrations(node.name)[0], postgres_schema._MIGRATIONS / "common.sql")
+    rows = "".join(
+        f"DELETE FROM {table}; INSERT INTO {table}"
+        f" SELECT old.* FROM new.{table} AS row, json_populate_record(NULL::{table}, to_json(row)) AS old;"
+        for table in (*tables, "node")
+    )
+    rebuild = "ALTER SCHEMA interbank RENAME TO new; CREATE SCHEMA interbank AUTHORIZATION node; SET ROLE node;"
+    tamper(source, f"{rebuild} {common.read_text()} {first.read_text()} {rows} UPDATE node SET schema_version = 1")
+    return source
+
+
+async def test_a_gateway_of_the_first_version_is_upgraded_with_its_records(gateway, new_database, start, tamper):
+    written = [decision(1), decision(2, Outcome.DECLINED)]
+    await commit_gateway(gateway.store, written)
+    tables = "epoch", "decision", "counters", "chain_entry"
+    node = await start(GATEWAY, await create_first_version(gateway, new_database, tamper, tables))
+    assert await node.store.history_after("alice", 0, 9) == written
+    await commit_gateway(node.store, [decision(3, kind=Kind.CLOSE, amount_minor=0, initiator=BY_OPERATOR)])
+    with pytest.raises(Exception, match=r"(?i)constraint"):
+        await commit_gateway(node.store, [replace(written[0], sequence=4)])
+    assert await (await node.restart()).counters() == Counters(2, 1)
+
+
+async def test_a_ledger_of_the_first_version_is_upgraded_with_its_records(bank, new_database, start, tamper):
+    written = await commit_ledger(bank.store, accounts=RESERVED, holds=[HOLD], entries=[DECLINED])
+    tables = "account", "hold_batch", "journal", "chain_entry"
+    store = (await start("HDFC", await create_first_version(bank, new_database, tamper, tables))).store
+    assert (await store.read_entries(1, END), await store.holds()) == (written, [HOLD])
+    assert await store.load_accounts(["alice"]) == RESERVED[:1]
+    with pytest.raises(Exception, match=r"(?i)constraint"):
+        await commit_ledger(store, entries=[DECLINED])
+
+
 def chain_of(records):
     return list(records.chain.entries()), list(records.chain.checkpoints()), records.chain.actions
 
@@ -552,10 +795,11 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
     recovery = await recover(store, 7)
     await commit_gateway(store, [decision(2)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])
     await store.commit_sessions(SessionChanges(overrides={"alice": override}))
+    window = await store_window(store, WINDOW)
     await gateway.stop()
     copy = await start(GATEWAY, new_database("copy"))
     with gateway.database.read_gateway() as original:
-        await copy_gateway(original, copy.store)
+        await copy_gateway(original, copy.store, ZoneInfo("Asia/Kolkata"))
         await copy.stop()
         with copy.database.read_gateway() as copied:
             assert (flat(copied.decisions), chain_of(copied)) == (flat(original.decisions), chain_of(original))
@@ -567,6 +811,9 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
             assert not copied.file_errors
     assert await (await copy.restart()).history("bob", END, 5) == [decision(2)]
     assert await copy.store.counters() == Counters(1, 1)
+    assert await copy.store.windows() == [window]
+    totals = await copy.store.totals()
+    assert (totals.sequence, totals.spent, totals.day_ends_at_us) == (2, {"alice": 100}, 66_600_000_000)
 
 
 async def test_a_copy_of_a_ledger_has_the_same_records_and_serves(bank, new_database, start):

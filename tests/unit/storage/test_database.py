@@ -12,8 +12,8 @@ import pytest
 from nodes.common.process import is_disk_failure
 from nodes.storage.interface import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import database
+from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.database import copy_database
-from nodes.storage.sqlite.store import SqliteStore
 from tests.support.databases import open_with_items
 from tests.support.processes import DROP_CAPABILITIES
 
@@ -74,7 +74,7 @@ def test_a_clean_shutdown_saves_the_commits_of_a_removed_wal(tmp_path):
 def test_each_counted_commit_is_one_fsync_of_the_wal(tmp_path, syncs):
     connection = open_with_items(tmp_path / "item.db")
     connection.execute("INSERT INTO item VALUES (0)")  # starts the WAL, which takes one more fsync
-    store, before = SqliteStore(connection, "HDFC", None), syncs.wal_syncs
+    store, before = SqliteBankStore(connection), syncs.wal_syncs
     for number in range(20):
         with connection:
             connection.execute("INSERT INTO item VALUES (?)", (number,))

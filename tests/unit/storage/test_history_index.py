@@ -18,7 +18,8 @@ USERS = [f"user{n}" for n in range(30)]
 def decisions(random, first, count):
     for sequence in range(first, first + count):
         payer, payee = random.choice(USERS), random.choice(USERS)
-        payment = Payment(sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "")
+        initiator = random.choice(["", "", payee, "@operator"])
+        payment = Payment(sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "", initiator=initiator)
         yield Decision(
             sequence, 1, payment, random.choice([Outcome.COMMITTED, Outcome.DECLINED]), Reason.NONE, 5, 6
         )
@@ -27,11 +28,6 @@ def decisions(random, first, count):
 def paid(sequence, payer, payee):
     payment = Payment(sequence.to_bytes(16), payer, "HDFC", payee, "ICICI", 1, "INR", "")
     return Decision(sequence, 0, payment, Outcome.COMMITTED, Reason.NONE, 5, 6)
-
-
-def is_in_history(decision, user):
-    payment = decision.payment
-    return user == payment.payer or (user == payment.payee and decision.is_committed)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -55,8 +51,10 @@ async def test_a_users_history_is_complete_and_in_order_also_after_restarts(seed
             random.randrange(1, len(written) + 2),
             random.choice([1, 5, 50]),
         )
-        expected = [d for d in reversed(written) if d.sequence < before and is_in_history(d, user)]
+        expected = [d for d in reversed(written) if d.sequence < before and d.is_visible_to(user)]
         assert await store.history(user, before, limit) == expected[:limit]
+        expected = [d for d in written if d.sequence >= before and d.is_visible_to(user)]
+        assert await store.history_after(user, before - 1, limit) == expected[:limit]
     assert connection.execute("SELECT sequence FROM history_progress").get > 400
     assert check_derived_tables(connection) == []
     assert store._history.is_complete()

@@ -3,14 +3,22 @@
 import asyncio
 import shutil
 from dataclasses import replace
+from itertools import count
 
 import psycopg
 import pytest
 
 from nodes.core.ledger import Account
+from nodes.core.models import Kind
 from nodes.core.records import GATEWAY
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, DatabaseUnavailable, SchemaVersionError, TamperDetected
+from nodes.storage.interface import (
+    DatabaseError,
+    DatabaseUnavailable,
+    GatewayChanges,
+    SchemaVersionError,
+    TamperDetected,
+)
 from nodes.storage.postgres import bank, reader, schema
 from tests.support.credentials import Authority
 from tests.support.postgres import PASSWORD
@@ -231,14 +239,18 @@ INSERT INTO chain_entry SELECT n, n, sha256(''), 1 FROM generate_series(9, 9000)
 INSERT INTO peer_checkpoint SELECT 'SBI', n, n, sha256('') FROM generate_series(9, 9000) AS n;
 """
 GROW_GATEWAY = """
-INSERT INTO decision SELECT n, 1, decode(md5(n::text), 'hex'), 'a' || n % 2, 'A', 'b', 'B', 1, '', '', 2, 0, 0, 0
-FROM generate_series(9, 9000) AS n
+INSERT INTO decision SELECT n, 1, decode(md5(n::text), 'hex'), 'a' || n % 2, 'A', 'b', 'B', 1, '', '', 2, 0, 0, 0,
+    0, 0, 2, sha256(n::text::bytea), 'a', CASE n % 2 WHEN 0 THEN 'b' ELSE '' END
+FROM generate_series(9, 9000) AS n;
+INSERT INTO open_authorization SELECT sha256(n::text::bytea), 'a', n, n, 'A', 'B' FROM generate_series(9, 9000) n
 """
 GROW_BANK = """
 INSERT INTO account SELECT 'a' || n, 'INR', 0, 0 FROM generate_series(9, 9000) AS n;
-INSERT INTO journal SELECT n, decode(md5(n::text), 'hex'), 'a', 1, 2, 0, 'a', 'b', 1, 'INR', 0
+INSERT INTO journal SELECT n, decode(md5(n::text), 'hex'), 'a', 1, 2, 0, 'a', 'b', 1, 'INR', 0, 0, 2,
+    sha256(n::text::bytea), 'a'
 FROM generate_series(9, 9000) AS n
 """
+ROWS_BY_INDEX = "SELECT indexrelname, idx_tup_read FROM pg_stat_user_indexes ORDER BY 2 DESC LIMIT 3"
 ROWS_READ = """
 SELECT (SELECT sum(seq_tup_read) FROM pg_stat_user_tables) + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes)
 """
@@ -246,16 +258,19 @@ SELECT (SELECT sum(seq_tup_read) FROM pg_stat_user_tables) + (SELECT sum(idx_tup
 
 @pytest.mark.parametrize("node", [GATEWAY, "HDFC"])
 async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgres, node):
-    location = postgres.create_database()
+    location, sequences = postgres.create_database(), count(2)
 
     async def use():
         await store.chain_head(), await store.chain_entry(50), await store.read_chain(50, 55)
         await store.newest_checkpoint("AXIS"), await store.newest_checkpoint("SBI")
+        await store.load_followups([(ID, "a")])
         if node == GATEWAY:
             await store.load_decisions([(bytes(16), "alice")]), await store.decisions_of(ID)
             await store.read_decisions(50, 55), await store.newest_committed("A")
             for user in ("a1", "b", "nobody"):
-                await store.history(user, 2**63 - 1, 5)
+                await store.history(user, 2**63 - 1, 5), await store.history_after(user, 50, 5)
+            await store.read_followups((ID, "a"), 5), await store.due_authorizations(9000, ["A", "B"], 5)
+            await store.commit(GatewayChanges([decision(next(sequences), kind=Kind.VOID, reference=(ID, "a"))]))
         else:
             await store.load_entries([(bytes(16), "alice")]), await store.entries_of(ID)
             await store.read_entries(50, 55), await store.read_openings("", 5), await store.newest_posted()
@@ -274,4 +289,4 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
         await use()
     sessions = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'lease:%'"
     await until(lambda: not postgres.sql(sessions))  # A session reports its statistics when it ends.
-    assert 50 < postgres.sql(ROWS_READ, location)[0][0] < 3000
+    assert 50 < postgres.sql(ROWS_READ, location)[0][0] < 3000, postgres.sql(ROWS_BY_INDEX, location)

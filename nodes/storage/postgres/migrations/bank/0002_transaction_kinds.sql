@@ -12,4 +12,4 @@ ALTER TABLE journal
     DROP CONSTRAINT journal_check1,
     ADD CONSTRAINT valid_outcome CHECK (outcome = 2 AND amount_minor > 0 OR outcome = 3 AND amount_minor >= 0
         OR outcome = 2 AND amount_minor = 0 AND kind IN (10, 11, 12));
-CREATE INDEX journal_by_reference ON journal (reference_id) WHERE reference_id IS NOT NULL AND outcome = 2;
+CREATE INDEX journal_by_reference ON journal (reference_id) WHERE reference_id IS NOT NULL AND outcome <> 3;

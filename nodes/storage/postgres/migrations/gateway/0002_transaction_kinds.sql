@@ -12,8 +12,9 @@ ALTER TABLE decision
         OR outcome = 2 AND amount_minor = 0 AND kind IN (10, 11, 12));
 CREATE UNIQUE INDEX decision_by_payment ON decision (payment_id, coalesce(nullif(initiator, ''), payer));
 CREATE INDEX decision_by_initiator ON decision (initiator, sequence) WHERE initiator <> '';
+-- The predicate avoids outcome = 2. A query that said so could be planned as a walk of decision_by_payee.
 CREATE INDEX decision_by_reference ON decision (reference_id, reference_payer, sequence)
-WHERE reference_id IS NOT NULL AND outcome = 2;
+WHERE reference_id IS NOT NULL AND outcome <> 3;
 
 -- The committed authorizations that no committed decision has ended, each with the sequence of its decision.
 CREATE TABLE open_authorization (
