@@ -40,6 +40,8 @@ async def close_windows(engine: PaymentEngine, times_s: Sequence[int]) -> None:
     started_at_us = time.time_ns() // 1000
 
     async def close_if_due(state: GatewayState) -> float:
+        if state.coordinator.may_lack_records:  # The window may have been closed, with another report.
+            return 1.0
         began_at_us = state.windows.current(state.coordinator.totals).opened_at_us
         if not began_at_us:
             began_at_us = min(

@@ -17,7 +17,7 @@ from nodes.gateway.api.transactions import Transactions
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, invalid_fields
+from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
 from nodes.telemetry.audit_log import AuditLog
 
 _PAGE_DEFAULT, _PAGE_MAX = 20, 1000
@@ -54,6 +54,8 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         async def close(state: GatewayState) -> tuple[Window, bool]:
             if (window := await _find(state, request.number)).closed_at_us:
                 return window, True
+            if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
+                raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
             self._audit.record(caller, "close_window", window=window.number, actor=request.actor)
             return await close_window(state, request.actor, time.time_ns() // 1000), False
 

@@ -439,15 +439,14 @@ class FuzzCluster:
             log_out=self.sessions.log_out,
             list_sessions=self.sessions.list_sessions,
         )
-        payments = PaymentService(manager, self.gateway, audit_log)
+        transactions = Transactions(self.gateway, audit_log, self._issuer)
+        payments = PaymentService(manager, self.gateway, audit_log, transactions)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
         registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
-        settlement = SettlementService(
-            self.gateway, audit_log, Transactions(self.gateway, audit_log, self._issuer)
-        )
+        settlement = SettlementService(self.gateway, audit_log, transactions)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         audit = GatewayAuditService(self.gateway.query, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)

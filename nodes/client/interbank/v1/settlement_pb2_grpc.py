@@ -77,6 +77,7 @@ class SettlementServiceServicer(object):
 
     def CloseWindow(self, request, context):
         """Closes a window after the newest decision, and opens the next. Needs no bank.
+        Fails with UNAVAILABLE while the gateway's database may be stale.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -141,7 +141,9 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
     """Returns a window with its report. The report of a closed window never changes."""
 
     CloseWindow: _SettlementServiceCloseWindowType
-    """Closes a window after the newest decision, and opens the next. Needs no bank."""
+    """Closes a window after the newest decision, and opens the next. Needs no bank.
+    Fails with UNAVAILABLE while the gateway's database may be stale.
+    """
 
     SettleWindow: _SettlementServiceSettleWindowType
     """Confirms that a window's debts were paid outside the cluster, and cancels each at both of its banks.
@@ -192,7 +194,9 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.settlement_pb2.CloseWindowRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.settlement_pb2.CloseWindowResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.CloseWindowResponse]]:
-        """Closes a window after the newest decision, and opens the next. Needs no bank."""
+        """Closes a window after the newest decision, and opens the next. Needs no bank.
+        Fails with UNAVAILABLE while the gateway's database may be stale.
+        """
 
     @abc.abstractmethod
     def SettleWindow(

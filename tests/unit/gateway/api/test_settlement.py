@@ -16,11 +16,18 @@ from nodes.core.totals import Flow
 from nodes.gateway.api.settlement import SettlementService
 from nodes.gateway.batch import close_window
 from nodes.gateway.window_schedule import close_windows, next_close_us, parse_times
+from nodes.rpc.errors import Unavailable
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import settle
 
 DAY_US = 86_400_000_000
+CLOSE = pb.CloseWindowRequest(number=1, actor="priya")
 SETTLE = pb.SettleWindowRequest(number=1, actor="priya", reference="RTGS 1")
+
+
+@pytest.fixture(autouse=True)
+def _caller(monkeypatch):
+    monkeypatch.setattr("nodes.gateway.api.settlement.current_caller", Mock())
 
 
 @pytest.mark.parametrize(
@@ -63,23 +70,30 @@ async def test_the_first_window_is_due_from_its_first_decision_on(gateway):
     assert await closers_after_a_term(gateway) == ["@gateway"]
 
 
-async def close_with_debt(gateway, monkeypatch, amount_minor, transactions):
-    monkeypatch.setattr("nodes.gateway.api.settlement.current_caller", Mock())
+async def test_a_gateway_whose_database_may_be_stale_closes_no_window(gateway):
+    await gateway.record(Payment(bytes(16), "alice", "SBI", "bob", "HDFC", 5, "INR", ""))
+    gateway.engine.divergence.may_lack_records = lambda _: True
+    assert await closers_after_a_term(gateway) == []
+    with pytest.raises(Unavailable):
+        await SettlementService(gateway.engine, gateway.audit, None).CloseWindow(CLOSE, None)
+
+
+async def close_with_debt(gateway, amount_minor, transactions):
     gateway.coordinator.totals.flows["SBI"] = {"HDFC": Flow("INR", 1, amount_minor)}
     service = SettlementService(gateway.engine, gateway.audit, transactions)
-    return service, (await service.CloseWindow(pb.CloseWindowRequest(number=1, actor="priya"), None)).window
+    return service, (await service.CloseWindow(CLOSE, None)).window
 
 
-async def test_sums_beyond_64_bits_are_exact_and_never_sent_to_a_bank(gateway, monkeypatch):
-    service, window = await close_with_debt(gateway, monkeypatch, 2**70 + 1, None)
+async def test_sums_beyond_64_bits_are_exact_and_never_sent_to_a_bank(gateway):
+    service, window = await close_with_debt(gateway, 2**70 + 1, None)
     assert [int(bank.net_minor) for bank in window.banks] == [2**70 + 1, -(2**70) - 1]
     assert (await gateway.store.windows())[0].flows["SBI"]["HDFC"].gross_minor == 2**70 + 1
     [debt] = (await service.SettleWindow(SETTLE, None)).remaining
     assert "largest amount" in debt.error
 
 
-async def test_a_bank_cannot_keep_its_claim_by_voting_that_it_is_already_settled(gateway, monkeypatch):
+async def test_a_bank_cannot_keep_its_claim_by_voting_that_it_is_already_settled(gateway):
     declined = SimpleNamespace(decision=SimpleNamespace(reason=Reason.ALREADY_SETTLED))
-    service, _ = await close_with_debt(gateway, monkeypatch, 5, Mock(submit=AsyncMock(return_value=declined)))
+    service, _ = await close_with_debt(gateway, 5, Mock(submit=AsyncMock(return_value=declined)))
     response = await service.SettleWindow(SETTLE, None)
     assert (response.window.state, len(response.remaining)) == (pb.WINDOW_STATE_CLOSED, 1)
