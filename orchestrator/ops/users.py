@@ -19,7 +19,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.lock import cluster_lock
 
-_APPLY_TIMEOUT_S = 30.0
+_APPLY_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.1
 
 
@@ -35,14 +35,14 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
             raise CommandError(f"{name} is already in {path.name}")
         if not is_new and name not in names:
             raise CommandError(f"there is no user {name}: `cluster user ls` lists them")
-        rows = msgspec.json.decode(read_users_file(path), type=dict[str, list[dict[str, msgspec.Raw]]])["users"]
-        entries: list[Mapping[str, object]] = list(rows)
+        file = msgspec.json.decode(read_users_file(path), type=dict[str, list[dict[str, msgspec.Raw]]])
         if is_new:
-            entries.append({"name": name, **fields})
-        else:
-            entries[names.index(name)] = {**rows[names.index(name)], **fields}
-        content = msgspec.json.format(msgspec.json.encode({"users": entries}), indent=2) + b"\n"
-        parse_users(content.decode(), config.currency, file=path.name)
+            file["users"].append({})
+        entry = file["users"][-1 if is_new else names.index(name)]
+        for key, value in ({"name": name, **fields} if is_new else fields).items():
+            entry[key] = msgspec.Raw(msgspec.json.encode(value))
+        parse_users(msgspec.json.encode({"users": [entry]}).decode(), config.currency, file=path.name)
+        content = msgspec.json.format(msgspec.json.encode(file), indent=2) + b"\n"
         before = path.stat()
         atomic_write(path, content, mode=stat.S_IMODE(before.st_mode))
         with suppress(PermissionError):

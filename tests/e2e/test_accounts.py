@@ -3,9 +3,13 @@
 import json
 import os
 import signal
+from hashlib import sha256
 
 import pytest
+from click.testing import CliRunner
 
+from orchestrator.cli.users import user
+from orchestrator.ops.admin_client import connect_gateway
 from tests.support.replicated import ReplicatedCluster
 
 pytestmark = pytest.mark.cluster
@@ -15,7 +19,12 @@ PASSWORD = "correct horse battery"
 def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(tmp_path):
     with ReplicatedCluster(tmp_path, lease_duration="3s") as cluster:
         cluster.run("up")
-        added = cluster.run("user", "add", "frank", "--account", "hdfc=5", "-o", "json", stdin=PASSWORD)
+        # In this process, so that the nodes get no extra time from a command that exits and another that starts.
+        add = ["add", "frank", "--account", "hdfc=5", "-o", "json", "-f", str(tmp_path / "cluster.yaml")]
+        added = CliRunner().invoke(user, add, input=PASSWORD)
+        with connect_gateway(cluster.config) as gateway:
+            assert gateway.status().users_digest == sha256(cluster.config.users.read_bytes()).hexdigest()
+            assert gateway.list_accounts(user="frank").accounts
         assert json.loads(added.stdout) == {"user": "frank", "change": "added", "notes": []}
         balance = "shell", "-u", "frank", "-e", "balance"
         assert "₹5.00" in cluster.run(*balance, password=PASSWORD).stdout

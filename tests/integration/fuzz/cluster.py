@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from interbank.names import Identity, PeerKind
 from interbank.v1 import (
+    account_pb2_grpc,
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
@@ -42,6 +43,7 @@ from nodes.core.authorization import fingerprint
 from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import PayerAuthorization, Payment, Prepare
+from nodes.gateway.api.accounts import AccountService
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -96,6 +98,7 @@ _COMMON_SERVICES = ["interbank.v1.AuditService", "interbank.v1.NodeService", "gr
 SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
+        "interbank.v1.AccountService",
         "interbank.v1.RegistryService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
@@ -200,6 +203,9 @@ class LocalBank:
     def respond(self, response: bank_pb2.TransactResponse) -> None:
         """Hand a response to the gateway, as its connection would."""
         self._gateway.bank_responded(self.name, response)
+
+    async def list_balances(self, after: str, limit: int) -> bank_pb2.ListBalancesResponse:
+        return await self.service.ListBalances(bank_pb2.ListBalancesRequest(after=after, limit=limit), None)
 
     async def get_balances(self, user: str) -> bank_pb2.GetBalancesResponse:
         return await self.service.GetBalances(bank_pb2.GetBalancesRequest(user=user), None)
@@ -442,6 +448,8 @@ class FuzzCluster:
         transactions = Transactions(self.gateway, audit_log, self._issuer)
         payments = PaymentService(manager, self.gateway, audit_log, transactions)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
+        accounts = AccountService(self.gateway, transactions)
+        account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
         operator = OperatorService(self.gateway, audit_log)

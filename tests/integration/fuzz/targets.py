@@ -21,9 +21,9 @@ from grpc_health.v1 import health_pb2
 from msgspec.structs import replace
 
 from interbank.names import Identity
-from interbank.v1 import audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
+from interbank.v1 import account_pb2, audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
 from nodes.common.errors import ConfigError
-from nodes.core.models import DecisionMessage, Prepare, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.rpc.errors import RpcError
 from nodes.security.users import parse_users
@@ -339,6 +339,9 @@ def all_targets() -> list[Target]:
         RpcTarget("PaymentService/GetPayment", SHELL, _get_payment),
         RpcTarget("PaymentService/ListPayments", SHELL, _list_payments),
         RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
+        RpcTarget("AccountService/ChangeAccount", OPERATOR, _change_account),
+        RpcTarget("AccountService/VoidAuthorization", OPERATOR, _void_authorization),
+        RpcTarget("AccountService/ListAccounts", OPERATOR, lambda _: account_pb2.ListAccountsRequest(page_size=3)),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),
@@ -360,6 +363,9 @@ def all_targets() -> list[Target]:
         RpcTarget("BankService/CompareHeads", GATEWAY, _compare_heads, node="bank"),
         RpcTarget(
             "BankService/GetBalances", GATEWAY, lambda _: bank_pb2.GetBalancesRequest(user="alice"), node="bank"
+        ),
+        RpcTarget(
+            "BankService/ListBalances", GATEWAY, lambda _: bank_pb2.ListBalancesRequest(limit=1), node="bank"
         ),
         RpcTarget("BankService/GetTransactions", GATEWAY, _get_transactions, node="bank"),
         RpcTarget("BankService/ListInDoubt", OPERATOR, lambda _: bank_pb2.ListInDoubtRequest(), node="bank"),
@@ -422,6 +428,21 @@ def _get_payment(rng: random.Random) -> payment_pb2.GetPaymentRequest:
 def _list_payments(rng: random.Random) -> payment_pb2.ListPaymentsRequest:
     page_token = rng.choice(["", f"alice/{_known_id(rng)}", f"bob/{_known_id(rng)}"])
     return payment_pb2.ListPaymentsRequest(page_size=2, page_token=page_token, user="alice")
+
+
+def _change_account(rng: random.Random) -> account_pb2.ChangeAccountRequest:
+    kind = rng.choice([Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE])
+    terms = {"kind": kind, "account": "alice@HDFC", "amount_minor": 5 * (kind < Kind.FREEZE), "currency": "INR"}
+    return account_pb2.ChangeAccountRequest(**terms, **_operators_order(rng))
+
+
+def _void_authorization(rng: random.Random) -> account_pb2.VoidAuthorizationRequest:
+    original = {"original_id": _known_id(rng), "original_payer": "alice"}
+    return account_pb2.VoidAuthorizationRequest(**original, **_operators_order(rng))
+
+
+def _operators_order(rng: random.Random) -> dict[str, str]:
+    return {"payment_id": format_payment_id(rng.randbytes(16)), "actor": "eve", "memo": "why"}
 
 
 def _trace_payment(rng: random.Random) -> operator_pb2.TracePaymentRequest:

@@ -155,6 +155,7 @@ async def suspend(engine, commits, message, respond):
 
 READS = {
     "GetBalances": pb.GetBalancesRequest(user="alice"),
+    "ListBalances": pb.ListBalancesRequest(limit=9),
     "GetTransactions": pb.GetTransactionsRequest(payment_id=bytes([2]) * 16),
     "ListInDoubt": pb.ListInDoubtRequest(),
     "CompareHeads": pb.CompareHeadsRequest(number=2),

@@ -7,6 +7,7 @@ from interbank.v1 import payment_pb2
 from nodes.core.models import Kind
 from nodes.core.validation import ProtocolError
 from nodes.wire.validation import (
+    validate_balance_page,
     validate_balances,
     validate_bank_snapshot,
     validate_holds,
@@ -58,6 +59,7 @@ VALID = [
     (validate_bank_snapshot, ("HDFC", pb.BankSnapshot(number=1, bank="HDFC", head=HEAD))),
     (validate_balances, ("HDFC", "alice", balances())),
     (validate_balances, ("HDFC", "alice", balances(balance()))),
+    (validate_balance_page, ("HDFC", "", balances(balance(), balance("bob@HDFC")))),
     (validate_totals, ("HDFC", totals("HDFC", "INR", "USD"))),
 ]
 
@@ -94,6 +96,10 @@ INVALID = [
     (validate_balances, ("HDFC", "alice", balances(balance("bob@HDFC")))),
     (validate_balances, ("HDFC", "alice", balances(balance(), balance(currency="USD")))),
     (validate_balances, ("HDFC", "alice", balances(balance(currency="ZZZ")))),
+    (validate_balance_page, ("HDFC", "alice", balances(balance()))),
+    (validate_balance_page, ("HDFC", "", balances(balance("bob@HDFC"), balance()))),
+    (validate_balance_page, ("HDFC", "", balances(balance("alice@SBI")))),
+    (validate_balance_page, ("HDFC", "", balances(balance("\x1b[2J@HDFC")))),
     (validate_totals, ("HDFC", totals("SBI", "INR"))),
     (validate_totals, ("HDFC", totals("HDFC", "ZZZ"))),
     (validate_totals, ("HDFC", totals("HDFC", "INR", "INR"))),

@@ -24,6 +24,8 @@ def folder(tmp_path):
     [
         "audit",
         "settlement",
+        "account ls",
+        "account freeze alice@HDFC --reason why",
         "indoubt ls",
         "indoubt retry",
         f"payment show {ID}",
