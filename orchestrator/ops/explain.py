@@ -305,7 +305,7 @@ def conclude(evidence: Evidence) -> str:
 def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     payment = trace.payment
     heuristic = trace.resolution and f"an operator resolved it ({trace.resolution})"
-    done = "paid" if payment.kind in TRANSFERS - {Kind.SETTLEMENT} else "applied"
+    done = "paid" if Kind(payment.kind) in TRANSFERS - {Kind.SETTLEMENT} else "applied"
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         sentence = f"It was {done}: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
         if waiting := _banks_in_state(evidence, _PREPARED):
@@ -340,7 +340,7 @@ def _conclude_without_trace(evidence: Evidence) -> str:
 def _explain_decline(payment: payment_pb2.Payment) -> str:
     banks = _banks_of(payment)
     amount = format_money(payment.amount_minor, payment.currency)
-    orderer = payment.payer_account if payment.kind in ORDERED_BY_PAYER else "its initiator"
+    orderer = payment.payer_account if Kind(payment.kind) in ORDERED_BY_PAYER else "its initiator"
     explanations: dict[int, str] = {
         Reason.BANK_UNAVAILABLE: "not all votes arrived before its deadline",
         Reason.INSUFFICIENT_FUNDS: f"{banks[0]} found less than {amount} available on {payment.payer_account}",

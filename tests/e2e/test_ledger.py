@@ -45,7 +45,7 @@ def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
 
 def test_a_payment_is_listed_and_shown(cluster, payment_id):
     assert re.search(
-        f"{payment_id} +alice@ICICI +bob@HDFC +₹1,000.00 +committed", cluster.run("payment", "ls").stdout
+        f"{payment_id} +payment +alice@ICICI +bob@HDFC +₹1,000.00 +committed", cluster.run("payment", "ls").stdout
     )
     shown = cluster.run("payment", "show", payment_id).stdout
     assert re.findall(r"^(\w+): +committed", shown, re.MULTILINE) == ["gateway", "HDFC", "ICICI"]

@@ -10,10 +10,10 @@ from uuid import UUID, uuid4
 
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Request
+from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import Resolution, TransactionState, heuristic_decision
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Payment
+from nodes.core.models import PayerAuthorization, Payment
 from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
 from nodes.storage import database_at
@@ -74,7 +74,13 @@ class InProcessCluster:
         payment_id = uuid4()
         payee = "bob" if payer == "alice" else "alice"
         payment = Payment(payment_id.bytes, payer, payer_bank, payee, payee_bank, amount_minor, "INR", "")
-        effects = self.process_batch([gateway_batch.Begin([Request(payment, None)])])
+        self.submit(payment, missed_by=missed_by, unavailable=unavailable)
+        return payment_id
+
+    def submit(self, payment: Payment, *, missed_by: str = "", unavailable: str = "") -> Answer:
+        """Run a transaction of any kind, with the options of `pay`."""
+        request = Request(payment, None, PayerAuthorization("", 0, self.now_us))
+        effects = self.process_batch([gateway_batch.Begin([request])])
         votes = [
             gateway_batch.Voted(bank, self.send(bank, prepares, []), [], self.now_us)
             for bank, prepares in effects.prepares.items()
@@ -82,8 +88,11 @@ class InProcessCluster:
         ]
         if unavailable:
             self.now_us += 2_000_000
-        self._send_decisions(self.process_batch(votes), skipped=[*missed_by.split(), unavailable])
-        return payment_id
+        decided = self.process_batch(votes)
+        self._send_decisions(decided, skipped=[*missed_by.split(), unavailable])
+        return next(
+            answer for each in (effects, decided) for asked, answer in each.answers[None] if asked is request
+        )
 
     def resolve(self, payment_id: UUID, *, commit: bool, payer: str = "alice", missed_by: str = "") -> str:
         """Have an operator resolve a payment that is in doubt. Return the error, or an empty string."""

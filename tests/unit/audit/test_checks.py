@@ -84,7 +84,7 @@ TAMPERINGS = [
     ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
     ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹9.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
     ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as $1.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
-    ("kind altered", "HDFC", "UPDATE journal SET kind = 9 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob (kind 9); the decision was ₹1.00"),
+    ("kind altered", "HDFC", "UPDATE journal SET kind = 99 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob (kind 99); the decision was ₹1.00"),
     ("reference added", "HDFC", "UPDATE journal SET reference_id = zeroblob(16), reference_payer = 'eve' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob with a reference to 00000000-0000-0000-0000-000000000000 of eve;"),
     ("unknown reason", "gateway", "UPDATE decision SET reason = 99", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
     ("entry inserted before the first", "SBI", f"{INTO_JOURNAL} VALUES (0, zeroblob(16), 'eve', 1, 3, 0, '', '', 0, '', 7)", "chain: SBI: records 1 to 2: 3 found, 2 expected"),
@@ -182,7 +182,7 @@ def in_doubt(paid_once, tmp_path):
         cluster.paths["SBI"],
         f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 9, 'bob', '@HDFC/INR', 5, 'INR', 7)",
         "UPDATE account SET held = 5 WHERE name = 'bob'",
-        "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0)",
+        "INSERT INTO account VALUES ('@HDFC/INR', 'INR', 0, 0, 0, 1)",
     )
     warning = "INSERT INTO contradiction VALUES (1, zeroblob(16), 'bob', 9, 'SBI holds it', 'epoch 1')"
     alter(cluster.paths["gateway"], warning)

@@ -15,6 +15,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Outcome, Reason
 from nodes.core.records import Recovery
+from nodes.core.settlement import Window
 
 ENTRY = Entry(bytes(16), "alice", 1, 1, Outcome.COMMITTED, Reason.NONE, 7, "alice", "bob", 5, "INR")
 
@@ -62,6 +63,13 @@ def test_every_page_of_accounts_is_read():
     assert [account.name for account in accounts] == ["0", "1", "2"]
 
 
+def test_a_window_that_was_recorded_after_the_snapshot_is_left_out():
+    windows = [Window(number, 0, 0, {}, 0, 1, entry=number) for number in (1, 2)]
+    gateway = FakeNode(head=bank_pb2.ChainHead(number=1), read_state=lambda _: state_of(windows=windows))
+    with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
+        assert (records.windows, records.chain.actions) == (windows[:1], [(1, windows[0].action)])
+
+
 def audit_bank_that_sends(page):
     bank = FakeNode(read_records=lambda *_: pb.ReadRecordsResponse(page=page))
     with read_snapshot(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=1)), {"SBI": bank}) as records:
@@ -74,7 +82,7 @@ UNREADABLE = {
     "truncated": encode([ENTRY])[:-1],
     "a missing field": encode([{"sequence": 1}]),
     "an unknown outcome": encode([replace(ENTRY, outcome=9)]),
-    "an unknown kind": encode([replace(ENTRY, kind=9)]),
+    "an unknown kind": encode([replace(ENTRY, kind=99)]),
     "a wrong type": encode([replace(ENTRY, amount_minor="5")]),
     "invalid UTF-8": encode([ENTRY]).replace(b"bob", b"\xff\xff\xff"),
     "deep nesting": encode([asdict(ENTRY) | {"other": None}])[:-1] + b"\x91" * 100_000,

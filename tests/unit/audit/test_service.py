@@ -21,6 +21,7 @@ from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, PasswordOverride
+from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
 
 
@@ -80,13 +81,20 @@ async def test_password_hashes_are_returned_only_on_request_which_is_logged(monk
     monkeypatch.setattr("nodes.audit.service.current_caller", lambda: "operator")
     overrides = {f"user{number}": PasswordOverride("new", "old") for number in range(RECORDS_PAGE + 1)}
     found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
-    query = query_of(password_overrides=overrides, contradictions=found, resolutions=[], recoveries=[])
+    query = query_of(password_overrides=overrides, contradictions=found, resolutions=[], recoveries=[], windows=[])
     pages = await read_pages(GatewayAuditService(query, log), include_passwords=is_requested)
     returned = {user: each for page in pages for user, each in page.password_overrides.items()}
     assert returned == (overrides if is_requested else {})
     assert [each for page in pages for each in page.contradictions] == found
     logged = {call.args for call in log.record.call_args_list}
     assert logged == ({("operator", "read-password-hashes")} if is_requested else set())
+
+
+async def test_windows_are_paged():
+    windows = [Window(number, 0, 0, {}, 0) for number in range(250)]
+    query = query_of(contradictions=[], resolutions=[], recoveries=[], windows=windows)
+    pages = await read_pages(GatewayAuditService(query, Mock()))
+    assert (len(pages), [each for page in pages for each in page.windows]) == (3, windows)
 
 
 async def test_one_call_reads_at_most_one_page():

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.common.errors import ConfigError
-from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.models import Decision, Kind, Outcome, Payment, Reason
 from nodes.gateway import transaction_log
 from nodes.gateway.transaction_log import TransactionLog
 from tests.support.processes import file_size_limit
@@ -65,7 +65,8 @@ async def test_the_line_of_a_payment_has_parties_amount_outcome_reason_and_times
 async def test_a_line_names_the_transaction_that_it_refers_to(path, store):
     [decision] = decisions(1)
     await store_decisions(
-        store, [replace(decision, payment=replace(decision.payment, reference=(b"9" * 16, "bob")))]
+        store,
+        [replace(decision, payment=replace(decision.payment, kind=Kind.REFUND, reference=(b"9" * 16, "bob")))],
     )
     await sequences_after_start(path, store)
     reference = json.loads(path.read_text())["reference"]

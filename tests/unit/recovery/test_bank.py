@@ -4,14 +4,13 @@ import shutil
 from uuid import uuid4
 
 import pytest
-from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
-from nodes.core.models import LOST_MEMO, DecisionMessage, Payment, Prepare
+from nodes.core.models import DecisionMessage, Payment, Prepare
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.recovery.rules import RecoveryError
@@ -288,22 +287,6 @@ def test_the_gateway_is_recovered_from_a_recovered_ledger(cluster, tmp_path, is_
     assert handshake(cluster) == ""
 
 
-def test_the_reference_of_a_payment_survives_both_recoveries(tmp_path):
-    cluster = InProcessCluster(tmp_path)
-    earlier = cluster.pay().bytes, "alice"
-    payment = Payment(uuid4().bytes, "bob", "HDFC", "alice", "ICICI", 5, "INR", "back", reference=earlier)
-    commit_payment(cluster, payment)
-    cluster.stop()
-    assert_both_recoveries_work(cluster)
-    with open_store(cluster.paths["gateway"]) as gateway, open_store(cluster.paths["HDFC"]) as bank:
-        [decision], [entry] = (
-            complete(gateway.decisions_of(payment.payment_id)),
-            complete(bank.entries_of(payment.payment_id)),
-        )
-    assert decision.payment == replace(payment, memo=LOST_MEMO)
-    assert entry.reference == earlier
-
-
 def make_cluster_with_late_clock(tmp_path, late_us):
     """Return a cluster in which the clock of one bank, SBI, is behind all others."""
     cluster = InProcessCluster(tmp_path)
@@ -504,7 +487,7 @@ def test_tampering_in_an_old_copy_is_not_taken_over(cluster, statements, message
     path = cluster.paths["HDFC"]
     sides = "(credit_account = name) - (debit_account = name)"
     fold = f"UPDATE account SET posted = (SELECT sum(amount_minor * ({sides})) FROM journal WHERE outcome = 2)"
-    alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0)", *statements, fold)
+    alter(path, "INSERT INTO account VALUES ('@SBI/INR', 'INR', 0, 0, 0, 1)", *statements, fold)
     rehash_chain(path, "HDFC")
     assert_refused(cluster, message)
 

@@ -17,6 +17,9 @@ from nodes.wire.validation import (
 
 HEAD = pb.ChainHead(number=1, last_sequence=1, hash=bytes(32))
 KEY = pb.TransactionKey(payment_id=bytes(16), payer="alice", epoch=1)
+BY_OPERATOR = pb.TransactionKey(payment_id=bytes(16), payer="@operator", epoch=1)
+ORIGINAL = pb.PaymentKey(payment_id=bytes(16), payer="alice")
+PAID_IN = "@paid-in/INR"
 
 
 def snapshot(currency="INR", other="SBI", **fields):
@@ -50,6 +53,9 @@ def hold(**fields):
 
 
 VALID = [
+    (validate_transactions, (transaction("alice", PAID_IN, key=BY_OPERATOR, kind=Kind.FREEZE, amount_minor=0),)),
+    (validate_transactions, (transaction(PAID_IN, "alice", key=BY_OPERATOR, kind=Kind.DEPOSIT),)),
+    (validate_holds, (hold(key=BY_OPERATOR, kind=Kind.VOID, reference=ORIGINAL),)),
     (validate_transactions, (transaction(),)),
     (validate_transactions, (transaction("@HDFC/INR", "bob", pb.TRANSACTION_STATE_COMMITTED),)),
     (validate_transactions, (transaction("alice", "bob"),)),
@@ -64,6 +70,18 @@ VALID = [
 ]
 
 INVALID = [
+    (validate_transactions, (transaction(PAID_IN, "alice"),)),
+    (validate_transactions, (transaction(PAID_IN, "alice", kind=Kind.DEPOSIT),)),
+    (validate_transactions, (transaction("@SBI/INR", "alice", key=BY_OPERATOR, kind=Kind.DEPOSIT),)),
+    (validate_transactions, (transaction("alice", PAID_IN, key=BY_OPERATOR, kind=Kind.FREEZE),)),
+    (validate_holds, (hold(key=BY_OPERATOR),)),
+    (validate_holds, (hold(key=BY_OPERATOR, kind=Kind.SETTLEMENT, reference=ORIGINAL),)),
+    (validate_holds, (hold(kind=Kind.REFUND),)),
+    (validate_holds, (hold(kind=Kind.EXPIRY, reference=ORIGINAL),)),
+    (validate_holds, (hold(kind=Kind.AUTHORIZATION),)),
+    (validate_holds, (hold(kind=Kind.AUTHORIZATION, expires_at_us=2**62),)),
+    (validate_holds, (hold(released_minor=1),)),
+    (validate_holds, (hold(kind=Kind.CAPTURE, reference=ORIGINAL, released_minor=-1),)),
     (validate_transactions, (transaction("", ""),)),
     (validate_transactions, (transaction("@HDFC/INR", "@SBI/INR"),)),
     (validate_transactions, (transaction(credit="bob\nbob"),)),

@@ -63,15 +63,15 @@ async def test_a_payment_that_is_decided_during_a_trace_is_not_shown_as_pending(
     assert list(trace.banks) == [pb.BankTrace(bank="SBI", error="SBI is unavailable")]
 
 
-async def test_a_trace_waits_for_the_commit_and_shows_the_kind_the_reference_and_the_votes(service, gateway):
-    await gateway.suspend_commit_of(replace(PAYMENT, reference=(b"r" * 16, "bob")))
+async def test_a_trace_waits_for_the_commit_and_shows_the_kind_the_initiator_and_the_votes(service, gateway):
+    await gateway.suspend_commit_of(PAYMENT)
     request = pb.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
     [trace] = (await gateway.after_commit(service.TracePayment(request, None))).traces
     assert (trace.payment.outcome, trace.kind) == (
         payment_pb2.OUTCOME_COMMITTED,
         payment_pb2.TRANSACTION_KIND_PAYMENT,
     )
-    assert trace.reference == bank_pb2.PaymentKey(payment_id=b"r" * 16, payer="bob")
+    assert trace.initiator == "alice"
     assert min(trace.payer_voted_at_us, trace.payee_voted_at_us) > 0
 
 
@@ -112,9 +112,22 @@ async def test_a_heuristic_decision_is_recorded_once(service, gateway):
     assert [(each.commit, each.actor) for each in await gateway.store.resolutions()] == [(True, "eve")]
 
 
-async def test_a_bank_that_claims_more_than_the_payers_bank_holds_does_not_get_it(service, gateway):
-    gateway.banks["HDFC"].transactions = [record("HDFC")]
-    gateway.banks["SBI"].transactions = [record("SBI", amount_minor=500)]
+@pytest.mark.parametrize(
+    "claim",
+    [
+        {"amount_minor": 500},
+        {"kind": payment_pb2.TRANSACTION_KIND_CAPTURE},
+        {"reference": {"payment_id": bytes(16), "payer": "bob"}},
+        {"expires_at_us": 9},
+        {"released_minor": 9},
+        {"debit_account": "bob", "credit_account": "@HDFC/INR"},
+    ],
+)
+async def test_a_bank_that_claims_other_terms_than_the_payers_bank_holds_does_not_get_them(
+    service, gateway, claim
+):
+    gateway.banks["HDFC"].transactions, gateway.banks["SBI"].transactions = [record("HDFC")], [record("SBI")]
+    gateway.banks["SBI"].transactions[0].MergeFrom(bank_pb2.BankTransaction(**claim))
     with pytest.raises(FailedPrecondition, match="SBI and HDFC report different amounts"):
         await resolve(service, "SBI")
 

@@ -31,6 +31,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.lock import file_lock
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.databases import alter
+from tests.support.every_kind import assert_behaves_like, write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 
 CONFIG = "banks:\n" + "".join(
@@ -84,6 +85,17 @@ def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     assert not left.exists()
     assert (restored.previous_files / left.name).read_text() == "of a node that was killed"
     assert (restored.previous_files / "gateway.db").read_bytes() == newest
+
+
+def test_a_restored_history_of_every_kind_behaves_like_the_original(folder):
+    for path in folder.state.glob("*.db"):
+        path.unlink()
+    history = write_history(folder.state)
+    backup, _ = save(folder)
+    pay(folder)
+    restore_backup(folder, backup)
+    assert at_gateway(folder, lambda store: store.windows()) == history.windows
+    assert_behaves_like(history, folder.state)
 
 
 def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):

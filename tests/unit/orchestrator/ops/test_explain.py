@@ -8,7 +8,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank import OutboxItem, OutboxState, PaymentRequest
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
-from nodes.core.models import Outcome, Reason
+from nodes.core.models import Kind, Outcome, Reason
 from orchestrator.ops.explain import (
     Evidence,
     TimelineEvent,
@@ -33,6 +33,7 @@ def trace(outcome, reason=Reason.NONE, resolution=""):
         payee_account="bob@HDFC",
         amount_minor=100_000,
         currency="INR",
+        kind=Kind.PAYMENT,
         outcome=outcome,
         reason=reason,
         created_at=Timestamp(seconds=10),
@@ -120,6 +121,11 @@ def test_the_timeline_shows_each_hold_vote_and_posting_but_no_vote_that_did_not_
         (12_000_000, "gateway", "decided: committed"),
         (13_000_000, "HDFC", "posted"),
     ]
+
+
+@pytest.mark.parametrize("reason", list(Reason)[1:])
+def test_every_reason_has_an_explanation(reason):
+    assert "unknown number" not in conclude(Evidence(trace=trace(Outcome.DECLINED, reason)))
 
 
 def test_a_bank_cannot_control_the_terminal_through_an_explanation():

@@ -1,5 +1,6 @@
 """A node's data is in exactly one store, and `up` starts only if cluster.yaml names that one and can use it."""
 
+import asyncio
 import json
 from dataclasses import replace
 
@@ -7,11 +8,13 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from nodes.storage import database_at
+from nodes.storage.interface import TamperDetected
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import migrate as migrate_module
 from orchestrator.pki.certificates import ensure_certificates
-from tests.support.in_process_cluster import InProcessCluster
+from tests.support.every_kind import write_history
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.postgres import PASSWORD
 
 CONFIG = """\
@@ -61,6 +64,32 @@ def test_cluster_yaml_gets_the_url_and_keeps_its_comments(folder, database, migr
     assert json.loads(run("audit", "--files", "-o", "json").stdout)["decisions"] == 1
 
 
+def test_every_kind_is_migrated(folder, postgres, run):
+    for path in folder.state.glob("*.db"):
+        path.unlink()
+    history = write_history(folder.state)
+    edit(folder.config, "banks:", "time_zone: Asia/Kolkata\ngateway: {address: 'localhost:9000'}\nbanks:")
+    for node in ("gateway", "ICICI", "SBI"):
+        target = postgres.create_database()
+        assert run("migrate", node, "--to", target.url, "--password-file", str(target.password_file)).code == 0
+    config = load_config(folder.config)
+
+    async def check():
+        async with await database_at(config.database("gateway")).open_gateway() as store:
+            assert await store.windows() == history.windows
+            assert await store.totals() == replace_fields(history.totals, day_ends_at_us=66_600_000_000)
+            assert [each.payment for each in await store.due_authorizations(2**62, BANKS, 9)] == [history.open]
+            assert (await store.load_followups([history.paid.key]))[history.paid.key].amount_minor == 100
+        for bank in ("ICICI", "SBI"):
+            async with await database_at(config.database(bank)).open_bank(bank) as store:
+                assert await store.read_accounts("", 9) == history.accounts[bank]
+
+    asyncio.run(check())
+    postgres.sql("UPDATE account SET status = 1", target)
+    with pytest.raises(TamperDetected, match="alice is not frozen"):
+        asyncio.run(check())
+
+
 def test_without_a_section_the_settings_are_shown_and_required(folder, database, migrate, run):
     assert f'  database: "{database.url}"\n' in migrate("gateway").stderr
     assert f"gives gateway no `database`, but its data is in {database}" in run("up").stderr
@@ -83,7 +112,7 @@ def test_a_database_with_data_is_refused(folder, migrate):
 def test_a_copy_that_fails_the_audit_changes_nothing(folder, database, migrate, monkeypatch):
     copy = migrate_module.copy_node
     monkeypatch.setattr(
-        migrate_module, "copy_node", lambda records, staged: copy(replace_fields(records, accounts=[]), staged)
+        migrate_module, "copy_node", lambda records, staged, _: copy(replace_fields(records, accounts=[]), staged)
     )
     assert "HDFC was not moved" in migrate("HDFC").stderr
     assert (folder.config.read_text(), folder.database("HDFC").exists()) == (CONFIG, True)

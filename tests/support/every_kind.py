@@ -1,0 +1,107 @@
+"""A history with every kind of transaction, and a check that copies of it behave like the original."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.ledger import AccountStatus
+from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Payment, Reason
+from nodes.gateway.batch import close_window, store_window
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+
+DEADLINE_US = 5_000_000_000
+"""That of the authorization which stays open. It is on the same day as the whole history."""
+
+
+def new_id() -> bytes:
+    return uuid4().bytes
+
+
+def payment(amount_minor: int, kind: Kind = Kind.PAYMENT, **terms) -> Payment:
+    return Payment(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", "memo", kind, **terms)
+
+
+def authorization(amount_minor: int, expires_at_us: int = DEADLINE_US) -> Payment:
+    return payment(amount_minor, Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=60)
+
+
+def order(kind: Kind, user: str, amount_minor: int = 0) -> Payment:
+    """Return an operator's request about an account at SBI."""
+    payer, payee = (THE_BANK, user) if kind is Kind.DEPOSIT else (user, THE_BANK)
+    accounts = payer, "SBI", payee, "SBI"
+    return Payment(new_id(), *accounts, amount_minor, "INR", "why", kind, initiator=BY_OPERATOR, actor="eve")
+
+
+def close(cluster: InProcessCluster):
+    return complete(close_window(cluster.gateway, "eve", cluster.now_us))
+
+
+def settle(cluster: InProcessCluster, window) -> list[Payment]:
+    settlements = [debt.settlement(new_id(), "eve", "RTGS") for debt in window.debts()]
+    assert {cluster.submit(each).decision.reason for each in settlements} <= {Reason.NONE, Reason.ALREADY_SETTLED}
+    settled = replace(window, settled_at_us=cluster.now_us, settled_by="eve", reference="RTGS")
+    complete(store_window(cluster.gateway, settled, cluster.now_us))
+    return settlements
+
+
+def write_history(folder: Path) -> SimpleNamespace:
+    """Leave a stopped cluster in ``folder``. Windows 1 and 2 are settled, 3 is closed, and ICICI owes HDFC 27."""
+    cluster = InProcessCluster(folder)
+    paid, captured, voided, left_open = payment(300), authorization(200), authorization(50), authorization(70)
+    expired, capture = authorization(40, expires_at_us=1), capture_of(captured, new_id(), 150)
+    committed = [
+        *(paid, refund_of(paid, new_id(), 100)),
+        *(captured, capture, refund_of(capture, new_id(), None)),
+        *(voided, void_of(voided, new_id(), BY_OPERATOR), expired, expiry_of(expired, 2), left_open),
+        *(order(Kind.DEPOSIT, "alice", 500), order(Kind.WITHDRAWAL, "bob", 1000), order(Kind.CLOSE, "bob")),
+        *(order(kind, "alice") for kind in (Kind.FREEZE, Kind.UNFREEZE, Kind.FREEZE)),
+    ]
+    assert all(cluster.submit(each).decision.is_committed for each in committed)
+    refused = order(Kind.DEPOSIT, "bob", 5)
+    declined = [refused, refund_of(capture, new_id(), None), void_of(captured, new_id(), "bob")]
+    assert not any(cluster.submit(each).decision.is_committed for each in declined)
+    committed += settle(cluster, close(cluster))
+    cluster.pay(30, payer="bob", payer_bank="HDFC", payee_bank="ICICI")
+    committed += settle(cluster, close(cluster))
+    cluster.pay(20)
+    close(cluster)
+    cluster.pay(7)
+    assert {each.kind for each in committed} == set(Kind)
+    history = SimpleNamespace(cluster=cluster, committed=committed, refused=refused, paid=paid, open=left_open)
+    history.accounts, history.totals = _accounts(cluster), cluster.gateway.coordinator.totals
+    history.windows = complete(cluster.gateway.store.windows())
+    cluster.stop()
+    return history
+
+
+def _accounts(cluster: InProcessCluster) -> dict:
+    return {name: complete(bank.store.read_accounts("", 100)) for name, bank in cluster.banks.items()}
+
+
+def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
+    """Start the cluster in ``folder``, and use everything that ``history`` has left open."""
+    cluster = InProcessCluster(folder)
+    cluster.now_us, gateway = history.cluster.now_us, cluster.gateway
+    assert _accounts(cluster) == history.accounts
+    assert replace(gateway.coordinator.totals, sequence=0) == replace(history.totals, sequence=0)
+    assert all(cluster.submit(each).replayed for each in [*history.committed, history.refused])
+    assert cluster.submit(refund_of(history.paid, new_id(), 201)).decision.reason is Reason.EXCEEDS_REFUNDABLE
+    assert cluster.submit(order(Kind.WITHDRAWAL, "alice", 1)).decision.reason is Reason.ACCOUNT_FROZEN
+    assert [each.status for each in _accounts(cluster)["SBI"][1:]] == [AccountStatus.FROZEN, AccountStatus.CLOSED]
+
+    assert complete(gateway.store.due_authorizations(DEADLINE_US - 1, BANKS, 9)) == []
+    [due] = complete(gateway.store.due_authorizations(DEADLINE_US, BANKS, 9))
+    cluster.now_us = DEADLINE_US
+    assert cluster.submit(expiry_of(due.payment, DEADLINE_US)).decision.is_committed
+
+    assert close(cluster).number > 2
+    while window := gateway.windows.next_to_settle():
+        settle(cluster, window)
+    clearing = [each for name in ("HDFC", "ICICI") for each in _accounts(cluster)[name] if each.name[1].isupper()]
+    assert [each.posted for each in clearing] == [0, 0]
+    assert cluster.submit(refund_of(history.paid, new_id(), None)).decision.payment.amount_minor == 200
+    cluster.stop()
+    assert cluster.audit().findings == []

@@ -1,0 +1,110 @@
+"""A rebuilt node has every kind of transaction, and settles no debt twice."""
+
+from uuid import UUID
+
+import pytest
+
+from nodes.core.followups import capture_of
+from nodes.core.models import Kind
+from tests.support.every_kind import (
+    assert_behaves_like,
+    authorization,
+    close,
+    new_id,
+    settle,
+    write_history,
+)
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import open_store, rebuild_bank, rebuild_gateway
+
+OPENINGS = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory):
+    return write_history(tmp_path_factory.mktemp("history"))
+
+
+@pytest.mark.parametrize("lost", [(), BANKS, ("gateway",), ("gateway", *BANKS, "gateway")], ids=" ".join)
+def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
+    paths = history.cluster.copy(tmp_path).paths
+    for node in lost:
+        paths[node].unlink()
+        if node == "gateway":
+            assert rebuild_gateway(paths).windows == {2: True}
+        else:
+            assert rebuild_bank(paths, node, OPENINGS).paid_in_minor == 2 * OPENING_MINOR
+    assert_behaves_like(history, tmp_path)
+
+
+def test_a_rebuilt_gateway_need_not_read_its_decisions_again_for_their_totals(history, tmp_path):
+    paths = history.cluster.copy(tmp_path).paths
+    paths["gateway"].unlink()
+    rebuild_gateway(paths)
+    with open_store(paths["gateway"]) as store:
+        assert complete(store.totals()).sequence == complete(store.chain_head()).last_sequence
+
+
+def lose_gateway(cluster, old_copy=None):
+    """Return the recovered windows, and the cluster after its next start."""
+    cluster.stop()
+    path = cluster.paths["gateway"]
+    old_copy.replace(path) if old_copy else path.unlink()
+    windows, restarted = rebuild_gateway(cluster.paths).windows, InProcessCluster(path.parent)
+    restarted.now_us = cluster.now_us
+    return windows, restarted
+
+
+def settle_everything(cluster):
+    """Return what HDFC has then received from outside, net, and require a clean audit."""
+    close(cluster)
+    while window := cluster.gateway.windows.next_to_settle():
+        settle(cluster, window)
+    clearing, paid_in = sorted(complete(cluster.banks["HDFC"].store.own_accounts()), key=lambda each: each.name)
+    cluster.stop()
+    assert (clearing.posted, cluster.audit().findings) == (0, [])
+    return -paid_in.posted - 2 * OPENING_MINOR
+
+
+def test_the_windows_of_an_old_copy_are_kept_and_their_debts_are_not_settled_again(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay(1)
+    first = close(cluster)
+    cluster.copy_database("gateway", tmp_path / "old")
+    settle(cluster, first)
+    for amount_minor in (20, 300):
+        cluster.pay(amount_minor)
+        settle(cluster, close(cluster))
+    cluster.pay(400)
+    windows, cluster = lose_gateway(cluster, tmp_path / "old")
+    assert (windows, cluster.gateway.windows.closed[1]) == ({3: True}, first)
+    assert settle_everything(cluster) == 721
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_settlement_in_doubt_cancels_its_debt_once_however_it_is_resolved(tmp_path, commit):
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay(1)
+    settle(cluster, close(cluster))
+    cluster.pay(20)
+    [debt] = close(cluster).debts()
+    in_doubt = debt.settlement(new_id(), "eve", "RTGS")
+    cluster.submit(in_doubt, missed_by="HDFC ICICI")
+    cluster.pay(300)
+    windows, cluster = lose_gateway(cluster)
+    assert windows == {1: True, 2: False}
+    assert cluster.resolve(UUID(bytes=in_doubt.payment_id), commit=commit, payer="@operator") == ""
+    assert settle_everything(cluster) == 321
+
+
+@pytest.mark.parametrize("late_bank", ["HDFC", "ICICI"])
+def test_an_original_is_rebuilt_before_its_follow_up_whatever_the_clocks_say(tmp_path, late_bank):
+    cluster = InProcessCluster(tmp_path)
+    cluster.now_us = 1_000_000_000
+    cluster.submit(original := authorization(50))
+    cluster.clock_lag_us[late_bank] = 900_000_000
+    cluster.submit(capture_of(original, new_id(), 20), missed_by=late_bank)
+    _, cluster = lose_gateway(cluster)
+    decisions = complete(cluster.gateway.store.read_decisions(0, 9))
+    cluster.stop()
+    assert [each.payment.kind for each in decisions] == [Kind.AUTHORIZATION, Kind.CAPTURE]
