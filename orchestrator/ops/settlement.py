@@ -94,7 +94,7 @@ def describe_report(window: pb.Window) -> list[str]:
     lines = [f"Window {window.number}, {_state(window)}: {transfers} from {start} to {end}"]
     if window.is_recovered:
         lines.append("It stands for windows lost with the gateway's database, and has only what they settled.")
-    if window.settled_by:
+    if window.reference:
         lines.append(
             f"Settled at {_local(window.settled_at)} by {window.settled_by}, reference {window.reference}"
         )
