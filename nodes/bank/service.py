@@ -125,8 +125,17 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
 
     async def GetBalances(self, request: pb.GetBalancesRequest, context: Context) -> pb.GetBalancesResponse:
         """Return the balance of a user's account, if the user has one."""
-        accounts = await self._engine.query(lambda state: state.store.load_accounts([request.user]))
-        return pb.GetBalancesResponse(balances=[self._balance(each) for each in accounts if each.is_customer])
+
+        async def read(state: BankState) -> pb.GetBalancesResponse:
+            user, accounts = request.user, await state.store.load_accounts([request.user])
+            if not accounts or not accounts[0].is_customer:
+                return pb.GetBalancesResponse()
+            # No name sorts between this text and the user's. An account that was opened empty has no entry.
+            openings = await state.store.read_openings(f"{user[:-1]}{chr(ord(user[-1]) - 1)}~", 1)
+            opening_minor = sum(entry.amount_minor for entry in openings if entry.payer == user)
+            return pb.GetBalancesResponse(balances=[self._balance(accounts[0])], opening_minor=opening_minor)
+
+        return await self._engine.query(read)
 
     async def ListBalances(self, request: pb.ListBalancesRequest, context: Context) -> pb.ListBalancesResponse:
         """Return a page of the customers' balances."""

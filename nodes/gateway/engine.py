@@ -88,6 +88,8 @@ class PaymentEngine(BankListener):
         self.snapshots = SnapshotManager(
             state.coordinator, state.chain, self.connections, self._tick, self.confirm_lease
         )
+        self.on_decided: Callable[[Collection[Decision]], None] = lambda _: None
+        """Called with the decisions of each batch, once they are durable."""
         self.durations = LatencyHistogram()
         self.committed, self.declined, self.in_flight = counters.committed, counters.declined, 0
         self.decline_reasons: Counter[Reason] = Counter()
@@ -316,6 +318,7 @@ class PaymentEngine(BankListener):
         self.in_flight = len(self.coordinator.in_flight)
         if decisions:
             committed = [decision.outcome for decision in decisions].count(Outcome.COMMITTED)
+            self.on_decided(decisions)
             self.committed += committed
             self.declined += len(decisions) - committed
             if committed < len(decisions):

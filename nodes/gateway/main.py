@@ -19,6 +19,7 @@ from interbank.names import PeerKind, parse_time_zone
 from interbank.v1 import (
     account_pb2_grpc,
     audit_pb2_grpc,
+    feed_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
     payment_pb2_grpc,
@@ -38,6 +39,7 @@ from nodes.common.process import (
 )
 from nodes.common.tasks import cancel_all
 from nodes.gateway.api.accounts import AccountService
+from nodes.gateway.api.feed import FeedService
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -75,6 +77,7 @@ _TAKEOVER_CONNECT_S = 0.5
 _SERVICES = (
     payment_pb2_grpc.add_PaymentServiceServicer_to_server,
     account_pb2_grpc.add_AccountServiceServicer_to_server,
+    feed_pb2_grpc.add_FeedServiceServicer_to_server,
     registry_pb2_grpc.add_RegistryServiceServicer_to_server,
     settlement_pb2_grpc.add_SettlementServiceServicer_to_server,
     operator_pb2_grpc.add_OperatorServiceServicer_to_server,
@@ -222,12 +225,14 @@ class Gateway(Node[GatewayStore]):
         banks = BankRegistry(engine, self._server, log, self._issuer.public_keys, term)
         transactions = Transactions(engine, audit, self._issuer)
         payments = PaymentService(sessions, engine, audit, transactions)
+        feed = FeedService(sessions, engine, payments, self._options.time_zone)
         balance_monitor = BalanceMonitor(engine.snapshots, log)
         status = GatewayStatusReporter(engine, balance_monitor)
         term.describe = status.describe
         servicers = (
             payments,
             AccountService(engine, transactions),
+            feed,
             RegistryService(engine, audit, banks),
             SettlementService(engine, audit, transactions),
             OperatorService(engine, audit),
@@ -255,7 +260,7 @@ class Gateway(Node[GatewayStore]):
                 await stop.wait()
                 failpoint("gateway.stop.requested")
                 log.info("stopping", in_flight=engine.in_flight)
-                await asyncio.gather(self._stop_server(), payments.drain_streams())
+                await asyncio.gather(self._stop_server(), payments.drain_streams(), feed.drain_streams())
             failpoint("gateway.stop.calls-drained")
             await banks.close()
             failpoint("gateway.stop.streams-closed")

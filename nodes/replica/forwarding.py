@@ -7,8 +7,9 @@ which spares the leader gRPC's cost per call. Other calls are forwarded one by o
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import cache
 from typing import Any, NoReturn, cast
 
@@ -34,6 +35,7 @@ from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_peer
 _REDIAL_INTERVAL_S = 0.05
 _BATCHED_BYTES_MAX = 8 * 1024
 """A larger call is forwarded by itself."""
+_STREAMS_PER_CHANNEL = 64
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
@@ -70,6 +72,7 @@ class _LeaderClient:
         self._channel = channel
         self._open_channel = open_channel
         self._stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward()
+        self._stream_counts = Counter[grpc.aio.Channel]()
         self._numbers = itertools.count()
         self._queue: BatchQueue[tuple[Call, pb.ForwardedCall]] = BatchQueue()
         self._results: dict[int, asyncio.Future[pb.ForwardedResult]] = {}
@@ -83,7 +86,7 @@ class _LeaderClient:
     async def _forward(self, call: Call) -> Message | None:
         metadata = [*_forwarded_metadata(call), (FENCING_TOKEN_KEY, self._fencing_token)]
         try:
-            if call.requests is not None:
+            if call.is_streaming:
                 await self._forward_stream(call, metadata)
                 return None
             request = require_decoded(call.request).SerializeToString()
@@ -135,19 +138,37 @@ class _LeaderClient:
                     future.set_result(result)
 
     async def _forward_stream(self, call: Call, metadata: list[tuple[str, str]]) -> None:
-        # A connection has a limited number of streams, which long calls would use up.
-        async with self._open_channel() as channel:
-            method: Any = channel.stream_stream(call.method, response_deserializer=_decoder(call.method))
-            upstream = method(metadata=metadata, timeout=call.context.time_remaining())
-            # The caller takes this as admission, so it must not come before the leader's.
-            if REQUEST_ID_KEY in await upstream.initial_metadata():
-                await call.context.send_initial_metadata(((REQUEST_ID_KEY, call.request_id),))
-            writer = asyncio.create_task(_copy_requests(cast(AsyncIterator[bytes], call.requests), upstream))
-            try:
-                async for response in upstream:
-                    await call.write(response)
-            finally:
-                await cancel_all(writer)
+        options = {"metadata": metadata, "timeout": call.context.time_remaining()}
+        async with self._stream_channel() as channel, AsyncExitStack() as cleanup:
+            create: Any = channel.unary_stream if call.requests is None else channel.stream_stream
+            request = [require_decoded(call.request).SerializeToString()] if call.requests is None else []
+            upstream = create(call.method, response_deserializer=_decoder(call.method))(*request, **options)
+            cleanup.callback(upstream.cancel)
+            if call.requests is not None:
+                # The caller takes this as admission, so it must not come before the leader's.
+                if REQUEST_ID_KEY in await upstream.initial_metadata():
+                    await call.context.send_initial_metadata(((REQUEST_ID_KEY, call.request_id),))
+                cleanup.push_async_callback(
+                    cancel_all, asyncio.create_task(_copy_requests(call.requests, upstream))
+                )
+            async for response in upstream:
+                await call.write(response)
+
+    @asynccontextmanager
+    async def _stream_channel(self) -> AsyncIterator[grpc.aio.Channel]:
+        """Provide a channel for a long call. The leader limits both its connections and the streams on each."""
+        counts = self._stream_counts
+        channel = (
+            next((each for each in counts if counts[each] < _STREAMS_PER_CHANNEL), None) or self._open_channel()
+        )
+        counts[channel] += 1
+        try:
+            yield channel
+        finally:
+            counts[channel] -= 1
+            if not counts[channel]:
+                del counts[channel]
+                await channel.close()
 
 
 async def _copy_requests(requests: AsyncIterator[bytes], upstream: Any) -> None:

@@ -146,6 +146,8 @@ class Node(ABC, Generic[NodeStore]):
             # A call that is on its way when the server stops is cancelled. Let clients move elsewhere first.
             self._server.report_stopping()
             await asyncio.sleep(_DRAIN_NOTICE_S)
+        if self._router is not None and self._router.route is not None and not self._replica.is_leader:
+            self._router.route.interrupt(only_streams=True)
         self._forwarded.close_streams()
         await self._server.stop(_SHUTDOWN_GRACE_S)
 
@@ -182,8 +184,6 @@ class Node(ABC, Generic[NodeStore]):
                     if not stop.is_set():  # or the term has closed its store itself
                         self._log.warning("lease_lost", details=str(error))
             if not self._replica.is_leader:
-                if router.route is not None:
-                    router.route.interrupt(only_streams=True)
                 await self._stop_server()
         finally:
             await self._link.close()

@@ -11,7 +11,7 @@ import click
 
 from interbank.names import fold_user
 from interbank.sanitize import detect_encoding
-from orchestrator.cli.options import DURATION, folder_option, output_option, password_option
+from orchestrator.cli.options import DURATION, folder_option, password_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import OK, CommandError
 from orchestrator.output.local_time import load_zone
@@ -34,7 +34,14 @@ if TYPE_CHECKING:
     help="How long to try to send a payment before leaving it queued; ignored in an interactive shell.",
 )
 @password_option
-@output_option
+@click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["table", "wide", "json", "csv"]),
+    default="table",
+    show_default=True,
+    help="With csv, statements go to stdout and other results to stderr.",
+)
 def shell(
     *,
     user: str,
@@ -99,7 +106,9 @@ def shell(
             from orchestrator.shell import repl  # scripts do not load prompt_toolkit
         # In a script, the lines that follow a menu number are the answers to its prompts.
         prompt = repl.prompt_user if is_interactive else lambda _: next(script, "")
-        interpreter = Interpreter(session, is_json=output == "json", is_interactive=is_interactive, prompt=prompt)
+        interpreter = Interpreter(
+            session, is_json=output == "json", is_csv=output == "csv", is_interactive=is_interactive, prompt=prompt
+        )
         try:
             if user:
                 interpreter.run_line(f"login {user}")

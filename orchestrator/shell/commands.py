@@ -9,14 +9,22 @@ import json
 import math
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import click
 
-from interbank import CannotCancel, ClientError, NotFound, OutboxError, OutboxItem, OutboxState, new_payment_id
+from interbank import (
+    CannotCancel,
+    ClientError,
+    NotFound,
+    OutboxError,
+    OutboxItem,
+    OutboxState,
+    new_payment_id,
+    statements_to_csv,
+)
 from interbank.names import payment_id_from_key
 from interbank.retry import is_transient
 from interbank.sanitize import quote
@@ -77,8 +85,10 @@ def execute(session: ShellSession, command: Command) -> Output:  # noqa: PLR0911
             with _errors_with_key(key):
                 view = session.query(lambda client: client.payment(key, user))
             return rendering.render_lookup(user or session.user, view)
-        case parser.ShowStatement(period, user):
-            return rendering.render_statements(period, session.statements(period, user))
+        case parser.ShowStatement(first, last, zone, bank, user):
+            return rendering.render_statements(
+                session.query(lambda client: client.statements(first, last, time_zone=zone, bank=bank, user=user))
+            )
         case parser.CancelPayment(key):
             with _errors_with_key(key):
                 return rendering.render_payment(session.cancel(key))
@@ -103,11 +113,18 @@ class Interpreter:
     """Runs lines in a session and prints the results. ``prompt`` reads one more line of input."""
 
     def __init__(
-        self, session: ShellSession, *, is_json: bool, is_interactive: bool, prompt: Callable[[str], str]
+        self,
+        session: ShellSession,
+        *,
+        is_json: bool,
+        is_interactive: bool,
+        prompt: Callable[[str], str],
+        is_csv: bool = False,
     ) -> None:
         self.has_quit = False
         self._session = session
         self._is_json = is_json
+        self._is_csv = is_csv
         self._is_interactive = is_interactive
         self._prompt = prompt
         self._exit_codes: dict[str | int, int] = {}  # in order: of payments by id, and of other lines by number
@@ -179,13 +196,9 @@ class Interpreter:
 
     @exit_with_reader()
     def _watch(self, seconds: float) -> None:
-        deadline = time.monotonic() + seconds
         try:
-            for payments in self._session.watch():
-                if payments:
-                    self._print(rendering.render_history(self._session.user, payments))
-                if time.monotonic() >= deadline:
-                    return
+            for event in self._session.watch(seconds):
+                self._print(rendering.render_history(self._session.user, [event.payment]))
         except KeyboardInterrupt:
             click.echo("", err=True)
 
@@ -344,8 +357,10 @@ class Interpreter:
         try:
             if self._is_json:
                 click.echo(json.dumps(output.fields, ensure_ascii=False))
+            elif self._is_csv and output.statements:
+                click.echo(statements_to_csv(output.statements).encode(), nl=False)
             else:
-                click.echo("\n".join(fit_terminal(output.lines)))
+                click.echo("\n".join(fit_terminal(output.lines)), err=self._is_csv)
         except OSError as error:
             if not (output.payments or is_outcome):
                 raise

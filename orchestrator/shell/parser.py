@@ -5,9 +5,10 @@ closing quote. No other character is special, so backslashes, apostrophes and # 
 """
 
 import re
+from calendar import monthrange
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import date, timedelta
 from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
@@ -23,8 +24,6 @@ from interbank.names import (
     payment_id_from_key,
 )
 from interbank.sanitize import quote
-from orchestrator.output.local_time import from_local, to_local
-from orchestrator.shell.statement import Period
 
 HELP = """\
 login [USER]                                 log in; asks for the password
@@ -41,6 +40,8 @@ refund, authorize, ... [memo "..."] id KEY   once, however often it is run
 history [-n COUNT]                           your payments, newest first
 payment ID                                   one payment, by its ID or KEY
 statement [2026-12 | 2026-12-31]             your accounts in a month or a day
+statement 2026-04-01..2027-03-31             ... or in a range of days or months
+statement ... [at BANK] [in ZONE]            one account; days in a time zone
 outbox ls | send | cancel ID                 payments made on this machine
 watch [--for 10s]                            show new payments as they arrive
 balance, history, statement ... of USER      of another user, for auditors
@@ -59,6 +60,7 @@ MENU = """\
 
 _HISTORY_MAX = 500
 _PERIOD = re.compile(r"([0-9]{4})-([0-9]{2})(?:-([0-9]{2}))?")
+_STATEMENT_USAGE = "write: statement 2026-12, statement 2026-12-31, or statement 2026-04-01..2027-03-31"
 _YEARS = range(1970, 9999)
 _APOSTROPHES = "'\u2019"
 _QUOTES = {
@@ -169,9 +171,12 @@ class ShowPayment:
 
 @dataclass(frozen=True)
 class ShowStatement:
-    """Show a statement for each account."""
+    """Show a statement for each account. Without dates, it is for this month."""
 
-    period: Period
+    first: str = ""
+    last: str = ""
+    time_zone: str = ""
+    bank: str = ""
     user: str = ""
 
 
@@ -402,23 +407,32 @@ def _parse_payment(words: list[str]) -> Command:
 
 def _parse_statement(words: list[str]) -> Command:
     words, user = _split_user(words)
-    usage = "write: statement 2026-12, or statement 2026-12-31"
-    text = " ".join(words) or f"{to_local(datetime.now(UTC)):%Y-%m}"
+    options: dict[str, str] = {}
+    while len(words) >= 2 and words[-2].lower() in {"at", "in"} - options.keys():
+        options[words[-2].lower()], words = words[-1], words[:-2]
+    first = last = ""
+    if words:
+        start, dots, end = " ".join(words).partition("..")
+        first, last = _parse_days(start)[0], _parse_days(end if dots else start)[1]
+    if last < first:
+        raise ParseError(f"{last} is before {first}; {_STATEMENT_USAGE}")
+    bank = parse_bank(options["at"]) if "at" in options else ""
+    return ShowStatement(first, last, options.get("in", ""), bank, user)
+
+
+def _parse_days(text: str) -> tuple[str, str]:
+    """Return the first and the last date of a month or a day."""
     match = _PERIOD.fullmatch(text)
     if match is None:
-        raise ParseError(f"{text[:40]!r} is not a month or a day; {usage}")
+        raise ParseError(f"{text[:40]!r} is not a month or a day; {_STATEMENT_USAGE}")
     year, month = int(match[1]), int(match[2])
     if year not in _YEARS:
-        raise ParseError(f"{text} is not in the years {_YEARS[0]} to {_YEARS[-1]}; {usage}")
+        raise ParseError(f"{text} is not in the years {_YEARS[0]} to {_YEARS[-1]}; {_STATEMENT_USAGE}")
     try:
-        start = datetime(year, month, int(match[3] or 1))
+        first = date(year, month, int(match[3] or 1))
     except ValueError as error:
-        raise ParseError(f"the calendar has no {text}; {usage}") from error
-    end = start + timedelta(days=1) if match[3] else datetime(year + month // 12, month % 12 + 1, 1)
-    period = Period(from_local(start), from_local(end))
-    if period.start == period.end:
-        raise ParseError(f"this time zone skipped {text}; write the day before or after it")
-    return ShowStatement(period, user)
+        raise ParseError(f"the calendar has no {text}; {_STATEMENT_USAGE}") from error
+    return str(first), str(first if match[3] else first.replace(day=monthrange(year, month)[1]))
 
 
 def _parse_outbox(words: list[str]) -> Command:
@@ -473,7 +487,7 @@ _KEYWORDS = {
     "authorize": ("from", "for", "memo", "id"),
     **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id")),
     "payment": ("of",),
-    "statement": ("of",),
+    "statement": ("at", "in", "of"),
     "watch": ("--for",),
 }
 

@@ -19,6 +19,7 @@ from interbank import (
     PaymentRequest,
     PaymentView,
     SessionInfo,
+    Statement,
     TransactionResult,
     describe_reason,
 )
@@ -27,7 +28,6 @@ from interbank.money import format_money
 from interbank.sanitize import quote
 from orchestrator.output.console import render_table
 from orchestrator.output.local_time import to_local
-from orchestrator.shell.statement import Period, Statement
 
 _STATES = {
     OutboxState.NEVER_SENT: "never sent",
@@ -59,6 +59,7 @@ _FIELD_LABELS = {
     "payee_account": "payee",
     "payer_account": "payer",
     "payment_id": "ID",
+    "time_zone": "time zone",
 }
 _FIELD = re.compile(rf"\b(?:{'|'.join(_FIELD_LABELS)})(?=:| differs)")
 _UNAVAILABLE = re.compile(rf"({GATEWAY}|\b[A-Z][A-Z0-9]+) is unavailable")
@@ -71,6 +72,7 @@ class Output(NamedTuple):
     lines: list[str]
     fields: dict[str, Any]
     payments: Sequence[OutboxItem] = ()
+    statements: Sequence[Statement] = ()
 
 
 def relabel_fields(message: str) -> str:
@@ -160,12 +162,11 @@ def render_transaction(result: TransactionResult) -> Output:
     )
 
 
-def render_statements(period: Period, statements: Sequence[Statement]) -> Output:
+def render_statements(statements: Sequence[Statement]) -> Output:
     """Render `statement`."""
-    lines = [line for statement in statements for line in _statement_lines(statement, period)]
-    return Output(
-        lines or [_NO_ACCOUNTS], {"statements": [_statement_fields(each, period) for each in statements]}
-    )
+    lines = [line for statement in statements for line in _statement_lines(statement)]
+    fields = {"statements": [statement.to_dict() for statement in statements]}
+    return Output(lines or [_NO_ACCOUNTS], fields, statements=statements)
 
 
 def render_payment(item: OutboxItem, wait_reason: str = "", *, is_repeat: bool = False) -> Output:
@@ -286,28 +287,29 @@ def _history_row(view: PaymentView, user: str) -> tuple[str, ...]:
     )
 
 
-def _statement_lines(statement: Statement, period: Period) -> list[str]:
-    currency = statement.currency
+def _statement_lines(statement: Statement) -> list[str]:
+    currency, local = statement.currency, statement.local_time
     movements = [
         (
-            _local(payment.decided_at or payment.created_at),
-            payment.payment_id,
-            payment.payee_account if change_minor < 0 else payment.payer_account,
-            ("+" if change_minor > 0 else "") + format_money(change_minor, currency),
-            format_money(balance_minor, currency),
-            payment.memo,
+            f"{local(each.payment.decided_at):%Y-%m-%d %H:%M:%S}",
+            each.payment.payment_id,
+            each.payment.kind,
+            each.counterparty,
+            ("+" if each.change_minor > 0 else "") + format_money(each.change_minor, currency),
+            format_money(each.balance_minor, currency),
+            each.payment.memo,
         )
-        for payment, change_minor, balance_minor in statement.movements
+        for each in statement.movements
     ]
-    closing = "so far" if period.end > datetime.now(UTC) else "closing"
+    closing = "so far" if statement.end > datetime.now(UTC) else "closing"
     rows = [
-        ("TIME", "ID", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"),
-        ("opening", "", "", "", format_money(statement.opening_minor, currency), ""),
+        ("TIME", "ID", "KIND", "COUNTERPARTY", "AMOUNT", "BALANCE", "MEMO"),
+        ("opening", "", "", "", "", format_money(statement.opening_minor, currency), ""),
         *movements,
-        (closing, "", "", "", format_money(statement.closing_minor, currency), ""),
+        (closing, "", "", "", "", format_money(statement.closing_minor, currency), ""),
     ]
-    title = f"{statement.account}, from {period.start:%Y-%m-%d %H:%M %z} to {period.end:%Y-%m-%d %H:%M %z}"
-    return [title, *render_table(rows)]
+    period = f"from {local(statement.start):%Y-%m-%d %H:%M %z} to {local(statement.end):%Y-%m-%d %H:%M %z}"
+    return [f"{statement.account}, {period} ({statement.time_zone})", *render_table(rows)]
 
 
 def _outbox_table(items: Sequence[OutboxItem]) -> list[str]:
@@ -331,14 +333,6 @@ def _json_fields(record: ActiveSession | PaymentRequest | PaymentView | SessionI
 
 def _item_fields(item: OutboxItem) -> dict[str, Any]:
     return {**_json_fields(item.request), "state": item.state.name.lower(), "reason": item.reason}
-
-
-def _statement_fields(statement: Statement, period: Period) -> dict[str, Any]:
-    movements = [
-        {**_json_fields(payment), "change_minor": change_minor, "balance_minor": balance_minor}
-        for payment, change_minor, balance_minor in statement.movements
-    ]
-    return {**statement._asdict(), "start": _utc(period.start), "end": _utc(period.end), "movements": movements}
 
 
 def _local(at: datetime) -> str:

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import takewhile
 from typing import TypeVar
 
 from tenacity import Retrying
 
 from interbank import (
     Client,
+    Event,
     NotFound,
     Outbox,
     OutboxError,
@@ -24,7 +24,6 @@ from interbank import (
     OutboxState,
     Page,
     PaymentRequest,
-    PaymentView,
     ResourceExhausted,
     SessionInfo,
     TransactionResult,
@@ -45,12 +44,8 @@ from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.shell.outbox_worker import UNREACHABLE, OutboxWorker, PendingPayments
 from orchestrator.shell.parser import Authorize, FollowUp, Pay
 from orchestrator.shell.rendering import describe_conflict
-from orchestrator.shell.statement import Period, Statement, make_statements
 
-_WATCH_INTERVAL_S = 1.0
-_WATCH_PAGE_SIZE = 100
-_STATEMENT_PAGE_SIZE = 500
-_STATEMENT_ATTEMPTS = 50
+_RECONNECT_INTERVAL_S = 0.5
 _STOP_TIMEOUT_S = 1.0
 _RATE_LIMIT_WAIT_S = 5.0
 _DUPLICATE_WINDOW_S = 60.0
@@ -291,44 +286,23 @@ class ShellSession:
             worker.wake()  # it detects when the gateway is back
             raise
 
-    def statements(self, period: Period, user: str) -> list[Statement]:
-        """Return a statement for each account. The balances must be read while no payment is decided."""
-        for _ in range(_STATEMENT_ATTEMPTS):
-            newest = self.history(1, user).payments
-            found = self.query(lambda client: client.balances(user=user))
-            if found.unavailable_banks:
-                raise CommandError(
-                    f"{', '.join(found.unavailable_banks)} is unavailable, so its balance is unknown"
-                )
-            page = self.history(_STATEMENT_PAGE_SIZE, user)
-            if page.payments[:1] == newest:
-                return make_statements(
-                    found.balances, self._follow_pages(page, _STATEMENT_PAGE_SIZE, user), period
-                )
-        raise CommandError("payments arrive too fast to read a consistent balance; try again when there are fewer")
-
     def history(self, page_size: int, user: str = "", page_token: str = "") -> Page:
         """Return a page of payments, newest first."""
         return self.query(lambda client: client.history_page(page_size, page_token, user))
 
-    def watch(self) -> Iterator[tuple[PaymentView, ...]]:
-        """Poll for new payments, and yield those of each poll, newest first."""
-        recent = self.history(_WATCH_PAGE_SIZE).payments
-        while True:
-            time.sleep(_WATCH_INTERVAL_S)
-            new = self._newer_than({(view.payment_id, view.payer_account) for view in recent})
-            recent = (new + recent)[:_WATCH_PAGE_SIZE]
-            yield new
-
-    def _newer_than(self, known: set[tuple[str, str]]) -> tuple[PaymentView, ...]:
-        payments = self._follow_pages(self.history(_WATCH_PAGE_SIZE), _WATCH_PAGE_SIZE, "")
-        return tuple(takewhile(lambda view: (view.payment_id, view.payer_account) not in known, payments))
-
-    def _follow_pages(self, page: Page, page_size: int, user: str) -> Iterator[PaymentView]:
-        yield from page.payments
-        while page.next_page_token:
-            page = self.history(page_size, user, page.next_page_token)
-            yield from page.payments
+    def watch(self, seconds: float) -> Iterator[Event]:
+        """Yield new events for ``seconds``, which may be infinite. It waits out an outage, and misses nothing."""
+        deadline = time.monotonic() + seconds
+        cursor = self.query(lambda client: client.events_page("now")).cursor
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            try:
+                for event in self._client.events(cursor, follow=True, timeout=remaining_s):
+                    cursor = event.cursor
+                    yield event
+            except (Unauthenticated, *UNREACHABLE):
+                time.sleep(_RECONNECT_INTERVAL_S)
+                with suppress(*UNREACHABLE):
+                    self.query(lambda client: client.sessions())  # renews the session if it has ended
 
     # Payments
 

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
         Unauthenticated,
         Unavailable,
     )
+    from interbank.feed import Event, EventPage, Movement, Statement, statements_to_csv
     from interbank.models import (
         ActiveSession,
         Balance,
@@ -80,7 +81,7 @@ if TYPE_CHECKING:
     from interbank.outbox_sender import DeliveryError, OutboxSender
     from interbank.tls import CertificateError
 
-_MODULES = ("tls", "errors", "models", "client", "async_client", "outbox", "outbox_sender")
+_MODULES = ("tls", "errors", "models", "feed", "client", "async_client", "outbox", "outbox_sender")
 
 __all__ = [
     "ActiveSession",
@@ -96,10 +97,13 @@ __all__ = [
     "DataLoss",
     "DeadlineExceeded",
     "DeliveryError",
+    "Event",
+    "EventPage",
     "FailedPrecondition",
     "IdempotencyConflict",
     "Internal",
     "InvalidArgument",
+    "Movement",
     "NotFound",
     "NotStarted",
     "Outbox",
@@ -116,12 +120,14 @@ __all__ = [
     "Rejected",
     "ResourceExhausted",
     "SessionInfo",
+    "Statement",
     "TlsError",
     "TransactionResult",
     "Unauthenticated",
     "Unavailable",
     "describe_reason",
     "new_payment_id",
+    "statements_to_csv",
 ]
 
 __version__ = "0.1.0"

@@ -12,9 +12,9 @@ import asyncio
 import os
 import time
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
-from datetime import timedelta
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import ExitStack, aclosing, suppress
+from datetime import date, timedelta
 from decimal import Decimal
 from itertools import accumulate
 from traceback import clear_frames
@@ -50,6 +50,7 @@ from interbank.errors import (
     Unavailable,
     from_rpc_error,
 )
+from interbank.feed import STATEMENT_TIMEOUT_S, Event, EventPage, Statement, Subscription, statements_from_proto
 from interbank.models import (
     HISTORY_PAGE_SIZE,
     ActiveSession,
@@ -71,8 +72,8 @@ from interbank.names import Identity, PeerKind, fold_user
 from interbank.resolver import resolve
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.tls import PathLike, Pem, Tls, dial, load_client_tls, refresh_for_peer, reload_if_changed
+from interbank.v1 import feed_pb2, feed_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from interbank.v1 import payment_pb2_grpc
 
 _EXPIRY_INTERVAL_S = 0.1
 _IDLE_S = 0.2
@@ -152,7 +153,7 @@ class AsyncClient:
             if not self._loop.is_closed():
                 raise ClientClosed("this client is in use on another event loop: threads can share a Client")
             # gRPC releases a closed loop only with the last channel, so these go before a new one is opened.
-            del self._channel, self._stub, self._stream_task, self._stream
+            del self._channel, self._stub, self._feed, self._stream_task, self._stream
         self._loop = loop
         self._open(self._tls)
         self._is_session_untried = False
@@ -169,6 +170,7 @@ class AsyncClient:
         self._tls, self._target = tls, resolve(self._address)
         self._channel = dial(self._address, tls, self._gateway)
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
+        self._feed = feed_pb2_grpc.FeedServiceStub(self._channel)
 
     async def __aenter__(self) -> Self:
         return self
@@ -371,6 +373,65 @@ class AsyncClient:
         """Return balances, like `Client.balances`."""
         request = pb.GetBalanceRequest(bank=bank, user=user)
         return Balances.from_proto(await self._query(lambda: self._stub.GetBalance, request))
+
+    # Events and statements
+
+    async def events(
+        self, after: str = "", *, follow: bool = False, timeout: float | None = None, user: str = ""
+    ) -> AsyncGenerator[Event, None]:
+        """Iterate over the events after a cursor with ``async for``, like `Client.events`."""
+        if follow:
+            async with aclosing(self._follow(Subscription(after, user, timeout, retry=self._retry))) as events:
+                async for event in events:
+                    yield event
+            return
+        page = EventPage((), after, has_more=True)
+        while page.has_more:
+            page = await self.events_page(page.cursor, HISTORY_PAGE_SIZE, user)
+            for event in page.events:
+                yield event
+
+    async def events_page(self, after: str = "", page_size: int = 100, user: str = "") -> EventPage:
+        """Return one page of `events`, like `Client.events_page`."""
+        request = feed_pb2.ListEventsRequest(after=after, page_size=page_size, user=user)
+        return EventPage.from_proto(await self._query(lambda: self._feed.ListEvents, request))
+
+    async def statements(
+        self, first: date | str = "", last: date | str = "", *, time_zone: str = "", bank: str = "", user: str = ""
+    ) -> list[Statement]:
+        """Return a statement for each account, like `Client.statements`."""
+
+        async def read(request: feed_pb2.GetStatementsRequest, **options: Any) -> list[Statement]:
+            options["timeout"] = STATEMENT_TIMEOUT_S
+            return statements_from_proto([part async for part in self._feed.GetStatements(request, **options)])
+
+        request = feed_pb2.GetStatementsRequest(
+            first_date=str(first), last_date=str(last), time_zone=time_zone, bank=bank, user=user
+        )
+        return await self._query(lambda: read, request)
+
+    async def _follow(self, subscription: Subscription) -> AsyncGenerator[Event, None]:
+        user, streams = self._credentials[0], ExitStack()
+
+        async def open_stream(request: feed_pb2.WatchEventsRequest, **options: Any) -> Any:
+            options["timeout"] = subscription.remaining_s
+            stream = self._feed.WatchEvents(request, **options)
+            streams.callback(stream.cancel)
+            return stream, self._channel, await stream.read()
+
+        while subscription.remaining_s:
+            try:
+                with streams:
+                    stream, channel, response = await self._authorized(
+                        lambda: open_stream, subscription.request, user
+                    )
+                    # The channel is replaced if the gateway's certificate is revoked.
+                    while response is not grpc.aio.EOF and self._channel is channel:
+                        for event in subscription.advance(response):
+                            yield event
+                        response = await self._call(lambda: lambda call, **_: call.read(), stream)
+            except ClientError as error:
+                await asyncio.sleep(subscription.delay_after(error))
 
     # Retries
 

@@ -2,8 +2,8 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from datetime import timedelta
+from contextlib import ExitStack, suppress
+from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -29,6 +29,7 @@ from interbank.errors import (
     invalid_field,
 )
 from interbank.failpoints import failpoint, has_failpoint_hook
+from interbank.feed import STATEMENT_TIMEOUT_S, Event, EventPage, Statement, Subscription, statements_from_proto
 from interbank.models import (
     HISTORY_PAGE_SIZE,
     ActiveSession,
@@ -48,8 +49,8 @@ from interbank.models import (
 from interbank.names import fold_user
 from interbank.retry import Answer, Attempts, Request, Result, login_errors, policy, seconds, split_batches, unwrap
 from interbank.tls import PathLike, Pem, Tls, load_client_tls
+from interbank.v1 import feed_pb2, feed_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from interbank.v1 import payment_pb2_grpc
 
 _Metadata = tuple[tuple[str, str], ...]
 _GetMethod = Callable[[], Callable[..., Response]]
@@ -100,6 +101,7 @@ class Client(Connection):
     def _open(self) -> None:
         super()._open()
         self._stub = payment_pb2_grpc.PaymentServiceStub(self._channel)
+        self._feed = feed_pb2_grpc.FeedServiceStub(self._channel)
         # On the wire, this is a stream of one request. The stub's method needs threads, which hang under gevent.
         self._pay_many = self._channel.unary_stream(
             "/interbank.v1.PaymentService/PayMany",
@@ -309,6 +311,72 @@ class Client(Connection):
         """Return the balance at one bank, or at all banks. An auditor names the ``user``."""
         request = pb.GetBalanceRequest(bank=bank, user=user)
         return Balances.from_proto(self._query(lambda: self._stub.GetBalance, request))
+
+    # Events and statements
+
+    def events(
+        self, after: str = "", *, follow: bool = False, timeout: float | None = None, user: str = ""
+    ) -> Iterator[Event]:
+        """Iterate over the events after a cursor, oldest first. An auditor names the ``user``.
+
+        ``after`` is an `Event.cursor`, empty for the beginning, or "now". Raises `InvalidArgument` for a cursor
+        that is another user's, or whose event was lost in a restore. With ``follow``, it waits for new events
+        for ``timeout`` seconds (None: without limit), and resumes after outages without a gap or a duplicate.
+        """
+        if follow:
+            yield from self._follow(Subscription(after, user, timeout, retry=self._retry))
+            return
+        page = EventPage((), after, has_more=True)
+        while page.has_more:
+            page = self.events_page(page.cursor, HISTORY_PAGE_SIZE, user)
+            yield from page.events
+
+    def events_page(self, after: str = "", page_size: int = 100, user: str = "") -> EventPage:
+        """Return one page of `events`, of at most 500. ``events_page("now").cursor`` is the end of the feed."""
+        request = feed_pb2.ListEventsRequest(after=after, page_size=page_size, user=user)
+        return EventPage.from_proto(self._query(lambda: self._feed.ListEvents, request))
+
+    def statements(
+        self, first: date | str = "", last: date | str = "", *, time_zone: str = "", bank: str = "", user: str = ""
+    ) -> list[Statement]:
+        """Return a statement for each account, or for that at ``bank``. An auditor names the ``user``.
+
+        It covers the days ``first`` to ``last``, inclusive, or else the current month. ``time_zone`` is an IANA
+        name, by default the cluster's.
+        """
+
+        def read(request: feed_pb2.GetStatementsRequest, **options: Any) -> list[Statement]:
+            options["timeout"] = STATEMENT_TIMEOUT_S
+            return statements_from_proto(self._feed.GetStatements(request, **options))
+
+        request = feed_pb2.GetStatementsRequest(
+            first_date=str(first), last_date=str(last), time_zone=time_zone, bank=bank, user=user
+        )
+        return self._query(lambda: read, request)
+
+    def _follow(self, subscription: Subscription) -> Iterator[Event]:
+        user, streams = self._session.user, ExitStack()
+
+        def open_stream(request: feed_pb2.WatchEventsRequest, **options: Any) -> Any:
+            stream = self._feed.WatchEvents(request, **options)
+            streams.callback(stream.cancel)
+            return stream, self._channel, next(stream, None)
+
+        def read(stream: Any, **_: Any) -> Any:
+            return next(stream, None)
+
+        while timeout := subscription.remaining_s:
+            try:
+                with streams:
+                    stream, channel, response = self._authorized(
+                        lambda: open_stream, subscription.request, user, timeout=timeout
+                    )
+                    # The channel is replaced if the gateway's certificate is revoked.
+                    while response is not None and self._channel is channel:
+                        yield from subscription.advance(response)
+                        response = self._call(lambda: read, stream)
+            except ClientError as error:
+                time.sleep(subscription.delay_after(error))
 
     def _retrying(self, only: type[ClientError] = ClientError, timeout: float = CALL_TIMEOUT_S) -> Retrying:
         return Retrying(**policy(timeout if self._retry else 0, only))

@@ -245,5 +245,5 @@ def parse_time_zone(name: str) -> ZoneInfo:
     """Return the time zone with this IANA name. Raises ValueError."""
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except (KeyError, ValueError, OSError, TypeError, RecursionError):  # it imports the name's folder from tzdata
         raise ValueError(f"{name!r} is not an IANA time zone, such as Asia/Kolkata or UTC") from None

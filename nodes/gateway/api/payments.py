@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from interbank.names import fold_bank, fold_user, is_user_name
-from interbank.v1 import access_pb2, payment_pb2_grpc
+from interbank.v1 import access_pb2, bank_pb2, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.batch_queue import BatchQueue
 from nodes.common.failpoints import failpoint
@@ -198,7 +198,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         A client may conclude from NOT_FOUND that it can pay again. That code therefore takes all earlier requests
         into account, and is not returned while the gateway's records are in question.
         """
-        user = self._authorize_subject(request.user)
+        user = self.authorize_subject(request.user)
         payment_id = payment_id_from_request(request.payment_id)
         payment = await self._engine.query(
             lambda state: _find_payment(state, payment_id, user, fold_user(request.payer))
@@ -207,7 +207,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def ListPayments(self, request: pb.ListPaymentsRequest, context: Context) -> pb.ListPaymentsResponse:
         """Return a page of the user's payments, newest first."""
-        user = self._authorize_subject(request.user)
+        user = self.authorize_subject(request.user)
         size = min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
 
         async def read_page(state: GatewayState) -> pb.ListPaymentsResponse:
@@ -224,21 +224,27 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
     async def GetBalance(self, request: pb.GetBalanceRequest, context: Context) -> pb.GetBalanceResponse:
         """Return the user's balance at one bank, or at all banks."""
-        user, bank = self._authorize_subject(request.user), fold_bank(request.bank)
+        accounts, unavailable = await self.read_accounts(self.authorize_subject(request.user), request.bank)
+        balances = [balance for each in accounts for balance in each.balances]
+        return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
+
+    async def read_accounts(self, user: str, bank: str) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
+        """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`."""
+        bank = fold_bank(bank)
         connections = [each for each in self._engine.sorted_connections() if bank in ("", each.name)]
         unregistered = [name for name in self._engine.unregistered_banks() if bank in ("", name)]
         if bank and not connections and not unregistered:
             raise rejection_error(BankUnknown(bank, "bank"))
         responses, errors = await fan_out(connections, lambda connection: connection.get_balances(user))
-        balances = [balance for response in responses.values() for balance in response.balances]
+        accounts = [response for response in responses.values() if response.balances]
         unavailable = sorted([*errors, *unregistered])
         if bank and unavailable:
             raise Unavailable(f"{bank} is unavailable; retry later", retry_after_s=_RETRY_AFTER_S)
-        if bank and not balances:
+        if bank and not accounts:
             raise NotFound(f"{user} has no account at {bank}")
-        return pb.GetBalanceResponse(balances=balances, unavailable_banks=unavailable)
+        return accounts, unavailable
 
-    def _authorize_subject(self, requested: str) -> str:
+    def authorize_subject(self, requested: str) -> str:
         """Return the user whose data is requested: the caller, or the user that an auditor names."""
         principal, requested = current_principal(), fold_user(requested)
         if principal.role == access_pb2.ROLE_AUDITOR:

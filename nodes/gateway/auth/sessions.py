@@ -82,6 +82,8 @@ class SessionManager:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
+        self.on_ended: Callable[[list[str]], None] = lambda _: None
+        """Called with the token ids of sessions that are ended before they expire."""
         self._tokens = tokens
         self._queue_commit = commit
         self._clock = clock
@@ -129,6 +131,10 @@ class SessionManager:
         ):
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
         return Principal(claims.user, claims.role, claims.token_id)
+
+    def remaining_s(self, token_id: str) -> float:
+        """Return the seconds until a session expires, which are not positive if it has ended."""
+        return self._deadlines.get(token_id, 0) - self._monotonic()
 
     async def log_in(self, name: str, password: str, caller: Caller, new_password: str = "") -> LoginResult:
         """Create a session that is bound to the certificate of ``caller``.
@@ -280,9 +286,9 @@ class SessionManager:
                 del self._overrides[name]
             else:
                 self._overrides[name] = override
-        return self._queue_commit(
-            SessionChanges([session.token_id for session in ended], created, overrides or {})
-        )
+        token_ids = [session.token_id for session in ended]
+        self.on_ended(token_ids)
+        return self._queue_commit(SessionChanges(token_ids, created, overrides or {}))
 
     def _activate(self, session: Session) -> None:
         remaining_s = min(session.expires_at - self._clock(), LIFETIME_S_MAX)

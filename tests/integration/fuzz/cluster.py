@@ -29,6 +29,7 @@ from interbank.v1 import (
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
+    feed_pb2_grpc,
     operator_pb2_grpc,
     payment_pb2_grpc,
     registry_pb2_grpc,
@@ -44,6 +45,7 @@ from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.models import PayerAuthorization, Payment, Prepare
 from nodes.gateway.api.accounts import AccountService
+from nodes.gateway.api.feed import FeedService
 from nodes.gateway.api.operator import OperatorService
 from nodes.gateway.api.payments import PaymentService
 from nodes.gateway.api.registry import RegistryService
@@ -99,6 +101,7 @@ SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
         "interbank.v1.AccountService",
+        "interbank.v1.FeedService",
         "interbank.v1.RegistryService",
         "interbank.v1.OperatorService",
         "interbank.v1.SettlementService",
@@ -139,8 +142,9 @@ class FakeContext:
     async def send_initial_metadata(self, _: Any) -> None:
         """Do nothing: nobody reads it here."""
 
-    async def write(self, _: Message) -> None:
+    async def write(self, response: Message) -> None:
         """Act as a caller that leaves after one response: a method that writes its own never returns."""
+        self.responses.append(response)
         self.status = grpc.StatusCode.OK, ""
         raise _CallerLeft
 
@@ -450,6 +454,9 @@ class FuzzCluster:
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
         accounts = AccountService(self.gateway, transactions)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
+        feed_pb2_grpc.add_FeedServiceServicer_to_server(
+            FeedService(manager, self.gateway, payments, UTC), services
+        )
         registry = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None))
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, services)
         operator = OperatorService(self.gateway, audit_log)

@@ -21,7 +21,16 @@ from grpc_health.v1 import health_pb2
 from msgspec.structs import replace
 
 from interbank.names import Identity
-from interbank.v1 import account_pb2, audit_pb2, bank_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
+from interbank.v1 import (
+    account_pb2,
+    audit_pb2,
+    bank_pb2,
+    feed_pb2,
+    operator_pb2,
+    payment_pb2,
+    registry_pb2,
+    settlement_pb2,
+)
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Vote, VoteKind
 from nodes.core.validation import format_payment_id
@@ -50,6 +59,9 @@ NEVER = frozenset({CODE.UNKNOWN, CODE.UNIMPLEMENTED, CODE.DEADLINE_EXCEEDED, COD
 _REQUESTS_PER_CLUSTER = 2_000
 _RESULT_TIMEOUT_S = 60
 _FOR_AUDITORS = frozenset(f"PaymentService/{method}" for method in ("GetPayment", "ListPayments", "GetBalance"))
+_STATEMENTS = feed_pb2.GetStatementsRequest(
+    first_date="2026-04-01", last_date="2027-03-31", time_zone="Asia/Dubai"
+)
 _SECRET = history.SECRET.memo.encode()
 ROOT = Path(__file__).parents[3]
 
@@ -342,6 +354,9 @@ def all_targets() -> list[Target]:
         RpcTarget("AccountService/ChangeAccount", OPERATOR, _change_account),
         RpcTarget("AccountService/VoidAuthorization", OPERATOR, _void_authorization),
         RpcTarget("AccountService/ListAccounts", OPERATOR, lambda _: account_pb2.ListAccountsRequest(page_size=3)),
+        RpcTarget("FeedService/ListEvents", SHELL, lambda _: feed_pb2.ListEventsRequest(user="alice")),
+        RpcTarget("FeedService/WatchEvents", SHELL, lambda _: feed_pb2.WatchEventsRequest(after="start")),
+        RpcTarget("FeedService/GetStatements", SHELL, lambda _: _STATEMENTS),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),

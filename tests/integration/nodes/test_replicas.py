@@ -9,6 +9,7 @@ from urllib.parse import quote
 import grpc
 import pytest
 
+from interbank import Client, InvalidArgument
 from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
@@ -236,3 +237,22 @@ def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
         assert (again.replayed, again.window.reference, again.window.debts) == (True, "RTGS 1", window.debts)
         assert admin.get_window().number == 2
         assert not any(any(bank.totals[0].due_to_minor.values()) for bank in admin.take_snapshot().banks)
+
+
+def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_failover(nodes):
+    leader, follower = nodes.roles("gateway")
+    ca, certificate, key, _ = nodes.client_files
+    with Client(nodes.addresses[follower], ca=ca, certificate=certificate, key=key) as client:
+        client.login("alice", "alice123")
+        start = client.events_page("now").cursor
+        events = client.events(start, follow=True, timeout=90)
+        for number in range(3):
+            paid = client.pay("alice@ICICI", "bob@HDFC", "0.01", "INR")
+            if number == 1:
+                [statement] = client.statements("2020-01-01", "2999-12-31", bank="HDFC")
+                assert statement.opening_minor == BANKS["HDFC"]["alice"]
+                with pytest.raises(InvalidArgument, match="not a cursor"):
+                    next(client.events("nonsense", follow=True))
+                nodes.kill(leader)
+            assert next(events).payment.payment_id == paid.payment_id
+        events.close()

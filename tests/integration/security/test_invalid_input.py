@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
+from interbank.v1 import bank_pb2, feed_pb2, operator_pb2, payment_pb2, registry_pb2, settlement_pb2
 from nodes.core.models import DecisionMessage
 from tests.integration.security.target import CODE, AttackTarget, CallResult, transact_request
 from tests.support.prepares import make_prepare
@@ -44,6 +44,11 @@ def payment(**fields: Any) -> payment_pb2.PayRequest:
 
 def read(rpc: str, request: Message, *, user: str = "alice") -> Attack:
     return lambda target: target.call(f"PaymentService/{rpc}", request, metadata=target.as_user(user))
+
+
+def feed(method: str, user: str = "alice", /, **fields: str) -> Attack:
+    request = getattr(feed_pb2, f"{method}Request")(**fields)
+    return lambda target: target.stream(f"FeedService/{method}", [request], metadata=target.as_user(user))
 
 
 def as_operator(rpc: str, request: Message, *, node: str = "gateway") -> Attack:
@@ -147,6 +152,21 @@ READS: list[tuple[str, Attack, Any]] = [
     ("another's", read("GetPayment", payment_pb2.GetPaymentRequest(user="bob")), CODE.PERMISSION_DENIED),
     ("another's list", read("ListPayments", payment_pb2.ListPaymentsRequest(user="bob")), CODE.PERMISSION_DENIED),
     ("another's balance", read("GetBalance", payment_pb2.GetBalanceRequest(user="bob")), CODE.PERMISSION_DENIED),
+    *(
+        row
+        for method in ("ListEvents", "WatchEvents", "GetStatements")
+        for row in (
+            (f"{method} of another", feed(method, user="bob"), CODE.PERMISSION_DENIED),
+            (f"{method} by an operator", feed(method, "dave", user="bob"), CODE.PERMISSION_DENIED),
+            (f"{method} by an auditor, of nobody", feed(method, "eve"), CODE.INVALID_ARGUMENT),
+        )
+    ),
+    ("a cursor that is none", feed("WatchEvents", after="é; DROP TABLE x"), CODE.INVALID_ARGUMENT),
+    ("a path as time zone", feed("GetStatements", time_zone="../../etc/passwd"), CODE.INVALID_ARGUMENT),
+    ("a module as time zone", feed("GetStatements", time_zone="__init__/x"), CODE.INVALID_ARGUMENT),
+    ("a deep time zone", feed("GetStatements", time_zone="a/" * 1000 + "a"), CODE.INVALID_ARGUMENT),
+    ("only one date", feed("GetStatements", first_date="2026-04-01"), CODE.INVALID_ARGUMENT),
+    ("a statement at no bank", feed("GetStatements", bank="NOWHERE"), CODE.NOT_FOUND),
     ("page size -1", read("ListPayments", payment_pb2.ListPaymentsRequest(page_size=-1)), CODE.OK),
     ("page size 0", read("ListPayments", payment_pb2.ListPaymentsRequest(page_size=0)), CODE.OK),
     ("page size 10^9", read("ListPayments", payment_pb2.ListPaymentsRequest(page_size=10**9)), CODE.OK),

@@ -620,14 +620,18 @@ class GetBalancesResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     BALANCES_FIELD_NUMBER: builtins.int
+    OPENING_MINOR_FIELD_NUMBER: builtins.int
+    opening_minor: builtins.int
+    """The balance with which the account was opened."""
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]: ...
     def __init__(
         self,
         *,
         balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
+        opening_minor: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "opening_minor", b"opening_minor"]) -> None: ...
 
 Global___GetBalancesResponse: typing_extensions.TypeAlias = GetBalancesResponse
 

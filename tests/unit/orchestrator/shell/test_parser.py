@@ -1,7 +1,5 @@
 """The shell's language: every valid form, and the right form as the answer to every other line."""
 
-from datetime import datetime
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +8,6 @@ from nodes.core.validation import ValidationError, parse_payment
 from orchestrator.shell import parser
 from orchestrator.shell.parser import COMMAND_WORDS, HELP, ParseError, complete, parse
 from orchestrator.shell.rendering import relabel_fields
-from orchestrator.shell.statement import Period
 
 ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
 
@@ -88,29 +85,26 @@ def test_a_memo_is_kept_as_typed(typed, memo):
     assert parse(f"pay bob@HDFC 1 from ICICI memo {typed}").memo == memo
 
 
-def test_a_statement_without_a_period_covers_this_month():
-    command = parse("statement of bob")
-    assert isinstance(command, parser.ShowStatement)
-    assert command.period.start <= datetime.now().astimezone() < command.period.end
-
-
 @pytest.mark.parametrize(
-    ("line", "first", "last", "user"),
+    ("line", "fields"),
     [
-        ("statement 2026-12", "2026-12-01", "2027-01-01", ""),
-        ("statement 2028-02 of bob", "2028-02-01", "2028-03-01", "bob"),
-        ("statement 2026-12-31", "2026-12-31", "2027-01-01", ""),
+        ("statement of bob", ("", "", "", "", "bob")),
+        ("statement 2028-02", ("2028-02-01", "2028-02-29")),
+        ("statement 2026-12-31", ("2026-12-31", "2026-12-31")),
+        ("statement 2026-04-01..2027-03-31", ("2026-04-01", "2027-03-31")),
+        ("statement 2026-04..2027-03 in UTC at sbi of bob", ("2026-04-01", "2027-03-31", "UTC", "SBI", "bob")),
     ],
 )
-def test_a_statement_covers_a_month_or_a_day_in_local_time(line, first, last, user):
-    period = Period(*(datetime.fromisoformat(day).astimezone() for day in (first, last)))
-    assert parse(line) == parser.ShowStatement(period, user)
+def test_a_statement_covers_a_month_a_day_or_a_range(line, fields):
+    assert parse(line) == parser.ShowStatement(*fields)
 
 
 @pytest.mark.parametrize(
     ("line", "message"),
     [
         ("statement december", "statement 2026-12"),
+        ("statement 2026-12..", "2026-04-01..2027-03-31"),
+        ("statement 2026-12..2026-11", "2026-11-30 is before 2026-12-01"),
         ("statement 2026-13", "statement 2026-12"),
         ("statement 2026-02-30", "statement 2026-12"),
         ("statement 9999-12", "statement 2026-12"),

@@ -11,6 +11,8 @@ import pytest
 from interbank import (
     Balances,
     DataLoss,
+    Event,
+    EventPage,
     InvalidArgument,
     Outbox,
     OutboxError,
@@ -93,30 +95,6 @@ def alice(shell):
     return shell
 
 
-def test_a_statement_adds_up_despite_a_concurrent_payment(alice, monkeypatch):
-    monkeypatch.setattr(shell_session, "_STATEMENT_PAGE_SIZE", 2)
-    for amount in (1, 2, 3):
-        alice.do(f"pay bob@HDFC {amount} from HDFC")
-    look, paid = alice.gateway.balances, []
-
-    def look_while_paying(*args, **options):
-        seen = look(*args, **options)
-        if not paid:
-            paid.append(alice.do("pay bob@HDFC 40 from HDFC"))
-        return seen
-
-    alice.gateway.balances = look_while_paying
-    hdfc, icici = alice.session.statements(parse("statement").period, "")
-    assert (hdfc.account, hdfc.opening_minor, hdfc.closing_minor) == ("alice@HDFC", 500_000, 495_400)
-    assert [movement.change_minor for movement in hdfc.movements] == [-100, -200, -300, -4_000]
-    assert (icici.opening_minor, icici.closing_minor, icici.movements) == (1_000_000, 1_000_000, [])
-    lines = alice.text("statement").splitlines()
-    assert lines[2].split() == ["opening", "₹5,000.00"]
-    assert lines[3].split()[3:] == ["bob@HDFC", "-₹1.00", "₹4,999.00"]
-    assert lines[-1].split() == ["so", "far", "₹10,000.00"]
-    assert alice.text("statement 2020-01").splitlines()[-1].split() == ["closing", "₹10,000.00"]
-
-
 def test_a_short_rate_limit_is_waited_out_and_a_long_one_reported(alice):
     balances, delays_s = alice.gateway.balances, [3600.0, None, 0.01, 0.01]
 
@@ -129,12 +107,6 @@ def test_a_short_rate_limit_is_waited_out_and_a_long_one_reported(alice):
     assert alice.text("balance HDFC").endswith("₹5,000.00")
     with pytest.raises(ResourceExhausted, match="rate limit"):
         alice.do("balance HDFC")
-
-
-def test_a_statement_needs_the_balances_of_all_banks(alice):
-    alice.gateway.balances = lambda **_: Balances((), ("SBI",))
-    with pytest.raises(CommandError, match="SBI is unavailable"):
-        alice.do("statement 2026-12")
 
 
 def test_a_payment_is_on_disk_before_it_is_sent(alice):
@@ -537,15 +509,19 @@ def test_json_has_stable_names_minor_units_and_utc(alice):
     assert listed["decided_at"].endswith("Z")
 
 
-def test_watch_shows_each_payment_once_even_across_pages(alice, monkeypatch):
-    monkeypatch.setattr("orchestrator.shell.session._WATCH_INTERVAL_S", 0.0)
-    monkeypatch.setattr("orchestrator.shell.session._WATCH_PAGE_SIZE", 2)
-    for count in (3, 5, 4):
-        watching = alice.session.watch()
-        assert next(watching) == ()
-        new = [alice.item("pay bob@HDFC 1 from ICICI").request.payment_id for _ in range(count)]
-        assert [view.payment_id for view in next(watching)] == new[::-1]
-        assert next(watching) == ()
+def test_watch_resumes_at_its_cursor_after_an_outage_and_after_its_session_has_ended(alice, monkeypatch):
+    monkeypatch.setattr(shell_session, "_RECONNECT_INTERVAL_S", 0.0)
+
+    def events(after, **_):
+        alice.gateway.sessions()  # requires a session
+        yield Event("", "", None, after + "+")
+        if after == "now+":
+            alice.gateway.expire()
+        raise Unavailable("the gateway is unavailable")
+
+    alice.gateway.events, alice.gateway.events_page = events, lambda after: EventPage((), after, has_more=False)
+    watching = alice.session.watch(DEADLINE_S)
+    assert [next(watching).cursor for _ in range(3)] == ["now+", "now++", "now+++"]
 
 
 def test_a_rejection_by_the_gateway_uses_the_words_that_the_user_typed(shell):
