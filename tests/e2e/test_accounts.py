@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 PASSWORD = "correct horse battery"
 
 
-def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(tmp_path):
+def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(tmp_path, monkeypatch):
     with ReplicatedCluster(tmp_path, lease_duration="3s") as cluster:
         cluster.run("up")
         # In this process, so that the nodes get no extra time from a command that exits and another that starts.
@@ -41,3 +41,8 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(tmp_path
 
         cluster.run("user", "disable", "frank")
         assert "wrong" in cluster.run(*balance, password=PASSWORD, expect=1).stderr
+
+        cluster.config.users.chmod(0o666)  # the gateway refuses such a file
+        monkeypatch.setattr("orchestrator.ops.users._APPLY_TIMEOUT_S", 0.5)
+        refused = CliRunner().invoke(user, ["disable", "alice", *add[-2:]])
+        assert "has not applied it" in str(refused.exception)
