@@ -185,3 +185,28 @@ def test_pending_payments_survive_kill_9_of_shell_and_gateway_and_are_sent_once_
     assert "was sent" in rejection["error"]
     assert [view["payment_id"] for view in history["payments"]] == [second, first, sent]
     assert cluster.shell_json("bob", "balance HDFC")["balances"][0]["posted_minor"] - before == 1100
+
+
+def test_watch_prints_a_payment_and_ctrl_c_ends_it(cluster):
+    with cluster.begin(
+        "shell", "-u", "charlie", "-e", "watch", password="charlie123", stdout=subprocess.PIPE
+    ) as shell:
+        try:
+            log = cluster.folder / "logs" / "gateway.log"
+            streams = log.read_text().count("WatchEvents")
+            assert shell.stdout.readline().startswith("Logged in")
+            wait_until(lambda: log.read_text().count("WatchEvents") > streams, "the stream")
+            cluster.run("shell", "-u", "bob", "-e", "pay charlie@SBI 1 from HDFC memo watched", password="bob123")
+            assert [shell.stdout.readline().split()[-1] for _ in range(2)] == ["MEMO", "watched"]
+            shell.send_signal(signal.SIGINT)
+            assert shell.wait(DEADLINE_S) == 0
+        finally:
+            shell.kill()
+
+
+def test_csv_is_alone_on_stdout(cluster):
+    words = "shell", "-u", "alice", "-e", "statement 2020-01..2020-12 at SBI in Asia/Kolkata", "-o", "csv"
+    assert cluster.run(*words, password="alice123").stdout.splitlines()[1:] == [
+        "alice@SBI,2020-01-01T00:00:00+05:30,opening,,,,2500.00,INR,",
+        "alice@SBI,2021-01-01T00:00:00+05:30,closing,,,,2500.00,INR,",
+    ]
