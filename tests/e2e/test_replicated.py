@@ -1,5 +1,6 @@
 """The cluster of `cluster init --replicated` under its supervisor. The tests share one, and the last wipes it."""
 
+import asyncio
 import json
 import os
 import signal
@@ -9,7 +10,7 @@ from subprocess import PIPE
 import psutil
 import pytest
 
-from interbank import Client
+from interbank import AsyncClient, Client
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
@@ -50,6 +51,19 @@ def test_a_killed_leader_is_replaced_and_restarted(cluster):
     leader = cluster.leader("gateway")
     os.kill(pid := pids(cluster)[leader], signal.SIGKILL)
     wait_until(lambda: pids(cluster)[leader] != pid and cluster.leader("gateway"), "another process leads")
+    pay_once_all_are_ready(cluster)
+
+
+async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_is_replaced(cluster):
+    options = cluster.config.addresses["gateway"], cluster.config.folder.certs, "shell"
+    cluster.shell("alice", "authorize bob@ICICI 5 from HDFC id reserved", "pay bob@ICICI 3 from HDFC id paid")
+    with Client(*options) as blocking:
+        async with AsyncClient(*options) as client:
+            blocking.login("bob", "bob123")
+            await client.login("bob", "bob123")
+            os.kill(pids(cluster)[cluster.leader("gateway")], signal.SIGKILL)
+            results = await asyncio.gather(asyncio.to_thread(blocking.refund, "paid"), client.capture("reserved"))
+    assert [each.moved_minor for each in results] == [300, 500]
     pay_once_all_are_ready(cluster)
 
 
