@@ -7,7 +7,7 @@ PROTO_PY := .venv-proto/bin/python
 COMPILE = uv pip compile --universal --generate-hashes --python-version 3.11 --no-header --no-annotate \
 	--no-emit-index-url --no-emit-find-links --quiet $(if $(NEWEST),--upgrade)
 
-.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
+.PHONY: help setup check test simulate mutants power-loss torture soak handshakes bench-peers bench-against bench-history bench-fairness bench-features matrix coverage proto lock wheel clean login-timing fuzz fuzz-guided
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -79,6 +79,9 @@ bench-history: setup ## rate and memory with 10,000,000 payments on record; OPTI
 
 bench-fairness: setup ## the rate of a busy client beside a light one; OPTIONS="--rounds 10 --slice 2"
 	$(PY) -m tests.benchmarks.fairness $(OPTIONS)
+
+bench-features: setup ## the cost of limits, closing a window, expiries and watchers; OPTIONS="--only limits"
+	$(PY) -m tests.benchmarks.features $(OPTIONS)
 
 bench-replicas: setup ## takeover times, rolling restarts, and the rate on PostgreSQL; OPTIONS="--only rate"
 	$(PY) -m tests.benchmarks.replicas $(OPTIONS)

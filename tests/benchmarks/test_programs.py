@@ -55,3 +55,10 @@ def test_postgresql_is_compared_with_sqlite_with_and_without_replicas():
     titles, messages = run(sys.executable, "replicas", "--only rate")
     assert titles[:3] == [f"64 callers, {each}" for each in ("SQLite", "PostgreSQL", "PostgreSQL, two replicas")]
     assert messages.count("money OK") == 3
+
+
+def test_each_feature_is_measured_beside_a_paying_client():
+    titles, messages = run(sys.executable, "features", "--payments 1000 --authorizations 20 --watchers 3")
+    parts = {title.partition(":")[0] for title in titles}
+    assert parts == {"limits and caps", "closing a window of 1,000", "20 expiries", "3 idle watchers"}
+    assert messages.count("money OK") == 4

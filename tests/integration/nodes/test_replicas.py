@@ -24,6 +24,7 @@ REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 class ReplicatedNodes(RunningNodes):
     def __init__(self, folder, postgres):
         super().__init__(folder)
+        (folder / "caps.json").write_text("{}")
         self.locations = {node: postgres.create_database() for node in REPLICAS}
         for node, names in REPLICAS.items():
             self.addresses |= {name: f"127.0.0.1:{reserve_port()}" for name in names}
@@ -35,6 +36,7 @@ class ReplicatedNodes(RunningNodes):
             options += [f"--database={location.url}", f"--database-password-file={location.password_file}"]
         if node_of(name) == "gateway":
             options += [f"--transactions={self.folder / name}.json", "--payment-timeout=20s"]
+            options += [f"--caps={self.folder / 'caps.json'}"]
         return options
 
     def roles(self, node):
@@ -256,3 +258,30 @@ def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_f
                 nodes.kill(leader)
             assert next(events).payment.payment_id == paid.payment_id
         events.close()
+
+
+def test_a_new_leader_starts_with_the_last_valid_limits_and_with_their_use(nodes):
+    def digests(name):
+        status = nodes.status(name)
+        return {status.users_digest, status.caps_digest}
+
+    leader, follower = nodes.roles("gateway")
+    users, caps, before = nodes.folder / "users.json", nodes.folder / "caps.json", digests(leader)
+    original = users.read_text()
+    users.write_text(original.replace('"name": "charlie"', '"name": "charlie", "limits": {"per_day": "10.00"}'))
+    caps.write_text('{"SBI": "0"}')
+    wait_until(lambda: not before & (digests(leader) | digests(follower)), "the reload at both replicas")
+    with nodes.client("charlie", at=follower) as charlie, nodes.client("alice", at=follower) as alice:
+        assert pay_until_decided(charlie, charlie.request("bob@HDFC", 600)) == pb.OUTCOME_COMMITTED
+        caps.write_text('{"SBI": "plenty"}')
+        wait_until(lambda: "caps.json is missing or invalid" in str(nodes.status(follower).warnings), "a warning")
+        nodes.kill(leader)
+        for client, request, reason in (
+            (charlie, charlie.request("bob@HDFC", 401), pb.DECLINE_REASON_USER_LIMIT_EXCEEDED),
+            (alice, alice.request("bob@HDFC", 100_000, payer="alice@SBI"), pb.DECLINE_REASON_BANK_LIMIT_EXCEEDED),
+            (charlie, charlie.request("bob@HDFC", 400), pb.DECLINE_REASON_UNSPECIFIED),
+        ):
+            pay_until_decided(client, request)
+            assert client.stub.Pay(request, metadata=client.metadata).reason == reason
+    users.write_text(original)
+    caps.write_text("{}")
