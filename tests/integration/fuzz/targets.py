@@ -196,9 +196,17 @@ class Transactions(RpcTarget):
 
     def _transact(self, rng: random.Random) -> bank_pb2.TransactRequest:
         epoch = rng.randint(1, 3)
-        reference = rng.choice([None, history.random_transaction(rng).key])
+        reference = {"reference": history.random_transaction(rng).key}
+        terms = rng.choice(
+            [
+                {},
+                {"kind": Kind.AUTHORIZATION, "expires_at_us": 1},
+                {"kind": Kind.REFUND, **reference},
+                {"kind": Kind.CAPTURE, "initiator": "bob", **reference},
+            ]
+        )
         prepare = make_prepare(
-            payment_id=rng.randbytes(16), epoch=epoch, amount_minor=rng.randint(1, 100), reference=reference
+            payment_id=rng.randbytes(16), epoch=epoch, amount_minor=rng.randint(1, 100), **terms
         )
         if self._cluster is not None and rng.random() < 0.9:
             prepare = self._cluster.authorize(prepare)
@@ -348,6 +356,10 @@ def all_targets() -> list[Target]:
         RpcTarget("PaymentService/ListSessions", SHELL, lambda _: payment_pb2.ListSessionsRequest()),
         RpcTarget("PaymentService/Pay", SHELL, _pay),
         Batches(),
+        RpcTarget("PaymentService/Refund", SHELL, lambda rng: payment_pb2.RefundRequest(**_followup(rng, 5))),
+        RpcTarget("PaymentService/Authorize", SHELL, _authorize),
+        RpcTarget("PaymentService/Capture", SHELL, lambda rng: payment_pb2.CaptureRequest(**_followup(rng, 5))),
+        RpcTarget("PaymentService/Void", SHELL, lambda rng: payment_pb2.VoidRequest(**_followup(rng))),
         RpcTarget("PaymentService/GetPayment", SHELL, _get_payment),
         RpcTarget("PaymentService/ListPayments", SHELL, _list_payments),
         RpcTarget("PaymentService/GetBalance", SHELL, lambda _: payment_pb2.GetBalanceRequest(user="alice")),
@@ -429,6 +441,21 @@ def _pay(rng: random.Random) -> payment_pb2.PayRequest:
         amount_minor=100 if is_repeated else rng.randint(1, 100),
         currency="INR",
         memo="rent",
+    )
+
+
+def _authorize(rng: random.Random) -> payment_pb2.AuthorizeRequest:
+    request = payment_pb2.AuthorizeRequest.FromString(_pay(rng).SerializeToString())
+    request.duration.seconds = 60
+    return request
+
+
+def _followup(rng: random.Random, amount_minor: int = 0) -> dict[str, object]:
+    fields = {"payment_id": format_payment_id(rng.randbytes(16)), "original_id": _known_id(rng), "memo": "why"}
+    return (
+        fields
+        | rng.choice([{}, {"original_payer": "bob"}])
+        | ({"amount_minor": amount_minor} if amount_minor else {})
     )
 
 

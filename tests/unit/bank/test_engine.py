@@ -107,21 +107,26 @@ async def test_a_message_with_a_short_column_is_rejected(engine, column):
 # -- kinds and references -------------------------------------------------------
 
 
-async def test_kind_and_reference_reach_the_hold_and_the_journal(engine, state):
-    reference = bytes(16), "bob"
-    plain, referring = prepare(1), prepare(2, reference=reference)
-    assert await votes_on(engine, request(plain, referring)) == [YES, YES]
-    expected = [(Kind.PAYMENT, None), (Kind.PAYMENT, reference)]
-    assert [(hold.kind, hold.reference) for hold in await state.store.holds()] == expected
-    await votes_on(engine, request(commits=[plain, referring]))
-    assert [(entry.kind, entry.reference) for entry in await state.store.read_entries(2, 4)] == expected
-    query = pb.GetTransactionsRequest(payment_id=referring.payment.payment_id)
+async def test_kind_and_terms_reach_the_hold_and_the_journal(engine, state):
+    plain, reserving = prepare(1), prepare(2, kind=Kind.AUTHORIZATION, expires_at_us=99)
+    assert await votes_on(engine, request(plain, reserving)) == [YES, YES]
+    expected = [(Kind.PAYMENT, 0), (Kind.AUTHORIZATION, 99)]
+    assert [(hold.kind, hold.expires_at_us) for hold in await state.store.holds()] == expected
+    await votes_on(engine, request(commits=[plain, reserving]))
+    assert [(entry.kind, entry.expires_at_us) for entry in await state.store.read_entries(2, 4)] == expected
+    query = pb.GetTransactionsRequest(payment_id=reserving.payment.payment_id)
     [posted] = (await BankService("HDFC", engine, None).GetTransactions(query, None)).transactions
-    assert hold_from_proto(posted).reference == reference
+    assert hold_from_proto(posted).expires_at_us == 99
 
 
 @pytest.mark.parametrize(
-    "fields", [{"kind": 0}, {"kind": 99}, {"reference": (b"short", "bob")}, {"reference": (bytes(16), "@paid-in")}]
+    "fields",
+    [
+        {"kind": 0},
+        {"kind": 99},
+        {"reference": (b"short", "bob"), "kind": Kind.REFUND},
+        {"reference": (bytes(16), "@paid-in"), "kind": Kind.REFUND},
+    ],
 )
 async def test_an_unknown_kind_or_an_invalid_reference_is_a_protocol_error(engine, fields):
     with pytest.raises(ProtocolError, match=next(iter(fields))):

@@ -50,7 +50,7 @@ async def service(gateway):
         await gateway.record(payment(number, *parties))
     await gateway.record(payment(5, "dave", "alice"), Reason.INSUFFICIENT_FUNDS)
     set_caller(ALICE)
-    return PaymentService(None, gateway.engine, gateway.audit)
+    return PaymentService(None, gateway.engine, gateway.audit, None)
 
 
 async def get_payment(service, number, **fields):
@@ -170,7 +170,7 @@ class Streams:
     def __init__(self):
         self.in_flight = []
         self.sessions, self.audit = Mock(), Mock()
-        self.service = PaymentService(self.sessions, self, self.audit)
+        self.service = PaymentService(self.sessions, self, self.audit, None)
 
     def begin(self, requests):
         self.in_flight += requests
