@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.bank import engine as bank_engine
-from nodes.gateway.api import payments as payment_service
+from nodes.core.models import Decision
 from nodes.rpc.interceptors.authorization import load_access_rules
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
@@ -55,7 +55,7 @@ async def _write_and_forget(store, _):
     ("rpc", "owner", "function", "bug", "finding"),
     [
         ("PaymentService/GetPayment", SqliteGatewayStore, "decisions_of", _write_and_forget, "rows changed"),
-        ("PaymentService/GetPayment", payment_service, "_is_visible", lambda *_: True, "another user's payment"),
+        ("PaymentService/GetPayment", Decision, "is_visible_to", lambda *_: True, "another user's payment"),
         ("PaymentService/Pay", SqliteBankStore, "commit", _keep_holds, "journal and holds give"),
         ("BankService/Transact", bank_engine, "validate_prepares", lambda *_: None, "OverflowError"),
     ],
