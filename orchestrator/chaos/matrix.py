@@ -17,7 +17,7 @@ from interbank import CertificateError, ClientError, OutboxError
 from interbank.money import parse_amount
 from nodes.storage.interface import DatabaseError
 from orchestrator.chaos.failpoints import FAILPOINTS, SHELL, Crash, Failpoint, Scenario, armed
-from orchestrator.chaos.harness import checker
+from orchestrator.chaos.harness import checker, kinds
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
 from orchestrator.chaos.harness.report import percentile
 from orchestrator.chaos.harness.workload import (
@@ -40,10 +40,11 @@ _EMPTY_USER = "empty"
 """A user without money, all of whose payments are declined."""
 SPEC = ClusterSpec(
     BANKS,
-    {**dict.fromkeys((*PAYERS, SHELL_USER), "1,000,000.00"), _EMPTY_USER: "0.00"},
+    {**dict.fromkeys((*PAYERS, SHELL_USER), "1,000,000.00"), _EMPTY_USER: "0.00", **kinds.BALANCES},
     # Nodes crash here again and again, and the supervisor must never give up on them.
     "profile: test\nrestart: {give_up_after: 1000 starts in 1s}",
     "matrix.local",
+    limits=kinds.LIMITS,
 )
 _PAID_IN_MINOR = len(BANKS) * sum(parse_amount(amount, CURRENCY) for amount in SPEC.opening_balances.values())
 
@@ -150,11 +151,12 @@ def summarize(results: Sequence[CaseResult], findings: Sequence[str], acknowledg
 class _LoadedCluster:
     """A cluster with a workload, and the part of its history that has not been checked yet."""
 
-    def __init__(self, cluster: ClusterHandle, users: Sequence[str]) -> None:
+    def __init__(self, cluster: ClusterHandle, users: Sequence[str], *, has_all_kinds: bool = False) -> None:
         self.cluster = cluster
         self.history = History()
         self._workers = {user: self._make_worker(number, user) for number, user in enumerate(users)}
-        self.workload = Workload(list(self._workers.values()), _PAYMENT_INTERVAL_S)
+        others = kinds.make_kind_workers(cluster, self.history, seed=0) if has_all_kinds else []
+        self.workload = Workload([*self._workers.values(), *others], _PAYMENT_INTERVAL_S)
         self._checked = 0
 
     def _make_worker(self, number: int, user: str) -> TransferWorker:
@@ -173,7 +175,8 @@ class _LoadedCluster:
         errors = self.workload.stop(_DRAIN_TIMEOUT_S)
         result.in_doubt += checker.check_in_doubt(self.cluster, _IN_DOUBT_TIMEOUT_S)
         acknowledged = sum(each.outcome == COMMITTED for each in self.history.attempts)
-        result.money += checker.check_money(self.cluster, _PAID_IN_MINOR)
+        funded_minor = kinds.Model(self.history.transactions).paid_in_minor()
+        result.money += checker.check_money(self.cluster, _PAID_IN_MINOR + funded_minor)
         result.money += checker.check_recorded(acknowledged, checker.count_committed(self.cluster))
         attempts = self.history.attempts[self._checked :]
         self._checked += len(attempts)
@@ -188,7 +191,7 @@ class Matrix:
     """Runs cases on two clusters of `SPEC`: ``main`` keeps its data, and ``disposable`` is wiped."""
 
     def __init__(self, main: ClusterHandle, disposable: ClusterHandle) -> None:
-        self._main = _LoadedCluster(main, (*PAYERS, _EMPTY_USER))
+        self._main = _LoadedCluster(main, (*PAYERS, _EMPTY_USER), has_all_kinds=True)
         self._disposable = disposable
         self._cases = 0
 
@@ -216,17 +219,19 @@ class Matrix:
 
     def audit(self) -> list[str]:
         """Stop the main cluster, and compare its databases with each other and with the whole history."""
-        cluster, attempts = self._main.cluster, self._main.history.attempts
-        if not attempts:
+        cluster, history = self._main.cluster, self._main.history
+        if not history.attempts:
             return []
         try:
             errors = [
                 *self._main.workload.stop(_DRAIN_TIMEOUT_S),
+                *checker.check_balances(cluster, history).findings,
                 *checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S),
             ]
             cluster.run("down")
             databases = cluster.folder.database(GATEWAY), bank_databases(cluster.config, {})
-            return errors + checker.all_findings(checker.check_databases(*databases, attempts, is_complete=False))
+            verdicts = checker.check_databases(*databases, history.attempts, is_complete=False, history=history)
+            return errors + checker.all_findings(verdicts)
         except _CASE_ERRORS as error:
             return [str(error) or type(error).__name__]
 

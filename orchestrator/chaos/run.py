@@ -1,6 +1,6 @@
 """`cluster chaos run`: put a cluster under load, inject a schedule of faults, and check the result.
 
-1. The workload pays and reads, and records a history. Two more clients pay from outboxes in their own processes.
+1. The workload orders every kind of transaction, and records a history. Two more clients pay from outboxes.
 2. The nemesis injects the faults at their scheduled times.
 3. After all faults have healed, new payments must commit at every bank, and pending ones must get their outcomes.
 4. The cluster is stopped, and the checker compares the history with the databases.
@@ -23,7 +23,7 @@ from pathlib import Path
 from random import Random
 
 from interbank import PaymentRequest
-from orchestrator.chaos.harness import checker
+from orchestrator.chaos.harness import checker, kinds
 from orchestrator.chaos.harness.checker import Verdict
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
 from orchestrator.chaos.harness.outbox_client import OutboxClients
@@ -253,7 +253,8 @@ def cluster_spec(banks: Sequence[str], *, is_replicated: bool = False) -> Cluste
     # Not even a slow machine leaves a node silent for so long, so a node that counts as hung has a bug.
     settings = "profile: test\nliveness: {hung_after: 30s}"
     opening = {user: f"{minor / 100:.2f}" for user, minor in balances.items()}
-    return ClusterSpec(banks, opening, settings, "chaos.local", replicas=2 if is_replicated else 0)
+    replicas = 2 if is_replicated else 0
+    return ClusterSpec(banks, opening | kinds.BALANCES, settings, "chaos.local", replicas, limits=kinds.LIMITS)
 
 
 def validate_existing(cluster: ClusterHandle, user: str) -> None:
@@ -294,6 +295,7 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
         except (CommandError, SupervisorNotRunning, SupervisorTimeout) as error:
             errors.append(f"after all faults had ended: {error}")
         errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
+        verdicts = [] if user else [checker.check_balances(cluster, history)]
         errors += checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S)
         replicas = cluster.config.members_of(GATEWAY) if schedule.is_replicated else []
         logs = [cluster.folder.transaction_log(replica.name) for replica in replicas]
@@ -304,7 +306,9 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
     folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]
     databases = cluster.config.database(GATEWAY), bank_databases(cluster.config, {})
     with postgres.running(cluster.config):
-        verdicts = checker.check_databases(*databases, attempts, is_complete=not user, transaction_logs=logs)
+        verdicts += checker.check_databases(
+            *databases, attempts, is_complete=not user, transaction_logs=logs, history=None if user else history
+        )
     verdicts += [
         *checker.check_history(attempts, history.reads, may_lack_funds=user or HOT_USER, errors=errors),
         checker.check_exits([line.fields for line in read_last(folder.logs, ["supervisor"], since, _MAX_EVENTS)]),
@@ -357,4 +361,4 @@ def make_workers(
     for name in _READER_USERS:
         generate = partial(pay_anybody, name, banks[:1], Random(f"{seed}/{name}"))
         workers.append(ReadYourWritesWorker(name, connect, history, generate, _OPENING_MINOR))
-    return workers
+    return workers + kinds.make_kind_workers(cluster, history, seed)

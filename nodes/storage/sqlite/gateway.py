@@ -194,7 +194,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         return DECISION.select(self._connection, _DUE, now_us, json.encode(list(banks)).decode(), limit)
 
     async def totals(self) -> Totals:
-        return gateway_rows.totals_from_rows(self._execute(gateway_rows.READ_TOTALS).fetchall())
+        return gateway_rows.totals_from_rows(self._execute(gateway_rows.READ_TOTALS))
 
     async def windows(self) -> list[Window]:
         windows, errors = gateway_rows.windows_from_rows(self._execute(gateway_rows.READ_WINDOWS))

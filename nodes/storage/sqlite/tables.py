@@ -53,8 +53,8 @@ class Table(Columns[Stored]):
     ) -> dict[PaymentKey, Followups]:
         """Return the sum of the committed records that refer to each transaction, for those that have any."""
         query = f"SELECT min(kind), sum(amount_minor) FROM {self._name} WHERE {FOLLOWS}"  # noqa: S608
-        sums = ((key, *connection.execute(query, key).get) for key in references)
-        return {key: Followups(Kind(kind), amount_minor) for key, kind, amount_minor in sums if kind}
+        sums = {key: connection.execute(query, key).get for key in references}
+        return {key: Followups(Kind(kind), amount_minor) for key, (kind, amount_minor) in sums.items() if kind}
 
     def pages(self, connection: apsw.Connection, order: str, size: int) -> Iterator[list[Stored]]:
         """Yield all records, ordered by the column ``order``, up to ``size`` at a time."""

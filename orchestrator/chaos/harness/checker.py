@@ -10,18 +10,20 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 from uuid import UUID
 
-from interbank import ClientError, OutboxItem, OutboxState, PaymentView
+from interbank import Balance, ClientError, OutboxItem, OutboxState, PaymentView
 from nodes.audit.checks import AuditReport, audit
 from nodes.common.location import Location
-from nodes.core.models import Outcome
+from nodes.core.ledger import Account, post_to
+from nodes.core.models import Kind, Outcome
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
 from nodes.wire.codec import clearing_from_proto
+from orchestrator.chaos.harness import kinds
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
 from orchestrator.chaos.harness.workload import (
     COMMITTED,
@@ -30,7 +32,9 @@ from orchestrator.chaos.harness.workload import (
     REJECTED,
     UNKNOWN,
     Attempt,
+    History,
     ReadOp,
+    Transaction,
     Worker,
 )
 from orchestrator.ops.admin_client import connect_gateway
@@ -40,6 +44,7 @@ from orchestrator.proxy.addresses import GATEWAY
 
 _MAX_FINDINGS = 20
 _SNAPSHOT_TIMEOUT_S = 15.0
+_EXPIRY_TIMEOUT_S = 20.0
 _EXIT_EVENTS = ("backoff", "fatal", "proxy-exited")
 """The supervisor's events about a process that ended without a request to."""
 _INJECTED_EXIT = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
@@ -100,21 +105,25 @@ def check_databases(
     *,
     is_complete: bool,
     transaction_logs: Sequence[Path] = (),
+    history: History | None = None,
 ) -> list[Verdict]:
     """Compare the databases of a stopped cluster with each other and with the acknowledged outcomes.
 
     ``is_complete`` states that ``attempts`` has every payment that was ever requested in this cluster.
     Each of the ``transaction_logs`` must list exactly the gateway's decisions.
+    ``history`` has the transactions and windows of the workers in `kinds`, if they have run.
     Raises `nodes.storage.interface.DatabaseError`.
     """
     acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
     receipts = [make_receipt(a.payer, a.request, Outcome[a.outcome.upper()]) for a in acknowledged.values()]
+    told = history.transactions if history else []
     with read_stopped(gateway_at, banks_at) as (gateway, banks):
         report = audit(gateway, banks, receipts)
         overdrafts = [line for bank in banks for line in _overdrafts(bank)]
         holds = [f"still held: {h.amount_minor} of {h.debit_account} at {b.name}" for b in banks for h in b.holds]
-        unrequested = list(_unrequested(gateway, attempts)) if is_complete else []
+        unrequested = list(_unrequested(gateway, attempts, told)) if is_complete else []
         differences = [line for path in transaction_logs for line in _log_differences(gateway, path)]
+        of_kinds = _check_kinds(gateway, history) if history else []
     logged = len(transaction_logs) * report.decisions
     traced = report.decisions if is_complete else 0
     return [
@@ -123,30 +132,47 @@ def check_databases(
         verdict("holds", "nothing is held or in doubt", report.entries, holds),
         verdict("requested", "every recorded payment was requested by a client", traced, unrequested),
         *[verdict("logs", "every replica's transactions.json is complete", logged, differences)] * bool(logged),
+        *of_kinds,
+    ]
+
+
+def _check_kinds(gateway: GatewayRecords, history: History) -> list[Verdict]:
+    told, model = history.transactions, kinds.Model(history.transactions)
+    responses = kinds.check_responses(told, chain.from_iterable(gateway.decisions()))
+    windows = kinds.check_windows(history.windows, chain.from_iterable(gateway.decisions()))
+    rules = "refunds stay within the payment, an authorization ends one way, limits and freezes hold"
+    return [
+        verdict("kinds", "every response to another kind of transaction is on record", len(told), responses),
+        verdict("rules", rules, len(model.transactions), model.check_rules()),
+        verdict("reasons", "their declines have true reasons", len(model.transactions), model.check_declines()),
+        verdict("windows", "every window adds up, and was settled once", len(history.windows), windows),
     ]
 
 
 def _overdrafts(bank: BankRecords) -> list[str]:
     """Replay a journal; return the first overdraft of each customer's account."""
-    balances: defaultdict[str, int] = defaultdict(int)
+    accounts: dict[str, Account] = {}
     overdrafts: dict[str, str] = {}
     for entry in (each for page in bank.entries() for each in page):
         if entry.outcome == Outcome.COMMITTED:
-            account = entry.debit_account
-            balances[account] -= entry.amount_minor
-            balances[entry.credit_account] += entry.amount_minor
-            if balances[account] < 0 and not account.startswith("@"):
+            names = entry.debit_account, entry.credit_account
+            debit, credit = (accounts.setdefault(name, Account(name, entry.currency)) for name in names)
+            post_to(debit, credit, entry)
+            if debit.available < 0 and debit.is_customer:
                 overdrafts.setdefault(
-                    account, f"{account}@{bank.name} has {balances[account]} after entry {entry.sequence}"
+                    debit.name, f"{debit.name}@{bank.name} has {debit.available} after entry {entry.sequence}"
                 )
     return list(overdrafts.values())
 
 
-def _unrequested(gateway: GatewayRecords, attempts: Iterable[Attempt]) -> Iterator[str]:
+def _unrequested(
+    gateway: GatewayRecords, attempts: Iterable[Attempt], told: Iterable[Transaction]
+) -> Iterator[str]:
     """Yield the recorded payments that no client requested, such as one that was retried under a new key."""
     requested = {(UUID(each.request.payment_id).bytes, each.payer) for each in attempts}
+    requested |= {(UUID(each.payment_id).bytes, each.initiator) for each in told}
     for payment in (each.payment for page in gateway.decisions() for each in page):
-        if payment.key not in requested:
+        if payment.key not in requested and payment.kind not in (Kind.EXPIRY, Kind.SETTLEMENT):
             yield f"payment {UUID(bytes=payment.payment_id)} of {payment.payer}"
 
 
@@ -253,6 +279,23 @@ def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
         return findings
 
     return poll(check_banks, timeout_s, until=lambda findings: not findings)
+
+
+def check_balances(cluster: ClusterHandle, history: History) -> Verdict:
+    """Compare the accounts of `kinds` with the model, once what is due has expired. Stop the workers first."""
+    model, count = kinds.Model(history.transactions), len(kinds.OPENING_MINOR) * len(cluster.config.banks)
+
+    def compare() -> list[str]:
+        try:
+            found = [each for user in kinds.OPENING_MINOR for each in gateway.list_accounts(user=user).accounts]
+        except ClientError as error:
+            return [f"the accounts cannot be listed: {error}"]
+        missing = [f"only {len(found)} of {count} accounts are listed"] * (len(found) < count)
+        return [*missing, *model.check_balances(map(Balance.from_proto, found))]
+
+    with connect_gateway(cluster.config) as gateway:
+        findings = poll(compare, _EXPIRY_TIMEOUT_S, until=lambda findings: not findings)
+    return verdict("balances", "balances, reservations and statuses follow from the responses", count, findings)
 
 
 def count_committed(cluster: ClusterHandle) -> int:

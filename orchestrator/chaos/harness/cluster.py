@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
@@ -76,6 +76,8 @@ class ClusterSpec:
     replicas: int = 0
     """How many processes each node has on a supervised PostgreSQL server; 0 for a single one on SQLite."""
     lease_duration: str = "1500ms"
+    limits: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """The limits of those customers who have any, as written in users.json."""
 
 
 class ClusterHandle:
@@ -291,6 +293,7 @@ def _format_users(spec: ClusterSpec, password: str) -> str:
     customer = {"role": "customer", "password_hash": hash_password(password)}
     users = [
         {"name": user, **customer, "accounts": dict.fromkeys(spec.banks, balance)}
+        | ({"limits": spec.limits[user]} if user in spec.limits else {})
         for user, balance in spec.opening_balances.items()
     ]
     return json.dumps({"users": users})

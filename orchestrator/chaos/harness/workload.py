@@ -24,6 +24,7 @@ from random import Random
 from typing import TypeVar
 
 from interbank import Client, ClientError, NotFound, PaymentRequest, Rejected, Unauthenticated, new_payment_id
+from interbank.v1.settlement_pb2 import Window
 from orchestrator.chaos.harness.cluster import poll
 from orchestrator.output.errors import CommandError
 
@@ -87,12 +88,36 @@ class ReadOp:
         return self.minimum <= self.value <= self.maximum
 
 
+@dataclass(frozen=True, slots=True)
+class Transaction:
+    """A request of `orchestrator.chaos.harness.kinds`, and its outcome. The amount 0 asks for all that is left."""
+
+    kind: str
+    payment_id: str
+    initiator: str
+    payer_account: str
+    payee_account: str
+    amount_minor: int
+    original_id: str = ""
+    expires: bool = False
+    """Whether an authorization is so short that it expires within the run."""
+    outcome: str = UNKNOWN
+    reason: str = ""
+
+    def follow_up(self, kind: str, initiator: str, amount_minor: int) -> "Transaction":
+        """Return a new request that refers to this one."""
+        payer, payee = (self.payer_account, self.payee_account)[:: -1 if kind == "refund" else 1]
+        return Transaction(kind, new_payment_id(), initiator, payer, payee, amount_minor, self.payment_id)
+
+
 class History:
-    """The attempts and reads of all workers, in the order of their responses. It only grows."""
+    """What all workers were told, in the order of their responses. It only grows."""
 
     def __init__(self) -> None:
         self.attempts: list[Attempt] = []
         self.reads: list[ReadOp] = []
+        self.transactions: list[Transaction] = []
+        self.windows: list[Window] = []
         self._origin_s = time.monotonic()
 
     def now_s(self) -> float:
@@ -100,8 +125,8 @@ class History:
         return time.monotonic() - self._origin_s
 
     def save(self, path: Path) -> None:
-        """Write all attempts and then all reads as JSON lines."""
-        operations: list[Attempt | ReadOp] = [*self.attempts, *self.reads]
+        """Write all attempts, then all reads, then all other transactions as JSON lines."""
+        operations: list[Attempt | ReadOp | Transaction] = [*self.attempts, *self.reads, *self.transactions]
         with path.open("w") as file:
             file.writelines(json.dumps(asdict(each)) + "\n" for each in operations)
 
@@ -165,6 +190,15 @@ class Worker:
             self.disconnect()
         self._client = client = self._connect(self.user)
         return request(client)
+
+    def retry(self, request: Callable[[], T]) -> T:
+        """Repeat an idempotent request until it has a response. Raises `Rejected`, and any error after `close`."""
+        while True:
+            try:
+                return request()
+            except ClientError as error:
+                if isinstance(error, Rejected) or self._closed.wait(_RETRY_INTERVAL_S):
+                    raise
 
     def attempt(self, request: PaymentRequest, *, is_conflict: bool = False) -> str:
         """Send a payment once, record the response, and return its outcome."""
