@@ -152,7 +152,8 @@ def test_an_authorization_under_the_key_of_an_order_does_not_pay_for_it(shops, c
 
 def test_a_return_is_refunded_once(shops, cluster, orders_paid):
     shop = shops["sync"]
-    assert shop.pay(order := shop.order()) == COMMITTED
+    order = shop.order()
+    assert shop.pay(order) == COMMITTED
     command, env = [sys.executable, "-m", "flask", "--app=shop", "refund", order, "1"], shop.server.environ()
     outputs = [subprocess.check_output(command, cwd=shop.folder, env=env).strip() for _ in range(2)]
     assert (outputs, orders_paid()) == ([b"committed"] * 2, 0)

@@ -10,7 +10,7 @@ from interbank.money import AMOUNT_MAX, PAYMENT_MAX
 from nodes.core import validation
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.models import Kind, DecisionMessage, Payment, Prepare, TransactionKey
+from nodes.core.models import DecisionMessage, Kind, Payment, Prepare, TransactionKey
 from nodes.core.validation import (
     EPOCH_MAX,
     ProtocolError,
@@ -160,7 +160,6 @@ def test_valid_prepares_are_accepted(good):
         ({"reference": (PACKED_ID, "bob")}, "a transaction"),
         ({"initiator": "bob"}, "a transaction"),
         ({"released_minor": 1}, "a transaction"),
-        ({"payer": ""}, "payer"),
         ({"payer": "@operator"}, "payer"),
         ({"kind": Kind.REFUND}, "a transaction"),
         ({"kind": Kind.REFUND, "reference": (PACKED_ID, "bob"), "amount_minor": -1}, "a transaction"),

@@ -4,7 +4,7 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.ledger import Hold
-from nodes.core.models import Kind, DecisionMessage, PayerAuthorization, Reason, Vote, VoteKind
+from nodes.core.models import DecisionMessage, Kind, PayerAuthorization, Reason, Vote, VoteKind
 from nodes.wire import codec
 from tests.support.prepares import altered, make_prepare
 
