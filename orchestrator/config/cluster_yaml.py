@@ -75,11 +75,11 @@ def _parse_rate_limit(value: object) -> int | None:
 
 
 def _parse_times(value: object) -> str:
-    times = value if isinstance(value, list) and value else [value]
+    times: list[object] = value if isinstance(value, list) and value else [value]
     for each in times:
         if not (isinstance(each, str) and re.fullmatch("([01]?[0-9]|2[0-3]):[0-5][0-9]", each)):
             raise ValueError(f"{each!r} is not a time of day; write 17:00, or a list such as ['09:00', '17:00']")
-    return ",".join(times)
+    return ",".join(map(str, times))
 
 
 def _parse_part_of_day(value: object, info: ValidationInfo) -> int:

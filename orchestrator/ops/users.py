@@ -33,6 +33,8 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
         names = [user.name for user in read_users(config)]
         if is_new and name in names:
             raise CommandError(f"{name} is already in {path.name}")
+        if is_new:
+            _refuse_reused_name(config, name)
         if not is_new and name not in names:
             raise CommandError(f"there is no user {name}: `cluster user ls` lists them")
         file = msgspec.json.decode(read_users_file(path), type=dict[str, list[dict[str, msgspec.Raw]]])
@@ -49,6 +51,18 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
             os.chown(path, before.st_uid, before.st_gid)
         if is_new:
             ensure_accounts(config)
+
+
+def _refuse_reused_name(config: ClusterConfig, name: str) -> None:
+    """Ledgers know users by name, so a new user would get the money and the history of a removed one."""
+    if not is_responding(config.folder.control_socket):
+        return
+    with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
+        if accounts := gateway.list_accounts(user=name).accounts:
+            raise CommandError(
+                f"{accounts[0].account} belongs to a user who was removed from {config.users.name}: choose"
+                " another name, or put that user's entry back"
+            )
 
 
 def wait_until_applied(config: ClusterConfig, user: str, banks: Collection[str] = ()) -> list[str]:

@@ -42,6 +42,11 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(tmp_path
         cluster.run("user", "disable", "frank")
         assert "wrong" in cluster.run(*balance, password=PASSWORD, expect=1).stderr
 
+        listed_users = cluster.config.users.read_text()
+        cluster.config.users.write_text(json.dumps({"users": json.loads(listed_users)["users"][:-1]}))
+        assert "frank@HDFC belongs to" in CliRunner().invoke(user, add, input=PASSWORD).exception.args[0]
+        cluster.config.users.write_text(listed_users)
+
         cluster.config.users.chmod(0o666)  # the gateway refuses such a file
         monkeypatch.setattr("orchestrator.ops.users._APPLY_TIMEOUT_S", 0.5)
         refused = CliRunner().invoke(user, ["disable", "alice", *add[-2:]])

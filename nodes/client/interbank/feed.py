@@ -117,7 +117,7 @@ class Statement:
 
     def to_dict(self) -> dict[str, Any]:
         """Return it as a JSON object, with amounts in minor units and times in UTC."""
-        fields = asdict(self, dict_factory=lambda items: {name: _to_json(value) for name, value in items})
+        fields: dict[str, Any] = asdict(self, dict_factory=lambda items: {k: _to_json(v) for k, v in items})
         return fields | {"movements": [each.pop("payment") | each for each in fields["movements"]]}
 
 

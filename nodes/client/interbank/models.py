@@ -179,7 +179,7 @@ def followup_request(
 ) -> TransactionRequest:
     """Return a request about ``original``, which is a key and its payer. Raises `InvalidArgument`.
 
-    ``amount`` is the amount in major units, the amount in minor units, and the currency of the former.
+    ``amount`` is the amount in major units, the amount in minor units, and the currency, if known.
     """
     payment_id = new_payment_id() if key is None else parse_key(key)
     try:
@@ -189,9 +189,10 @@ def followup_request(
             original_payer=original[1],
             memo=memo,
         )
+        if amount[0] is not None or amount[2]:
+            message.currency = _parse("currency", normalize_currency, amount[2])
         if amount[:2] != (None, None):
-            currency = "" if amount[0] is None else _parse("currency", normalize_currency, amount[2])
-            message.amount_minor = _to_minor(*amount[:2], currency)
+            message.amount_minor = _to_minor(*amount[:2], message.currency)
     except InvalidArgument as error:
         raise error.for_payment(payment_id) from None
     except (TypeError, ValueError) as error:

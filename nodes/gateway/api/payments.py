@@ -183,6 +183,8 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         except ValidationError as error:
             raise invalid_fields(*error.violations) from error
         original = await self._transactions.find_original(kind, key, request.original_id, request.original_payer)
+        if not isinstance(request, pb.VoidRequest) and request.currency not in ("", original.currency):
+            raise invalid_fields(("currency", f"must be {original.currency}, the currency of the original"))
         return original, key[0]
 
     async def _submit(self, payment: Payment) -> dict[str, Any]:

@@ -96,7 +96,16 @@ async def _find_original(
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
-    return max(found, key=lambda each: (each.is_committed, each.payment.kind in suitable, -each.sequence)).payment
+    # The user's own capture first, as in GetPayment: its payer may have used the same id for a larger payment.
+    return max(
+        found,
+        key=lambda each: (
+            each.is_committed,
+            each.payment.kind in suitable,
+            each.payment.key[1] == user,
+            -each.sequence,
+        ),
+    ).payment
 
 
 async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:

@@ -79,6 +79,21 @@ def bob(nodes):
         yield client
 
 
+def test_the_refund_of_a_capture_is_not_misdirected_to_a_payment_with_the_same_id(alice, bob):
+    authorization = authorize(alice, amount_minor=20)
+    shared_id = alice.pay("bob@HDFC", 900).payment_id
+    call(bob, "Capture", payment_id=shared_id, original_id=authorization.payment_id)
+    assert call(bob, "Refund", original_id=shared_id, original_payer="alice").amount_minor == 20
+
+
+@pytest.mark.parametrize("method", ["Refund", "Capture"])
+def test_an_amount_in_another_currency_is_refused(alice, bob, method):
+    original = authorize(alice) if method == "Capture" else alice.pay("bob@HDFC", 100)
+    fields = {"original_id": original.payment_id, "amount_minor": 10}
+    assert rejection(bob, method, **fields, currency="KWD") == (Code.INVALID_ARGUMENT, ["currency"])
+    assert call(bob, method, **fields, currency="INR").outcome == pb.OUTCOME_COMMITTED
+
+
 def test_a_refund_and_its_payment_are_linked_both_ways(alice, bob):
     paid = alice.pay("bob@HDFC", 100).payment_id
     part, rest = call(bob, "Refund", original_id=paid, amount_minor=30), call(bob, "Refund", original_id=paid)

@@ -614,6 +614,7 @@ class RefundRequest(google.protobuf.message.Message):
     ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this refund, as in PayRequest."""
     original_id: builtins.str
@@ -623,6 +624,8 @@ class RefundRequest(google.protobuf.message.Message):
     amount_minor: builtins.int
     """Positive. If absent, all that has not been refunded; a retry means the same amount."""
     memo: builtins.str
+    currency: builtins.str
+    """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
     def __init__(
         self,
         *,
@@ -631,9 +634,10 @@ class RefundRequest(google.protobuf.message.Message):
         original_payer: builtins.str = ...,
         amount_minor: builtins.int | None = ...,
         memo: builtins.str = ...,
+        currency: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
@@ -732,6 +736,7 @@ class CaptureRequest(google.protobuf.message.Message):
     ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of this capture, as in PayRequest."""
     original_id: builtins.str
@@ -741,6 +746,8 @@ class CaptureRequest(google.protobuf.message.Message):
     amount_minor: builtins.int
     """Positive. If absent, the authorized amount."""
     memo: builtins.str
+    currency: builtins.str
+    """The currency that the caller expects. If set, the request is invalid unless the original has the same."""
     def __init__(
         self,
         *,
@@ -749,9 +756,10 @@ class CaptureRequest(google.protobuf.message.Message):
         original_payer: builtins.str = ...,
         amount_minor: builtins.int | None = ...,
         memo: builtins.str = ...,
+        currency: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___CaptureRequest: typing_extensions.TypeAlias = CaptureRequest
