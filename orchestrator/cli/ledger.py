@@ -149,7 +149,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
         (
             f"{to_local(datetime.fromisoformat(each['decided_at'])):%Y-%m-%d %H:%M:%S}",
             each["payment_id"],
-            each["kind"],
+            each.get("kind", "payment"),  # An upgrade keeps the older lines, which have no kind.
             each.get("debtor", each["payer"]),
             each.get("creditor", each["payee"]),
             format_money(each["amount_minor"], each["currency"]),

@@ -43,7 +43,7 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
     \b
     Examples:
       cluster settlement
-      cluster settlement -o json
+      cluster settlement positions -o json
     """
     from nodes.core.settlement import check_positions
     from orchestrator.config.cluster_yaml import load_config

@@ -110,6 +110,7 @@ def gateway(monkeypatch):
     gateway = Gateway()
     monkeypatch.setattr(async_client, "dial", lambda *_: gateway)
     monkeypatch.setattr(async_client.payment_pb2_grpc, "PaymentServiceStub", lambda channel: channel)
+    monkeypatch.setattr(async_client.feed_pb2_grpc, "FeedServiceStub", lambda channel: channel)
     return gateway
 
 

@@ -554,11 +554,17 @@ async def test_windows_are_read_back_and_covered_by_the_chain(gateway, tamper, c
 
 async def test_reservations_and_changes_of_status_are_stored_and_move_no_money(bank):
     freeze = replace(HOLD, kind=Kind.FREEZE, amount_minor=0, credit_account="@paid-in/INR")
-    entries = [replace(PAID, kind=Kind.AUTHORIZATION, credit_account="bob", epoch=1)]
-    entries += [replace(entries[0], kind=Kind.FREEZE, amount_minor=0, epoch=2)]
-    await commit_ledger(bank.store, entries=entries, holds=[freeze])
-    for account in (Account("alice", "INR", 1000, 0, 400, AccountStatus.FROZEN), Account("alice", "INR", 1000)):
-        await commit_ledger(bank.store, accounts=[account])
+    await commit_ledger(bank.store, holds=[freeze])
+    epochs = iter(range(4, 8))
+    for reservation, change, account in [
+        (Kind.AUTHORIZATION, Kind.FREEZE, Account("alice", "INR", 1000, 0, 400, AccountStatus.FROZEN)),
+        (Kind.VOID, Kind.UNFREEZE, Account("alice", "INR", 1000)),
+    ]:
+        entries = [
+            replace(PAID, kind=kind, credit_account="bob", amount_minor=amount_minor, epoch=next(epochs))
+            for kind, amount_minor in [(reservation, 400), (change, 0)]
+        ]
+        await commit_ledger(bank.store, accounts=[account], entries=entries)
         assert repr(await (await bank.restart()).load_accounts(["alice"])) == repr([account])
     assert await bank.store.holds() == [freeze]
 

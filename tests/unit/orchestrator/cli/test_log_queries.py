@@ -23,10 +23,11 @@ def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):
             line = {"payment_id": f"id-{number}", "payer": f"{payer}@HDFC", "payee": "bob@HDFC"}
             line |= {"amount_minor": 100, "currency": "INR", "decided_at": "2026-03-01T12:00:00Z"}
             line |= {"outcome": "declined", "reason": "insufficient_funds"}
+            line |= {"kind": "refund"} if number == 3 else {}  # Lines from before an upgrade have none.
             file.write(json.dumps(line) + "\n")
         file.write('{"payment_id": "id-4", "payer": "alice@HD')
     _, *rows = run("payment", "ls", "--of", "Alice", "-n", "2").stdout.splitlines()
-    assert [row.split()[2] for row in rows] == ["id-3", "id-2"]
+    assert [row.split()[2:4] for row in rows] == [["id-3", "refund"], ["id-2", "payment"]]
     assert rows[0].endswith("₹1.00  declined: insufficient funds")
     listed = json.loads(run("payment", "ls", "--of", "bob", "-o", "json").stdout)["payments"]
     assert [each["payment_id"] for each in listed] == ["id-3", "id-2", "id-1", "id-0"]
