@@ -5,13 +5,17 @@ outbox each, and callers without an outbox, who retry with the same or with chan
 in-memory SQLite database that outlives its process. A seeded random number generator picks each next event. One
 run is a *schedule*: a safety phase full of faults, then a liveness phase in which everything must finish.
 
+One schedule in three is *plain*: it has only payments. The others are *mixed*: they add refunds, authorizations
+with their captures, voids and expiries, deposits, withdrawals, freezes, closures, limits, caps and settlements.
+
 WHAT FAILS. Each schedule picks its own rate for each of these faults:
 
 - a process crashes, within a transaction or between two sends; a node is paused past every timeout
 - a store suspends before or after a call; the schedule goes on meanwhile, and the node may crash
 - messages are lost, duplicated, reordered or replayed; streams break; a bank is partitioned; days pass
 - shells are killed during a call; users cancel payments, reuse ids and are suspended
-- the gateway sends a prepare that no payer authorized
+- the gateway sends a prepare that nobody authorized, or a follow-up that breaks a rule
+- limits and caps change at any time; the clock reaches midnight, or the deadline of an authorization
 - a limit in the real code is tiny (`World._vary`)
 
 In one schedule out of four, streams deliver in order, as TCP does. Those schedules also take snapshots.
@@ -23,12 +27,12 @@ In one out of four, each node has two replicas over a shared database, with thes
 - a write is lost, arrives late, or is visible without being acknowledged; that includes taking the lease
 - a failover takes back unacknowledged writes, and the old primary may keep answering reads
 
-WHAT IS CHECKED. Invariants I1 to I14, I17 and I18, listed in invariants.py. Each batch of a node is checked
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I22, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, and no money may be held.
 
 HOW TO RUN IT. The same seed gives exactly the same events. The simulator must catch every mutant (a deliberate
-bug), and reach every row of the protocol's state tables.
+bug), and reach every row of the protocol's state tables, every kind of commit and every reason for a decline.
 
     python -m tests.simulation.simulator --schedules 10000 --jobs 2    search for violations
     python -m tests.simulation.simulator --seed 37 --log               print every event of one schedule
@@ -42,6 +46,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     events.py                           the ordinary events
     node_faults.py, shell_faults.py     the faults, with a table of weights at the top of each
     replica_faults.py                   the same for schedules with replicas
+    kinds.py                            the events of mixed schedules
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
     process.py                          a node's queue, its step in progress, and the store that suspends
     replicas.py, database.py            the competition for a lease, and the shared database with its failovers
@@ -50,6 +55,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     invariants.py, oracle.py            the invariants, and the independent readers of the disks
     observer.py                         watches each batch and message, and keeps the evidence
     gateway_checks.py, bank_checks.py   what a node may do in a batch, and what it must not omit
+    rules.py, rule_checks.py            the rules of each kind stated again, and each batch checked against them
     snapshot_checks.py                  what a consistent snapshot must contain
     told_checks.py                      what a deposed leader or a follower may still say
     store_checks.py                     the stores' query results, and the detection of stale copies
@@ -64,6 +70,8 @@ product's own code. The rest has a stand-in, and is tested in tests/unit and tes
     streams and TLS             network.py; `BankChannel` replaces `BankConnection`
     authentication              `Gateway.pay` builds the authorization that the payment service would
     payment lookup              `Gateway._find` replaces GetPayment
+    requests of other kinds     kinds.py builds them with `nodes.core.followups`; validation does not run
+    expiry and settlement       `Gateway.expire` and `Gateway.settle` replace their loops; the rules are real
     token verification          `bank._is_authorized` replaces `nodes.bank.authorization`; the rule is real
     a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
@@ -86,6 +94,9 @@ HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and it
     kill, break call USER          a shell is killed; its current call fails
     cancel, reuse id PAYMENT       a user cancels a payment in the outbox; another program uses its id
     suspend or readmit USER        USER loses the right to pay, or regains it
+    forge PAYMENT TOKEN            a faulty gateway sends a prepare without its own checks
+    limits USERS CAPS              the limits change; `reload limits` applies them
+    expire, close window, settle   the gateway releases what is due, closes a window, or settles the oldest
     scenario: NAME                 the next events belong together; NAME is that of their method
     request snapshot, snapshot     a snapshot is requested; its outcome
     take, renew, resign REPLICA    a replica takes the lease, renews it, or gives it up

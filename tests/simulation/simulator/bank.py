@@ -150,7 +150,7 @@ class Bank(Process):
             require(unanswered, f"I10 {self.name} responds once to each message and barrier", response)
             responses.append(response)
             count = len(responses)
-            if count == len(unanswered) or getattr(unanswered[count - 1], "snapshot_number", 0):
+            if count == len(unanswered) or getattr(unanswered[count - 1], "snapshot_number", None):
                 world.observer.bank_processed(self, held, unanswered[:count], responses, now_us)
                 for each in responses:
                     self._send(each)

@@ -1,5 +1,6 @@
 """Checks each batch of a bank: what it does and sends, and that it omits nothing."""
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -7,9 +8,11 @@ from nodes.bank import batch as bank_batch
 from nodes.core import authorization
 from nodes.core.ledger import Account, Hold, clearing_account
 from nodes.core.models import DecisionMessage, Payment, PaymentKey, Prepare, Reason, TransactionKey, Vote, VoteKind
+from tests.simulation.simulator import rules
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
 from tests.simulation.simulator.network import CURRENCIES
 from tests.simulation.simulator.oracle import read_accounts, read_head, read_holds, require, sum_incoming
+from tests.simulation.simulator.rule_checks import BankRuleChecks
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -46,15 +49,21 @@ class BankBatchChecks(NamedTuple):
     def check(self) -> None:
         """Run all checks, and record the bank's votes and the aborts that it knows of."""
         name, observer = self.bank.name, self.world.observer
+        ruled = None
+        if self.world.is_mixed and self.prepares:
+            ruled = BankRuleChecks(name, self.held, observer.checked_entries.get(name, 0), self.world)
+            ruled.check_holds(self.bank.ledger.holds.values())
         self._check_durable()
         for response in self.answers:
             require(not response.contradictions, f"I2 {name} finds no contradiction", response.contradictions)
             for vote in response.votes:
                 if vote.kind is VoteKind.YES:
                     self._check_yes(vote)
+                    if ruled:
+                        ruled.check_yes(self._find_prepare(vote))
                     observer.yes.add((name, vote.transaction))
                 elif vote.kind is not VoteKind.COMMITTED:
-                    require(self._is_justified(vote), f"I10 {name} votes no only with a true reason", vote)
+                    require(self._is_justified(vote, ruled), f"I10 {name} votes no only with a true reason", vote)
                     hold = self.bank.ledger.holds.get(vote.key)
                     is_released = hold is None or hold.epoch > vote.epoch
                     require(
@@ -81,7 +90,7 @@ class BankBatchChecks(NamedTuple):
         accounts, holds = self.bank.ledger.accounts, self.bank.ledger.holds.values()
         incoming = self.bank.ledger.incoming
         require(
-            incoming == sum_incoming(holds),
+            Counter(incoming) == sum_incoming(holds),
             f"I5 {self.bank.name} counts the incoming money of its holds",
             incoming,
         )
@@ -117,7 +126,9 @@ class BankBatchChecks(NamedTuple):
         balance_max = self.world.balance_max
         floor = 0 if account.is_customer else -balance_max
         incoming = self.bank.ledger.incoming.get(account.name, 0)
-        return floor <= account.posted - account.held and account.posted + incoming <= balance_max
+        return (
+            floor <= account.posted - account.held - account.reserved and account.posted + incoming <= balance_max
+        )
 
     def _is_ordered(self, vote: Vote) -> bool:
         """Return whether the payer has ordered this transaction."""
@@ -128,7 +139,7 @@ class BankBatchChecks(NamedTuple):
         ]
         return vote.transaction not in self.world.observer.unauthorized and all(map(_is_ordered, asked))
 
-    def _is_justified(self, vote: Vote) -> bool:
+    def _is_justified(self, vote: Vote, ruled: BankRuleChecks | None) -> bool:
         """Return whether a no vote is justified by an earlier outcome, or else by the ledger."""
         name = self.bank.name
         if vote.kind is VoteKind.ABORTED:
@@ -138,16 +149,21 @@ class BankBatchChecks(NamedTuple):
             ended = [transaction for bank, transaction in self.world.observer.no if bank == name]
         if any(each.key == vote.key and each.epoch >= vote.epoch for each in ended):
             return True
-        return vote.kind is not VoteKind.ABORTED and self._is_reason_true(vote)
-
-    def _is_reason_true(self, vote: Vote) -> bool:
-        """Return whether the reason that the bank gives is true."""
-        bank = self.bank
-        payment = next(
-            prepare.payment for prepare in self.prepares if _transaction_of(prepare) == vote.transaction
-        )
+        if vote.kind is VoteKind.ABORTED:
+            return False
         if vote.transaction in self.world.observer.unauthorized:
             return vote.reason is Reason.NOT_AUTHORIZED  # Any other reason would leak account data.
+        prepare = self._find_prepare(vote)
+        return self._is_reason_true(vote, prepare.payment) or bool(
+            ruled and ruled.is_reason_true(vote, prepare, self.prepares)
+        )
+
+    def _find_prepare(self, vote: Vote) -> Prepare:
+        return next(prepare for prepare in self.prepares if _transaction_of(prepare) == vote.transaction)
+
+    def _is_reason_true(self, vote: Vote, payment: Payment) -> bool:
+        """Return whether the bank gives a true reason that concerns the accounts or their money."""
+        bank = self.bank
         match vote.reason:
             case Reason.PAYER_ACCOUNT_NOT_FOUND | Reason.PAYEE_ACCOUNT_NOT_FOUND:
                 payer, payee = (payment.payer_bank, payment.payer), (payment.payee_bank, payment.payee)
@@ -159,10 +175,10 @@ class BankBatchChecks(NamedTuple):
                 sides = (payment.payer_bank, payment.payer), (payment.payee_bank, payment.payee)
                 users, _ = CURRENCIES[payment.currency]
                 return any(name == bank.name and user not in users for name, user in sides)
-            case Reason.INSUFFICIENT_FUNDS if payment.payer_bank == bank.name:
-                payer = self._stored_account(payment.payer)
-                return payer is not None and (self._has_moved_more() or payer.available < payment.amount_minor)
-            case Reason.BALANCE_LIMIT_EXCEEDED:
+            case Reason.INSUFFICIENT_FUNDS if payment.payer_bank == bank.name and payment.kind not in rules.ENDED:
+                debit = self._stored_account(payment.payer)
+                return debit is not None and (self._has_moved_more() or debit.available < payment.amount_minor)
+            case Reason.BALANCE_LIMIT_EXCEEDED if not self.world.is_mixed:
                 return self._has_moved_more() or self._is_past_limit(payment)
         return False
 
@@ -240,11 +256,12 @@ def _list_prepares(events: list[bank_batch.Received | bank_batch.StreamOpened]) 
 
 
 def _is_ordered(prepare: Prepare) -> bool:
-    """Return whether a prepare carries an order by its payer for exactly this payment."""
+    """Return whether a prepare carries an order by somebody who may give it, for exactly this payment."""
     assert prepare.authorization is not None
     order, payment = prepare.authorization, prepare.payment
     is_same = order.fingerprint == authorization.fingerprint(payment)
-    return order.token == payment.payer and is_same and 0 <= order.accepted_at_us <= TOKEN_EXPIRES_US
+    is_entitled = payment.key[1] in rules.list_authorities(payment) and payment.key[1] in (order.token, "@gateway")
+    return is_entitled and is_same and 0 <= order.accepted_at_us <= TOKEN_EXPIRES_US
 
 
 def _transaction_of(prepare: Prepare) -> TransactionKey:

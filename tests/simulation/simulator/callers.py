@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
-from nodes.core.models import Payment, PaymentKey
+from nodes.core.models import Kind, Payment, PaymentKey
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GATEWAY, USERS, Message
 
@@ -36,20 +36,26 @@ class Callers:
         if self._world.rng.random() < 0.03:
             odd = self._world.rng.choice(_ODD_USERS)
             payment = replace(payment, payer=odd, payee=USERS[0])
-            if odd == DOLLAR_USER and payment.payer_bank != payment.payee_bank:
+            # Limits and windows rely on a bank having one currency, as it does in a real cluster.
+            if odd == DOLLAR_USER and payment.payer_bank != payment.payee_bank and not self._world.is_mixed:
                 payer_bank, payee_bank = self._world.rng.sample(CURRENCIES["USD"][1], 2)
                 payment = replace(payment, payer_bank=payer_bank, payee=odd, payee_bank=payee_bank, currency="USD")
-        self._request(payment)
+        self.submit(payment)
 
     def request_from(self, bank: str, payers: Sequence[str] = USERS, amount_minor: int = 1) -> None:
         """Request a payment by one of ``payers`` from ``bank``, under an unused id."""
-        payment_id = bytes([self._ids + len(self._requested)]) * 16
         choice = self._world.rng.choice
         payer = choice(payers)
         payee = choice([user for user in USERS if user != payer])
-        self._request(Payment(payment_id, payer, bank, payee, choice(BANKS), amount_minor, "INR", ""))
+        self.submit(Payment(self.new_id(), payer, bank, payee, choice(BANKS), amount_minor, "INR", ""))
 
-    def _request(self, payment: Payment) -> None:
+    def new_id(self) -> bytes:
+        """Return an id that no caller has used. The shells use the highest ones."""
+        number = self._ids + len(self._requested)
+        return bytes([number]) * 16 if number < 200 else number.to_bytes(16)
+
+    def submit(self, payment: Payment) -> None:
+        """Request a transaction of any kind, and repeat it in the liveness phase until it has an answer."""
         if payment.key not in self._requested:
             self._requested[payment.key] = payment
             self._world.trace("request", payment)
@@ -103,6 +109,10 @@ class Callers:
     def _change(self, payment: Payment) -> Payment:
         """Return a payment with the same id that differs in one field."""
         rng = self._world.rng
+        if payment.kind is Kind.REFUND:
+            return replace(payment, amount_minor=payment.is_remainder * 50, is_remainder=not payment.is_remainder)
+        if payment.kind is not Kind.PAYMENT:
+            return replace(payment, memo="rent")
         banks = [bank for bank in BANKS if bank not in (payment.payer_bank, payment.payee_bank)]
         payees = [user for user in USERS if user not in (payment.payer, payment.payee)]
         changed: list[dict[str, Any]] = [

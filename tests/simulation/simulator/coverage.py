@@ -5,14 +5,16 @@ the batch, which is visible from outside.
 """
 
 from collections import Counter
+from collections.abc import Iterable
 
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator
 from nodes.core.ledger import Ledger
-from nodes.core.models import Outcome, Payment, PaymentKey, TransactionKey, Vote, VoteKind
+from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey, Reason, TransactionKey, Vote, VoteKind
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.interface import BankStore, GatewayStore
 from tests.simulation.simulator.process import finish
+from tests.simulation.simulator.rules import as_requested
 
 COORDINATOR_ROWS = (
     "begin: nothing known -> in flight",
@@ -57,7 +59,11 @@ PARTICIPANT_ROWS = (
     *(f"abort: {known}" for known in (*_KNOWN, "committed, m < e")),
     *(f"commit: {known}" for known in ("held, m = e", "committed, m = e")),
 )
-ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS)
+OUTCOME_ROWS = (
+    *(f"committed: {kind.name.lower()}" for kind in Kind),
+    *(f"declined: {reason.name.lower()}" for reason in Reason if reason),
+)
+ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS)
 """All reachable rows. The others are contradictions, which only a lost disk could cause."""
 
 
@@ -65,6 +71,11 @@ class Coverage(Counter[str]):
     """How often each row was reached. Counts only while ``is_on``."""
 
     is_on = False
+
+    def count_outcomes(self, decisions: Iterable[Decision]) -> None:
+        """Count the commits by kind, and the declines by reason."""
+        for each in decisions if self.is_on else ():
+            self[f"{each.outcome.name}: {(each.reason or each.payment.kind).name}".lower()] += 1
 
     def count_gateway_batch(
         self, rules: Coordinator, store: GatewayStore, events: list[gateway_batch.Event], now_ms: int
@@ -108,12 +119,12 @@ def _describe_begin(rules: Coordinator, store: GatewayStore, payment: Payment) -
     pending = rules.in_flight.get(payment.key)
     if decision is not None:
         outcome = decision.outcome.name.lower()
-        is_same = decision.payment == payment
+        is_same = as_requested(decision.payment) == as_requested(payment)
         return f"{outcome}, the same again -> replayed" if is_same else f"{outcome}, different fields -> conflict"
     if pending is not None:
         return (
             "in flight, the same again -> joins"
-            if pending.payment == payment
+            if as_requested(pending.payment) == as_requested(payment)
             else "in flight, different fields -> conflict"
         )
     connected = [rules.connected.get(bank) for bank in payment.banks]

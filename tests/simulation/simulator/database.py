@@ -100,7 +100,8 @@ class Server:
 
     def read_to_watermark(self) -> list[Decision]:
         """Return the decisions that a follower may read, as `Follower.read_decisions` does."""
-        return finish(self.store.read_decisions(0, self.watermark))
+        decisions: list[Decision] = finish(self.store.read_decisions(0, self.watermark))
+        return decisions
 
     def open_standby(self) -> Disk:
         """Return what no failover can take back. Only checks know this."""

@@ -7,6 +7,7 @@ power loss during COMMIT is covered by tests/simulation/power_loss.
 
 from collections.abc import Callable
 from itertools import count
+from typing import Any
 
 import apsw
 
@@ -68,6 +69,6 @@ class Disk:
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
 
-    def rows(self, query: str, *bindings: int) -> list[tuple]:
+    def rows(self, query: str, *bindings: int) -> list[tuple[Any, ...]]:
         """Read directly, without a store."""
         return self.connection.execute(query, bindings).fetchall()

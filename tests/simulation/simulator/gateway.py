@@ -3,17 +3,18 @@
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
 from interbank.errors import ClientError, NotFound, PermissionDenied
-from interbank.models import PaymentView
+from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import bank_pb2 as pb
 from nodes.core import authorization
-from nodes.core.coordinator import Answer, Request
+from nodes.core.coordinator import Answer, Reply, Request
 from nodes.core.models import (
     DecisionMessage,
+    Kind,
     Outcome,
     PayerAuthorization,
     Payment,
@@ -21,17 +22,20 @@ from nodes.core.models import (
     Reason,
     TransactionKey,
 )
+from nodes.core.settlement import Debt, Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_batch
+from nodes.gateway import expiry
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.barrier import SnapshotBarrier
 from nodes.gateway.batch import GatewayState
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.bank import compare
-from tests.simulation.simulator.network import BANKS, GATEWAY, Message
+from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process
+from tests.simulation.simulator.rule_checks import GatewayRuleChecks
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -108,6 +112,8 @@ class Gateway(Process):
         self.state, self.store = state, store
         self.coordinator = self.state.coordinator
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
+        self.coordinator.limiter.users, self.coordinator.limiter.caps = world.limits
+        self.rule_checks = GatewayRuleChecks(self.coordinator, world)
         self.divergence = DivergenceCheck()
         self.channels = {bank: BankChannel(bank, world, self.coordinator.epoch) for bank in BANKS}
         self.barrier = SnapshotBarrier(self.coordinator, self.state.chain, self.channels)  # type: ignore[arg-type]
@@ -121,16 +127,18 @@ class Gateway(Process):
     def pay(self, message: Message) -> None:
         """Receive a client's request, and reject it if the user is suspended."""
         call: Call = message.body
-        if call.payment.payer in self._world.suspended:
+        payment, now_us = call.payment, self._world.now_ms * 1000
+        if payment.key[1] in self._world.suspended:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, PermissionDenied("suspended")))
-        else:
-            payment = call.payment
-            token = PayerAuthorization(
-                payment.payer, authorization.fingerprint(payment), self._world.now_ms * 1000
-            )
-            self._requests_received += 1
-            label = STARTED if self._world.observer.told.is_started(payment.key) else ""
-            self.inbox.append(gateway_batch.Begin([Request(payment, call, token, label)]))
+            return
+        if payment.kind is Kind.AUTHORIZATION:
+            payment = replace(payment, expires_at_us=now_us + payment.duration_s * 1_000_000)
+        self._begin(call, payment, PayerAuthorization(payment.key[1], authorization.fingerprint(payment), now_us))
+
+    def _begin(self, call: Call, payment: Payment, token: PayerAuthorization) -> None:
+        self._requests_received += 1
+        label = STARTED if self._world.observer.told.is_started(payment.key) else ""
+        self.inbox.append(gateway_batch.Begin([Request(payment, cast(Reply, call), token, label)]))
 
     def look_up(self, message: Message) -> None:
         """Return the state of a payment to a client, as `PaymentService.GetPayment` does."""
@@ -188,7 +196,7 @@ class Gateway(Process):
 
     def owns_stream_of(self, message: Message) -> bool:
         """Return whether a message on a stream reaches this deposed leader."""
-        return message.body[0] == self.coordinator.epoch
+        return bool(message.body[0] == self.coordinator.epoch)
 
     def receive_opening(self, message: Message) -> None:
         """Receive the first message of a bank's stream, which lists its in-doubt transactions."""
@@ -224,6 +232,58 @@ class Gateway(Process):
         self.channels[bank].disconnect()
         self.barrier.bank_disconnected(bank)
         self.inbox.append(gateway_batch.Disconnected(bank))
+
+    # -- its own tasks, and the operator's --------------------------------------
+
+    def expire(self) -> None:
+        """Release the authorizations that are due, as one round of `expire_authorizations` does."""
+
+        def begin(due: list[tuple[Payment, PayerAuthorization]]) -> None:
+            for payment, token in due:
+                assert payment.reference is not None
+                original = self._world.observer.decided[payment.reference].payment
+                is_due = original.expires_at_us <= token.accepted_at_us
+                require(is_due, "I19 the gateway requests no expiry before the deadline", payment)
+                self._world.observer.requested[payment] = None
+                self._begin(Call(CALLERS, 0, payment), payment, token)
+
+        self.query(partial(expiry.due_expiries, now_us=self._world.now_ms * 1000), begin)
+
+    def reload_limits(self) -> None:
+        """Apply the world's limits, between two batches so that the checks know which ones a batch had."""
+
+        async def reload(state: GatewayState) -> None:
+            state.coordinator.limiter.users, state.coordinator.limiter.caps = self._world.limits
+
+        self.query(reload, lambda _: None)
+
+    def close_window(self) -> None:
+        """Close the open settlement window."""
+
+        async def close(state: GatewayState) -> Window:
+            window = await gateway_batch.close_window(state, "eve", self._world.now_ms * 1000 + 1)
+            is_whole = window.until == state.coordinator.last_sequence
+            require(is_whole, "I22 a window ends with the newest decision", window)
+            return window
+
+        self.query(close, self._world.observer.windows.append)
+
+    def settle(self) -> None:
+        """Settle the oldest window: request each of its debts again under a new id, until all have committed."""
+        callers = self._world.callers
+
+        async def list_debts(state: GatewayState) -> list[Debt]:
+            window, now_us = state.windows.next_to_settle(), self._world.now_ms * 1000 + 1
+            debts = list(window.debts()) if window else []
+            if window and len(await state.store.load_followups([each.reference for each in debts])) == len(debts):
+                await gateway_batch.store_window(state, replace(window, settled_at_us=now_us), now_us)
+            return debts
+
+        def request(debts: list[Debt]) -> None:
+            for debt in debts:
+                callers.submit(debt.settlement(callers.new_id(), "eve", ""))
+
+        self.query(list_debts, request)
 
     # -- snapshots --------------------------------------------------------------
 
@@ -308,7 +368,7 @@ def _view(payment: Payment, outcome: Outcome, reason: Reason) -> PaymentView:
         amount_minor=payment.amount_minor,
         currency=payment.currency,
         memo=payment.memo,
-        outcome=outcome.name.lower(),
+        outcome=cast(OutcomeName, outcome.name.lower()),
         reason=reason.name.lower() if reason else "",
         direction="outgoing",
         created_at=_SOME_TIME,

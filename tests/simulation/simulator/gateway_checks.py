@@ -14,6 +14,7 @@ from nodes.gateway import batch as gateway_batch
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore, list_answers
 from tests.simulation.simulator.network import BANKS, GATEWAY
 from tests.simulation.simulator.oracle import read_head, require
+from tests.simulation.simulator.rules import as_requested
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -54,6 +55,8 @@ class GatewayBatchChecks(NamedTuple):
         answered = [(inquiry.bank, decisions) for inquiry, decisions in self.result.inquiries]
         for bank, decisions in (*effects.decision_messages.items(), *answered):
             self._check_decision_messages(bank, decisions)
+        if self.world.is_mixed and (effects.decisions or effects.prepares or self.gateway.coordinator.in_flight):
+            self.gateway.rule_checks.check(effects, self.before.now_ms * 1000)
         for call, answer in answers:
             self._check_answer(call, answer)
         new = {call.payment.key for call, answer in answers if isinstance(answer, Decided) and not answer.replayed}
@@ -69,6 +72,8 @@ class GatewayBatchChecks(NamedTuple):
         observer = self.world.observer
         for prepares in self.result.effects.prepares.values():
             observer.started.update([prepare.payment.key for prepare in prepares])
+        in_flight = self.gateway.coordinator.in_flight
+        observer.started.update([key for key, pending in in_flight.items() if pending.payment.reference])
         for event in self.events:
             if isinstance(event, gateway_batch.Voted):
                 for vote in event.votes:
@@ -113,7 +118,9 @@ class GatewayBatchChecks(NamedTuple):
         is_known = deadline_ms == (due_ms and BOOTED_MS + due_ms)
         require(is_known, "I10 the gateway knows its next deadline", (deadline_ms, due_ms))
         if len(in_flight) > 1:
-            fullest = max(sum(coordinator.awaits(bank, key) for key in coordinator.in_flight) for bank in BANKS)
+            # A follow-up that has waited is started even if its bank has become full since.
+            keys = [pending.key for pending in in_flight if not pending.payment.reference]
+            fullest = max(sum(coordinator.awaits(bank, key) for key in keys) for bank in BANKS)
             is_within_capacity = len(in_flight) <= world.capacity and fullest <= world.bank_capacity
             require(
                 is_within_capacity,
@@ -128,7 +135,7 @@ class GatewayBatchChecks(NamedTuple):
             return
         unavailable = self.before.unavailable.difference(self._list_banks(gateway_batch.Connected))
         decisions, in_flight = self.result.effects.decisions.values(), self.gateway.coordinator.in_flight.values()
-        for payment in [each.payment for each in (*decisions, *in_flight)]:
+        for payment in [each.payment for each in decisions] + [each.payment for each in in_flight]:
             is_possible = payment.key in self.before.in_flight or unavailable.isdisjoint(payment.banks)
             require(is_possible, "I10 no payment starts with an unavailable bank", payment)
 
@@ -136,12 +143,18 @@ class GatewayBatchChecks(NamedTuple):
         effects = self.result.effects
         for key, decision in effects.decisions.items():
             transaction = TransactionKey(*key, decision.epoch)
-            for bank in decision.payment.banks:
+            for bank in decision.payment.banks if self._was_prepared(key) else ():
                 if bank not in self._unavailable_banks() and (bank, transaction) not in self.world.observer.no:
                     is_sent = any(
                         message.transaction == transaction for message in effects.decision_messages.get(bank, ())
                     )
                     require(is_sent, f"I10 {bank} is sent each decision at once while it is connected", decision)
+
+    def _was_prepared(self, key: PaymentKey) -> bool:
+        """Return whether banks were asked. `GatewayRuleChecks` checks the decisions on which none was."""
+        if not self.world.is_mixed or key in self.gateway.rule_checks.started:
+            return True
+        return any(each.payment.key == key for sent in self.result.effects.prepares.values() for each in sent)
 
     def _unavailable_banks(self) -> set[str]:
         """Return the banks that were unavailable at any time during this batch."""
@@ -184,7 +197,11 @@ class GatewayBatchChecks(NamedTuple):
         observer, banks = self.world.observer, decision.payment.banks
         transaction = TransactionKey(*key, decision.epoch)
         require(key not in observer.decided, "I3 a payment is decided once", (observer.decided.get(key), decision))
-        require(decision.payment in observer.requested, "I7 only requested payments are decided", decision)
+        require(
+            as_requested(decision.payment) in observer.requested,
+            "I7 only requested payments are decided",
+            decision,
+        )
         is_dated = decision.decided_at_us == self.before.now_ms * 1000
         require(is_dated, "I9 each decision records its time", decision)
         if decision.is_committed:
@@ -195,7 +212,7 @@ class GatewayBatchChecks(NamedTuple):
             require(waited_us >= TIMEOUT_MS * 1000, "I10 the gateway waits for votes until the deadline", decision)
             is_late = decision.created_at_us / 1000 + TIMEOUT_MS > self.world.faults_end_ms
             require(not is_late, "I10 no payment times out once the faults have stopped", decision)
-        else:
+        elif self._was_prepared(key):
             is_rejected = decision.reason in [observer.no.get((bank, transaction)) for bank in banks]
             require(is_rejected, "I10 a decline has the reason of a bank's no vote", decision)
         payment, times = decision.payment, (decision.payer_voted_at_us, decision.payee_voted_at_us)
@@ -226,14 +243,19 @@ class GatewayBatchChecks(NamedTuple):
         if isinstance(answer, Decided):
             require(answer.decision == known, "I6 a client receives the recorded outcome", evidence)
             require(
-                answer.decision.payment == asked, "I7 an outcome is returned only for identical fields", evidence
+                as_requested(answer.decision.payment) == asked,
+                "I7 an outcome is returned only for identical fields",
+                evidence,
             )
         elif isinstance(answer, IdempotencyConflict):
             used = known or self.gateway.coordinator.in_flight.get(asked.key)
-            is_other = used is not None and answer.field in _differing_fields(used.payment, asked)
+            is_other = used is not None and answer.field in _differing_fields(as_requested(used.payment), asked)
             require(is_other, "I7 an idempotency conflict names a field that differs", evidence)
         else:
-            is_new = known is None and asked.key not in self.before.in_flight
+            # A later request of this batch may have been declined at once.
+            is_new = (
+                known is None or asked.key in self.result.effects.decisions
+            ) and asked.key not in self.before.in_flight
             require(is_new, "I6 a started payment is never reported as not started", evidence)
         if isinstance(answer, BankUnavailable):
             is_unavailable = answer.bank in self._unavailable_banks().intersection(asked.banks)

@@ -18,30 +18,40 @@ checks of I4.
     I11  every hold belongs to a transaction in progress
     I12  each payment in an outbox ends once, none is lost, and they are sent in order
     I13  a snapshot shows a single moment
-    I14  every hold is authorized by the payer (also tests/integration/security)
+    I14  every hold is authorized by whoever may order its kind (also tests/integration/security)
     I15  a node has one supervisor and one process (tests/unit/orchestrator)
     I16  logs, status and command lines contain no secret (tests/integration/security)
     I17  no reader sees, and no message carries, what is not durable; a lookup finds every started payment
     I18  whatever a replica tells a client, a bank or an operator is true, and no failover takes it back
+    I19  refunds never exceed what was paid; an authorization ends once, and on the right side of its deadline
+    I20  reservations equal the open authorizations; a frozen or closed account takes part in nothing new but a
+         release; a closed account is empty
+    I21  nothing starts that exceeds a user's limit or a bank's cap, counting what is in flight
+    I22  totals and windows follow from the log; a closed window never changes, and each debt is settled once
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from interbank.outbox import OutboxState
-from nodes.core.ledger import clearing_account, counterparty_bank
-from nodes.core.models import Decision, Outcome, PaymentKey
+from nodes.core.ledger import counterparty_bank
+from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey
+from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
+from tests.simulation.simulator import rules
 from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import (
     LedgerRows,
     SavedPayment,
     fold,
+    list_accounts,
+    list_flows,
     posted_transactions,
     read_decisions,
     read_ledger,
@@ -51,8 +61,11 @@ from tests.simulation.simulator.oracle import (
     unbalanced_pairs,
     without_empty,
 )
+from tests.simulation.simulator.process import finish, open_store
 from tests.simulation.simulator.shell import OUTBOX
 from tests.simulation.simulator.world import OPENING_MINOR, World
+
+_TERMS = attrgetter("kind", "reference", "expires_at_us", "released_minor")
 
 
 class Evidence(NamedTuple):
@@ -63,6 +76,11 @@ class Evidence(NamedTuple):
     outbox: dict[tuple[str, str], SavedPayment]
     balance_max: int
     observer: Observer
+    windows: Sequence[Window] = ()
+
+    def list_committed(self, after: int = 0, until: int | None = None) -> list[Payment]:
+        """Return the payments that committed with a sequence in (after, until]."""
+        return [each.payment for each in [*self.decisions.values()][after:until] if each.is_committed]
 
 
 def check_safety(world: World) -> None:
@@ -79,7 +97,8 @@ def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
     decisions = {decision.payment.key: decision for decision in read_decisions(world.disks[GATEWAY])}
     banks = {name: read_ledger(world.disks[name]) for name in BANKS}
     outbox = {saved[:2]: saved for saved in read_outbox(world.disks[OUTBOX])}
-    evidence = Evidence(decisions, banks, outbox, world.balance_max, world.observer)
+    windows = finish(open_store(GATEWAY, world.disks[GATEWAY]).windows()) if world.is_mixed else ()
+    evidence = Evidence(decisions, banks, outbox, world.balance_max, world.observer, windows)
     for invariant in invariants:
         invariant(evidence)
 
@@ -88,7 +107,10 @@ def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
 
 
 def i1_money_is_conserved(evidence: Evidence) -> None:
-    """Customers' balances, plus money that has left one bank and not reached the other, equal what was paid in."""
+    """Customers' balances, plus money that has left one bank and not reached the other, equal what was paid in.
+
+    A withdrawal counts as money that has left, and a deposit as the reverse.
+    """
     posted = {name: _posted_keys(ledger_rows) for name, ledger_rows in evidence.banks.items()}
     in_transit = Counter[str]()
     for key, decision in evidence.decisions.items():
@@ -96,7 +118,10 @@ def i1_money_is_conserved(evidence: Evidence) -> None:
             has_left, was_received = (
                 key in posted[bank] for bank in (decision.payment.payer_bank, decision.payment.payee_bank)
             )
-            in_transit[decision.payment.currency] += decision.payment.amount_minor * (has_left - was_received)
+            sign = {Kind.DEPOSIT: -was_received, Kind.WITHDRAWAL: has_left}.get(decision.payment.kind, 0)
+            if decision.payment.kind in rules.BETWEEN_CUSTOMERS:
+                sign = has_left - was_received
+            in_transit[decision.payment.currency] += decision.payment.amount_minor * sign
     for currency, (users, banks) in CURRENCIES.items():
         owned = sum(evidence.banks[bank].accounts[user][0] for bank in banks for user in users)
         paid_in = OPENING_MINOR * len(users) * len(banks)
@@ -201,11 +226,9 @@ def i9_entries_name_both_sides(evidence: Evidence) -> None:
         for entry in ledger_rows.journal:
             if entry.payment_id and entry.outcome == Outcome.COMMITTED:
                 paid = evidence.decisions[entry.key].payment
-                is_payer, is_payee = paid.payer_bank == name, paid.payee_bank == name
-                debit = paid.payer if is_payer else clearing_account(paid.payer_bank, paid.currency)
-                credit = paid.payee if is_payee else clearing_account(paid.payee_bank, paid.currency)
                 found = entry.debit_account, entry.credit_account, entry.amount_minor, entry.currency
-                is_right = found == (debit, credit, paid.amount_minor, paid.currency)
+                is_right = found == (*list_accounts(paid, name), paid.amount_minor, paid.currency)
+                is_right &= _TERMS(entry) == _TERMS(paid)
                 require(is_right, f"I9 {name} debits and credits the right accounts", (entry, paid))
 
 
@@ -253,6 +276,69 @@ def i12_the_outbox_matches_the_gateway(evidence: Evidence) -> None:
         require(is_wanted, "I12 no user cancels another's payment", payment)
 
 
+def i19_followups_fit_their_originals(evidence: Evidence) -> None:
+    """Each follow-up was allowed when it committed, and a remainder took exactly what was left."""
+    for decision in evidence.decisions.values():
+        payment = decision.payment
+        if decision.is_committed and payment.reference:
+            earlier = evidence.list_committed(until=decision.sequence - 1)
+            found = rules.find_objections(payment, earlier, decision.created_at_us)
+            require(not found, "I19 a committed follow-up fits its original", (decision, found))
+            is_rest = not payment.is_remainder or rules.find_objections(
+                rules.as_requested(payment), [*earlier, payment]
+            )
+            require(is_rest, "I19 a refund of the remainder leaves nothing", decision)
+
+
+def i20_accounts_follow_their_entries(evidence: Evidence) -> None:
+    """An account has the status that its entries give it, and reserves exactly its open authorizations.
+
+    With I10, which has every commit posted, these are the gateway's open authorizations in the end.
+    """
+    for name, ledger_rows in evidence.banks.items():
+        posted = [
+            entry for entry in ledger_rows.journal if entry.outcome == Outcome.COMMITTED and entry.payment_id
+        ]
+        opened = rules.list_open(posted)
+        for account, found in ledger_rows.terms.items():
+            if not account.startswith("@"):
+                reserved_minor = sum(each.amount_minor for each in opened if each.debit_account == account)
+                is_right = found == (reserved_minor, rules.find_status(account, posted))
+                require(is_right, f"I20 reservations and statuses at {name} match its journal", (account, found))
+
+
+def i22_windows_add_up(evidence: Evidence) -> None:
+    """Windows divide the log, and never change. Each of their debts is settled at most once, and exactly."""
+    lost = [window for window in evidence.observer.windows if window not in evidence.windows]
+    require(not lost, "I22 a window that was reported is stored unchanged", lost)
+    unsettled = Counter[tuple[int, str, str, int]]()
+    for each in evidence.list_committed():
+        if each.kind is Kind.SETTLEMENT and each.reference:
+            unsettled[
+                int.from_bytes(each.reference[0][:8]), each.payee_bank, each.payer_bank, each.amount_minor
+            ] -= 1
+    ends, settled = {0: 0}, {0}
+    for window in evidence.windows:
+        committed = evidence.list_committed(window.after, window.until)
+        is_next = window.after == ends.get(window.number - 1) and window.until == ends.get(
+            window.number, window.until
+        )
+        require(is_next, "I22 a window begins where the previous one ends", window)
+        require(list_flows(window.flows) == rules.sum_flows(committed), "I22 a window adds up", window)
+        debts = {(each.debtor, each.creditor): each.amount_minor for each in window.debts()}
+        require(debts == rules.sum_debts(committed), "I22 the debts of a window are its net flows", debts)
+        keys = [(window.number, *pair, amount_minor) for pair, amount_minor in debts.items()]
+        if window.number not in ends:
+            unsettled.update(keys)
+        is_due = not window.settled_at_us or not any(unsettled[key] for key in keys)
+        require(is_due, "I22 a settled window has no debt left", window)
+        ends[window.number] = window.until
+        if window.settled_at_us:
+            require(window.number - 1 in settled, "I22 windows are settled in order", window)
+            settled.add(window.number)
+    require(not -unsettled, "I22 a settlement cancels exactly one debt, once", -unsettled)
+
+
 # -- at the end -----------------------------------------------------------------
 
 
@@ -296,6 +382,9 @@ SAFETY: tuple[Invariant, ...] = (
     i9_entries_name_both_sides,
     i9_entries_date_their_holds,
     i12_the_outbox_matches_the_gateway,
+    i19_followups_fit_their_originals,
+    i20_accounts_follow_their_entries,
+    i22_windows_add_up,
 )
 LIVENESS: tuple[Invariant, ...] = (
     i10_every_commit_is_posted,

@@ -16,9 +16,9 @@ import click
 
 from tests.simulation.simulator import mutants as mutants_module
 from tests.simulation.simulator.mutants import MUTANTS, Mutant
-from tests.simulation.simulator.schedule import Result, run_schedule
+from tests.simulation.simulator.schedule import PLAIN_EVERY, Result, run_schedule
 
-SCHEDULES_MAX = 10_000
+SCHEDULES_MAX = 30_000
 
 
 @contextmanager
@@ -40,9 +40,13 @@ def applied(mutant: Mutant) -> Iterator[None]:
 
 
 def catch(mutant: Mutant, *, use_known_seed: bool = True) -> Result | None:
-    """Return the result of a schedule that fails with the bug, or None if none of `SCHEDULES_MAX` does."""
+    """Return the result of a schedule that fails with the bug, or None if none of `SCHEDULES_MAX` does.
+
+    It tries only plain schedules if the known seed is that of a plain one, and otherwise only mixed ones.
+    """
+    seeds = [seed for seed in range(SCHEDULES_MAX) if bool(seed % PLAIN_EVERY) == bool(mutant.seed % PLAIN_EVERY)]
     with applied(mutant):
-        for seed in (*([mutant.seed] if use_known_seed else []), *range(SCHEDULES_MAX)):
+        for seed in (*([mutant.seed] if use_known_seed else []), *seeds):
             result = run_schedule(seed)
             if result.violation:
                 return result

@@ -14,6 +14,17 @@ from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.world import World
 
 
+def send_prepare(
+    world: World, bank: str, payment: Payment, order: PayerAuthorization, *, is_authorized: bool
+) -> None:
+    """Send a prepare that the coordinator knows nothing about."""
+    epoch = world.gateway.coordinator.epoch if world.gateway else 1
+    if not is_authorized:
+        world.observer.unauthorized.add(TransactionKey(*payment.key, epoch))
+    batch = Batch([Prepare(payment, epoch, order)], [], None)  # type: ignore[arg-type]
+    world.network.send(GATEWAY, bank, "receive", (epoch, batch))
+
+
 class NodeFaults:
     """The events of nodes in one world."""
 
@@ -110,10 +121,7 @@ class NodeFaults:
         )
         token, ordered, accepted_at_us = rng.choice(wrong)
         order = PayerAuthorization(token, authorization.fingerprint(ordered), accepted_at_us)
-        epoch = world.gateway.coordinator.epoch if world.gateway else 1
-        world.observer.unauthorized.add(TransactionKey(*payment.key, epoch))
-        batch = Batch([Prepare(payment, epoch, order)], [], None)  # type: ignore[arg-type]
-        world.network.send(GATEWAY, bank, "receive", (epoch, batch))
+        send_prepare(world, bank, payment, order, is_authorized=False)
 
     def _request_snapshot(self) -> None:
         """Request a snapshot. Sometimes this replaces an unfinished one, as if that had timed out."""

@@ -15,6 +15,7 @@ from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
 from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Decision, Outcome, Payment, PaymentKey, Reason, TransactionKey
+from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id, parse_payment
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -51,7 +52,7 @@ class Observer:
         self.requested: dict[Payment, None] = {}
         """All requested payments, in order."""
         self.started: set[PaymentKey] = set()
-        """Payments whose prepares the running gateway has sent."""
+        """Payments whose prepares the running gateway has sent, or that wait there for another follow-up."""
         self.voted_at_us: dict[tuple[str, TransactionKey], int] = {}
         """When each bank's first vote reached the gateway, unless the transaction was ``vetoed`` by then."""
         self.vetoed: set[TransactionKey] = set()
@@ -73,6 +74,10 @@ class Observer:
         """Transactions that a bank knows are aborted."""
         self.unauthorized: set[TransactionKey] = set()
         """Transactions that a bank was asked for although no payer ordered them."""
+        self.forged_references: set[PaymentKey | None] = set()
+        """Transactions of which a bank was sent a follow-up that the coordinator does not know."""
+        self.windows: list[Window] = []
+        """The windows that an operator has seen closed."""
         self.last_checkpoint: dict[tuple[str, str], tuple[int, bytes]] = {}
         """By (peer, node): the newest checkpoint (number, hash) that the peer has of the node's chain."""
         self.snapshots = SnapshotChecks(world)

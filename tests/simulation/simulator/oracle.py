@@ -2,16 +2,19 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import json
+from msgspec.structs import replace
 
 from interbank.outbox import OutboxState
 from nodes.core.hash_chain import ChainHead, genesis_head
-from nodes.core.ledger import Account, Entry, Hold
-from nodes.core.models import Decision, Outcome, Payment, Reason, TransactionKey
+from nodes.core.ledger import Account, AccountStatus, Entry, Hold
+from nodes.core.models import Decision, Kind, Outcome, Payment, Reason, TransactionKey
+from nodes.core.totals import Flows
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY, USERS
+from tests.simulation.simulator.rules import MOVE_MONEY
 
 
 class Violation(AssertionError):
@@ -26,14 +29,16 @@ def require(holds: object, claim: str, evidence: object) -> None:
 
 _ENTRY = (
     "payment_id, payer, epoch, sequence, outcome, reason, at_us, debit_account, credit_account, amount_minor,"
-    " currency, held_at_us"
+    " currency, held_at_us, kind, reference_id, reference_payer, expires_at_us, released_minor"
 )
 _DECISION = (
     "sequence, epoch, outcome, reason, created_at_us, decided_at_us, payer_voted_at_us, payee_voted_at_us,"
-    " payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo"
+    " payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, kind, reference_id,"
+    " reference_payer, initiator, expires_at_us, released_minor, is_remainder, duration_s, actor"
 )
 _decode_holds = json.Decoder(list[Hold]).decode
 _OUTCOMES = {outcome.value: outcome for outcome in Outcome}
+_KINDS = {kind.value: kind for kind in Kind}
 _REASONS = {reason.value: reason for reason in Reason}
 
 Sums = tuple[int, int]
@@ -46,6 +51,8 @@ class LedgerRows(NamedTuple):
     journal: list[Entry]
     holds: list[Hold]
     accounts: dict[str, Sums]
+    terms: dict[str, tuple[int, int]]
+    """The reserved amount and the status of each account."""
 
 
 class SavedPayment(NamedTuple):
@@ -66,13 +73,24 @@ class SavedPayment(NamedTuple):
 def read_decisions(disk: Disk) -> list[Decision]:
     """Return the gateway's decisions, oldest first."""
     rows = disk.rows(f"SELECT {_DECISION} FROM decision ORDER BY sequence")
-    return [Decision(*row[:2], Payment(*row[8:]), _OUTCOMES[row[2]], _REASONS[row[3]], *row[4:8]) for row in rows]
+    return [_read_decision(*row) for row in rows]
+
+
+def _read_decision(sequence: int, epoch: int, outcome: int, reason: int, *row: Any) -> Decision:
+    payment = Payment(*row[4:12], *_read_terms(*row[12:]))
+    return Decision(sequence, epoch, payment, _OUTCOMES[outcome], _REASONS[reason], *row[:4])
+
+
+def _read_terms(
+    kind: int, reference_id: bytes | None, reference_payer: str | None, *others: object
+) -> tuple[Any, ...]:
+    return _KINDS[kind], reference_id and (reference_id, reference_payer), *others
 
 
 def read_journal(disk: Disk, after: int = 0) -> list[Entry]:
     """Return a bank's journal after a sequence, oldest first. Opening balances have no payment id."""
     rows = disk.rows(f"SELECT {_ENTRY} FROM journal WHERE sequence > ? ORDER BY sequence", after)
-    return [Entry(*row) for row in rows]
+    return [Entry(*row[:12], *_read_terms(*row[12:])) for row in rows]
 
 
 def read_holds(disk: Disk) -> list[Hold]:
@@ -82,13 +100,15 @@ def read_holds(disk: Disk) -> list[Hold]:
 
 def read_accounts(disk: Disk) -> dict[str, Account]:
     """Return a bank's accounts by name."""
-    return {row[0]: Account(*row) for row in disk.rows("SELECT name, currency, posted, held FROM account")}
+    rows = disk.rows("SELECT name, currency, posted, held, reserved, status FROM account")
+    return {row[0]: replace(Account(*row), status=AccountStatus(row[5])) for row in rows}
 
 
 def read_ledger(disk: Disk) -> LedgerRows:
     """Return a bank's records."""
-    accounts = disk.rows("SELECT name, posted, held FROM account")
-    return LedgerRows(read_journal(disk), read_holds(disk), {account[0]: account[1:] for account in accounts})
+    accounts = disk.rows("SELECT name, posted, held, reserved, status FROM account")
+    sums, terms = {row[0]: row[1:3] for row in accounts}, {row[0]: row[3:] for row in accounts}
+    return LedgerRows(read_journal(disk), read_holds(disk), sums, terms)
 
 
 def read_head(disk: Disk) -> ChainHead:
@@ -133,12 +153,29 @@ def fold(journal: Iterable[Entry], holds: Iterable[Hold]) -> dict[str, Sums]:
     """Return the accounts that follow from double entry, without empty ones."""
     folded: dict[str, list[int]] = defaultdict(lambda: [0, 0])
     for entry in journal:
-        if entry.outcome == Outcome.COMMITTED:
+        if entry.outcome == Outcome.COMMITTED and entry.kind in MOVE_MONEY:
             folded[entry.debit_account][0] -= entry.amount_minor
             folded[entry.credit_account][0] += entry.amount_minor
     for hold in holds:
-        folded[hold.debit_account][1] += hold.amount_minor
+        is_reserved = hold.kind == Kind.CAPTURE and not hold.debit_account.startswith("@")
+        if not is_reserved and hold.kind not in (Kind.VOID, Kind.EXPIRY):
+            folded[hold.debit_account][1] += hold.amount_minor
     return without_empty({name: (posted, held) for name, (posted, held) in folded.items()})
+
+
+def list_accounts(payment: Payment, bank: str) -> tuple[str, str]:
+    """Return the accounts that a bank debits and credits: a customer's, its paid-in account, or the other bank."""
+    sides = (payment.payer, payment.payer_bank), (payment.payee, payment.payee_bank)
+    debit, credit = (
+        user or f"@paid-in/{payment.currency}" if name == bank else f"@{name}/{payment.currency}"
+        for user, name in sides
+    )
+    return debit, credit
+
+
+def list_flows(flows: Flows) -> dict[tuple[str, str], tuple[int, int]]:
+    """Return flows in the form of `rules.sum_flows`."""
+    return {(one, other): (flow.count, flow.gross_minor) for one in flows for other, flow in flows[one].items()}
 
 
 def sum_incoming(holds: Iterable[Hold]) -> Counter[str]:

@@ -33,7 +33,8 @@ def finish(step: Coroutine[Any, Any, Result]) -> Result:
         while True:
             step.send(None)
     except StopIteration as end:
-        return end.value
+        result: Result = end.value
+        return result
 
 
 def open_store(node: str, disk: Disk) -> Any:

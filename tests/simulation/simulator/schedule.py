@@ -13,18 +13,23 @@ import gc
 import signal
 import time
 from collections import Counter
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from tests.simulation.simulator.events import BaseEvents, Event
 from tests.simulation.simulator.invariants import check_liveness, check_safety
+from tests.simulation.simulator.kinds import KindEvents
 from tests.simulation.simulator.network import BANKS, GATEWAY, USERS
 from tests.simulation.simulator.node_faults import NodeFaults
 from tests.simulation.simulator.oracle import Violation, require
 from tests.simulation.simulator.replica_faults import ReplicaFaults
+from tests.simulation.simulator.rules import list_open
 from tests.simulation.simulator.shell_faults import ShellFaults
 from tests.simulation.simulator.store_checks import check_stores
 from tests.simulation.simulator.world import World, make_readable
 
+PLAIN_EVERY = 3
+"""One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
 _COPIED_EVERY = 8
 """One schedule in this many checks and copies the disks in the middle of the safety phase."""
 _REPLICATED_EVERY = 4
@@ -53,15 +58,19 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     tables was reached, which takes a sixth of the time.
     """
     started_s = time.process_time()
-    world = World(seed, log, is_observed=is_observed, is_replicated=seed % _REPLICATED_EVERY == 2)
+    is_mixed = seed % PLAIN_EVERY > 0
+    number = seed if is_mixed else seed // PLAIN_EVERY
+    is_replicated = number % _REPLICATED_EVERY == 2
+    world = World(number, log, is_observed=is_observed, is_replicated=is_replicated, is_mixed=is_mixed)
     violation, noticed = "", 0
-    world.is_copied = seed % _COPIED_EVERY == 0
+    world.is_copied = number % _COPIED_EVERY == 0
     try:
         SafetyPhase(world).run()
         check_safety(world)
         LivenessPhase(world).run()
         check_liveness(world)
         noticed = check_stores(world)
+        world.coverage.count_outcomes(world.observer.decided.values())
     except Exception as error:  # any exception from the real code is a finding
         violation = make_readable(f"{type(error).__name__}: {error}")
     world.end()
@@ -111,6 +120,12 @@ _REPLICATED_PROFILES = (
     Profile(steps=100, nodes=1, shells=1.5, users=3),
 )
 """These have fewer steps, because more of them are long scenarios."""
+_MIXED_PROFILES = (
+    *[Profile(steps=16, nodes=0.5, shells=0, users=0)] * 18,
+    Profile(steps=30, nodes=0.1, shells=3, users=1),
+    Profile(steps=80, nodes=0.7, shells=0.3, users=3),
+)
+"""So do these: most of their requests take a transaction through several stages."""
 
 
 class SafetyPhase:
@@ -119,7 +134,8 @@ class SafetyPhase:
     def __init__(self, world: World, profile: Profile | None = None) -> None:
         self._world = world
         rng = world.rng
-        profile = self._profile = profile or rng.choice(_REPLICATED_PROFILES if world.replicas else _PROFILES)
+        profiles = _MIXED_PROFILES if world.is_mixed else _REPLICATED_PROFILES if world.replicas else _PROFILES
+        profile = self._profile = profile or rng.choice(profiles)
         world.network.loss_rate = rng.choice([0, 0.02, 0.2])
         world.network.duplication_rate = rng.choice([0, 0.05, 0.2, 0.5])
         world.network.reordering = rng.choice([1, 1, 3])
@@ -131,12 +147,14 @@ class SafetyPhase:
             NodeFaults(world, base),
             ShellFaults(world, base, USERS[: profile.users], self._schedule_next),
         )
+        kinds = KindEvents(world, base) if world.is_mixed else None
         tables = (
             (1, base.weighted_events()),
             (profile.nodes, nodes.weighted_events()),
             (profile.nodes * world.network.is_fifo, nodes.snapshot_events()),
             (profile.shells, shells.weighted_events()),
             (1, ReplicaFaults(world, base).weighted_events() if world.replicas else []),
+            (1, kinds.weighted_events() if kinds else []),
         )
         weighted = [
             (event, share * weight * rng.choice(factors))
@@ -144,7 +162,7 @@ class SafetyPhase:
             if share
             for weight, factors, event in weighted_events
         ]
-        self._first = shells.save_some if profile.users else world.callers.request
+        self._first = shells.save_some if profile.users else kinds.begin if kinds else world.callers.request
         self._upcoming = rng.choices(*zip(*weighted, strict=True), k=profile.steps)
 
     def run(self) -> None:
@@ -213,13 +231,22 @@ class LivenessPhase:
         while True:
             for shell in world.shells.values():
                 shell.deliver()
-            is_waiting = world.callers.retry_unanswered()
+            is_waiting = world.callers.retry_unanswered() | self._expire()
             while self._is_busy():
                 self.step()
             if not is_waiting and not any(bank and bank.ledger.holds for bank in world.banks.values()):
                 self._take_last_snapshot()
                 return
             self.step()
+
+    def _expire(self) -> bool:
+        """Have the gateway look for expired authorizations if there are any, and return whether there are."""
+        world = self._world
+        committed = [each.payment for each in world.observer.decided.values() if each.is_committed]
+        is_due = any(each.expires_at_us <= world.now_ms * 1000 for each in list_open(committed))
+        if is_due and world.gateway:
+            world.gateway.expire()
+        return is_due
 
     def _reconnect(self) -> None:
         """Start the nodes that are down, and open the streams that are gone or may have lost a prepare or vote.
@@ -274,7 +301,7 @@ class LivenessPhase:
         for node in self._world.list_busy():
             self._world.process_batch(node)
 
-    def _waiting(self) -> dict[str, list]:
+    def _waiting(self) -> dict[str, Sequence[object]]:
         """Return what each party is still waiting for."""
         world = self._world
         return {

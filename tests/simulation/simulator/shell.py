@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
+from uuid import UUID
 
 import apsw
 
@@ -26,7 +27,7 @@ from interbank.errors import (
     Unauthenticated,
     Unavailable,
 )
-from interbank.models import PaymentRequest, PaymentResult, PaymentView
+from interbank.models import OutcomeName, PaymentRequest, PaymentResult, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, OutboxState
 from interbank.outbox_sender import DeliveryError, OutboxSender
 from nodes.core.coordinator import (
@@ -160,8 +161,8 @@ class Shell(Client):
 
     # -- what its sender calls ------------------------------------------------
 
-    def send(self, request: PaymentRequest, *, as_user: str = "") -> PaymentResult:
-        """Request a payment, and wait."""
+    def send(self, request: PaymentRequest, timeout: float | None = None, *, as_user: str = "") -> PaymentResult:
+        """Request a payment, and wait. The schedule decides when the call times out."""
         assert as_user == self.user, "the sender names the user of the item"
         payment = payment_from_request(request)
         with self._world.observer.sending(self.user, payment):
@@ -170,11 +171,13 @@ class Shell(Client):
                 raise answer if isinstance(answer, ClientError) else _explain(answer)
         decision = answer.decision
         reason = decision.reason.name.lower() if decision.reason else ""
-        return PaymentResult(request.payment_id, decision.outcome.name.lower(), reason, answer.replayed)
+        return PaymentResult(
+            request.payment_id, cast(OutcomeName, decision.outcome.name.lower()), reason, answer.replayed
+        )
 
-    def payment(self, payment_id: str, user: str = "", payer: str = "") -> PaymentView:
+    def payment(self, payment_id: UUID | str, user: str = "", payer: str = "") -> PaymentView:
         """Look up the state of a payment, and wait."""
-        item = self.outbox.find(self.user, payment_id)
+        item = self.outbox.find(self.user, str(payment_id))
         assert item is not None, "only saved payments are looked up"
         answer = self._ask("look_up", payment_from_request(item.request))
         if isinstance(answer, ClientError):

@@ -29,6 +29,7 @@ from tests.simulation.simulator.oracle import (
     unbalanced_pairs,
     without_empty,
 )
+from tests.simulation.simulator.rules import MOVE_MONEY
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -168,10 +169,8 @@ def _check_settlement(positions: dict[str, dict[str, Clearing]]) -> None:
 
 
 def _check_paid_in(positions: dict[str, dict[str, Clearing]], journals: list[Entry]) -> None:
-    found, expected = settlement.sum_paid_in(positions), Counter[str]()
-    for entry in journals:
-        if not entry.payment_id:
-            expected[entry.currency] += entry.amount_minor
+    found, folded = settlement.sum_paid_in(positions), fold(journals, ())
+    expected = {name[-3:]: -posted for name, (posted, _) in folded.items() if name.startswith("@paid-in/")}
     require(found == expected, "I13 a snapshot reports the money paid in", (found, expected))
 
 
@@ -185,9 +184,10 @@ def _check_dues(name: str, bank: BankAtBarrier, before: Mapping[PaymentKey, Deci
     expected = Counter[tuple[str, str]]()
     for decision in before.values():
         payment = decision.payment
-        if decision.is_committed and name == payment.payer_bank:
+        is_moved = decision.is_committed and payment.kind in MOVE_MONEY
+        if is_moved and name == payment.payer_bank:
             expected[payment.payee_bank, payment.currency] += payment.amount_minor
-        if decision.is_committed and name == payment.payee_bank:
+        if is_moved and name == payment.payee_bank:
             expected[payment.payer_bank, payment.currency] -= payment.amount_minor
     found = _due_minor(bank)
     require(found == expected, f"I13 the positions of {name} match the earlier commits", (found, expected))

@@ -74,6 +74,10 @@ def _check_history(store: GatewayStore, decisions: list[Decision], user: str) ->
     found = _read_history(store, user, len(decisions))
     expected = [decision.sequence for decision in reversed(decisions) if _concerns(decision, user)]
     require(found == expected, f"I8 the history of {user} is complete and in order", (found, expected))
+    feed = [0]
+    while len(feed) <= len(decisions) + 1 and (page := finish(store.history_after(user, feed[-1], _PAGE))):
+        feed += [decision.sequence for decision in page]
+    require(feed[:0:-1] == expected, f"I8 the feed of {user} neither loses nor invents", (feed, expected))
 
 
 def _check_merges(world: World) -> None:
@@ -119,7 +123,9 @@ def _read_history(store: GatewayStore, user: str, most: int) -> list[int]:
 
 
 def _concerns(decision: Decision, user: str) -> bool:
-    return decision.payment.payer == user or (decision.payment.payee == user and decision.is_committed)
+    payment = decision.payment
+    is_party = decision.is_committed and user in (payment.payer, payment.payee)
+    return is_party or user == (payment.initiator or payment.payer)
 
 
 def _check_aborted(world: World, node: str) -> None:
@@ -138,7 +144,7 @@ def _check_checkpoints(world: World, node: str, state: GatewayState | BankState)
     latest = {
         other: checkpoint for (peer, other), checkpoint in world.observer.last_checkpoint.items() if peer == node
     }
-    known = [_last_checkpoints(state, latest)]
+    known: list[object] = [_last_checkpoints(state, latest)]
     if node == GATEWAY:
         state.chain.flush_checkpoints()  # as if it were stopped now
     else:
@@ -200,7 +206,7 @@ def _check_stale_copy(world: World, node: str, image: bytes) -> int:
 
 def _check_emptied(state: BankState, copy: Disk) -> None:
     """Check that an emptied account still counts as open: opened again, it would start with money."""
-    copy.connection.execute("UPDATE account SET held = 0, posted = 0")
+    copy.connection.execute("UPDATE account SET held = 0, reserved = 0, posted = 0")
     opened = finish(bank_batch.open_accounts(state, dict.fromkeys(USERS, 0), "INR", 0))
     require(not opened, "I1 an emptied account is not opened again", opened)
 

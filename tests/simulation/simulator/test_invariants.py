@@ -7,8 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.outbox import OutboxState
+from nodes.core.followups import refund_of
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
 from nodes.core.models import Decision, Outcome, Payment, Reason
+from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator import invariants
 from tests.simulation.simulator.invariants import LIVENESS, SAFETY, Evidence
@@ -36,13 +38,16 @@ _CREDIT = _entry(_ID, "alice", 5, "@HDFC/INR", "bob", 100)
 _HOLD = Hold(bytes(16), "carol", 1, "carol", "@SBI/INR", 5, "INR", 0)
 
 
-def _ledger(*journal, holds=(), wrong=()):
+def _ledger(*journal, holds=(), wrong=(), reserved_minor=0):
     """Return the ledger that follows from these entries, with ``wrong`` added to the accounts."""
     posted = Counter(dict(wrong))
     for entry in (*_OPENING, _DOLLARS, *journal):
         posted.update({entry.debit_account: -entry.amount_minor, entry.credit_account: entry.amount_minor})
     return LedgerRows(
-        [*_OPENING, _DOLLARS, *journal], list(holds), {name: (sum_, 0) for name, sum_ in posted.items()}
+        [*_OPENING, _DOLLARS, *journal],
+        list(holds),
+        {name: (sum_, 0) for name, sum_ in posted.items()},
+        {"alice": (reserved_minor, 1)},
     )
 
 
@@ -60,6 +65,11 @@ def _gather(*, decisions=(_DECISION,), state=OutboxState.COMMITTED, **changed):
     return Evidence(
         {decision.payment.key: decision for decision in decisions}, ledger_rows, outbox, BALANCE_MAX, observer
     )
+
+
+def _refund(sequence, amount_minor, **changed):
+    payment = replace(refund_of(_PAYMENT, bytes([sequence]) * 16, amount_minor), **changed)
+    return replace(_DECISION, sequence=sequence, payment=payment)
 
 
 _TOO_MUCH = replace(_CREDIT, amount_minor=999)
@@ -86,6 +96,10 @@ _BROKEN = [
     ("i12_the_outbox_matches_the_gateway", {"state": OutboxState.DECLINED}),
     ("i12_the_outbox_matches_the_gateway", {"ended": {_ITEM: OutboxState.DECLINED}}),
     ("i12_every_item_ends", {"state": OutboxState.UNKNOWN}),
+    ("i19_followups_fit_their_originals", {"decisions": (_DECISION, _refund(2, 60), _refund(3, 60))}),
+    ("i19_followups_fit_their_originals", {"decisions": (_DECISION, _refund(2, 99, is_remainder=True))}),
+    ("i20_accounts_follow_their_entries", {"HDFC": _ledger(_DEBIT, reserved_minor=1)}),
+    ("i22_windows_add_up", {"windows": [Window(1, 0, 1, {}, 0)]}),
 ]
 
 

@@ -1,5 +1,6 @@
 """After a safety phase a node loses its disk, or gets a stale copy. The real recovery, on files, repairs it."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from uuid import UUID
@@ -14,11 +15,12 @@ from nodes.gateway.batch import Connected, begin_epoch
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from tests.simulation.simulator import rules
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.observer import Observer
-from tests.simulation.simulator.oracle import posted_transactions, read_journal
+from tests.simulation.simulator.oracle import list_flows, posted_transactions, read_journal
 from tests.simulation.simulator.schedule import Profile, SafetyPhase
 from tests.simulation.simulator.world import OPENING_MINOR, World
 from tests.support.in_process_cluster import InProcessCluster, complete
@@ -27,16 +29,17 @@ from tests.support.recovery import rebuild_bank, rebuild_gateway
 _SCHEDULES = 40
 _LONG_PROFILE = Profile(steps=200, nodes=1, shells=0.5, users=3)
 """Much is paid after the copies of the disks are made."""
+_MIXED_PROFILE = Profile(steps=60, nodes=0.5, shells=0, users=0)
 
 
-def _run_and_crash(seed: int, folder: Path) -> tuple[Observer, dict[str, bytes]]:
+def _run_and_crash(seed: int, folder: Path, *, is_mixed: bool = False) -> tuple[Observer, dict[str, bytes]]:
     """Run a safety phase, kill all processes, and write their disks to files.
 
     Returns the evidence, and a copy of each disk from the middle of the phase.
     """
-    world = World(seed)
+    world = World(seed, is_mixed=is_mixed)
     world.is_copied = True
-    SafetyPhase(world, _LONG_PROFILE).run()
+    SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()
     for node in NODES:
         world.kill(node)
         (folder / f"{node}.db").write_bytes(world.disks[node].connection.serialize("main"))
@@ -70,10 +73,29 @@ def _settle(cluster: InProcessCluster, decided: Mapping[PaymentKey, Decision]) -
         assert not cluster.resolve(UUID(bytes=payment_id), payer=payer, commit=is_committed)
 
 
+def _check_rules(cluster: InProcessCluster, observer: Observer) -> None:
+    """Check that the recovered log has every commit, and that totals and windows follow from it."""
+    state, totals = cluster.gateway, cluster.gateway.coordinator.totals
+    log = [each.payment for each in complete(state.store.read_decisions(0, 2**62)) if each.is_committed]
+    assert {each.key for each in log} >= {key for key, each in observer.decided.items() if each.is_committed}
+    assert list_flows(totals.flows) == rules.sum_flows(log)
+    used = rules.sum_used(log, (), ())
+    assert Counter(totals.net_debit) + Counter(totals.reserved) == +used
+    # What the unsettled windows will settle must be what the banks still owe each other.
+    owed = Counter[str]()
+    for window in (*state.windows.closed.values(), state.windows.current(totals)):
+        for debt in () if window.settled_at_us else window.debts():
+            if debt.reference not in [each.reference for each in log]:
+                owed.update({debt.debtor: debt.amount_minor, debt.creditor: -debt.amount_minor})
+    assert owed == rules.sum_used([each for each in log if each.kind in rules.MOVE_MONEY], (), ())
+
+
 def _receipts(observer: Observer) -> Iterator[ClientReceipt]:
-    """Yield the reported outcomes, except timeouts: those may have reached no bank, and a retry starts anew."""
-    for payment, decision in observer.reported_decisions:
-        if decision.reason is not Reason.BANK_UNAVAILABLE:
+    """Yield the reported outcomes, except declines that may have reached no bank: a retry starts anew."""
+    vetoed = {transaction.key for _, transaction in observer.no}
+    for _, decision in observer.reported_decisions:
+        payment = decision.payment
+        if decision.is_committed or (decision.reason is not Reason.BANK_UNAVAILABLE and payment.key in vetoed):
             accounts = f"{payment.payer}@{payment.payer_bank}", f"{payment.payee}@{payment.payee_bank}"
             yield ClientReceipt(
                 payment.key, *accounts, payment.amount_minor, payment.currency, Outcome(decision.outcome)
@@ -87,7 +109,7 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
     for seed in range(_SCHEDULES):
         folder = tmp_path / str(seed)
         folder.mkdir()
-        observer, copies = _run_and_crash(seed, folder)
+        observer, copies = _run_and_crash(seed, folder, is_mixed=seed % 3 > 0)
         database = folder / f"{node}.db"
         database.unlink()
         if comes_back == "an old copy":
@@ -98,6 +120,7 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
         cluster = InProcessCluster(folder)
         _settle(cluster, observer.decided)
         held = [hold for state in cluster.banks.values() for hold in state.participant.in_doubt()]
+        _check_rules(cluster, observer)
         cluster.stop()
         assert (seed, held) == (seed, [])
         assert (seed, cluster.audit(tuple(_receipts(observer))).findings) == (seed, [])

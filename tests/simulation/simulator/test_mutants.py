@@ -9,7 +9,7 @@ from tests.simulation.simulator.mutants import MUTANTS
 from tests.simulation.simulator.mutation import SCHEDULES_MAX, applied, catch, main
 from tests.simulation.simulator.schedule import run_schedule
 
-# A mutant takes milliseconds with its known seed, and up to a minute if that seed is out of date.
+# A mutant takes milliseconds with its known seed, and up to minutes if that seed is out of date.
 pytestmark = pytest.mark.timeout(600)
 
 

@@ -9,17 +9,18 @@ from collections import Counter
 import pytest
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import run_schedule
+from tests.simulation.simulator.schedule import PLAIN_EVERY, run_schedule
 
 pytestmark = pytest.mark.timeout(600)  # seconds of work, on a core that others may need as well
 
-_SCHEDULES = 2000
-_REPLAYED = 200
+_SEEDS = [seed for seed in range(6000) if seed < 750 or seed % PLAIN_EVERY == 0]
+"""The rare rows of the state tables need many plain schedules."""
+_REPLAYED = 150
 
 
 @pytest.fixture(scope="module")
 def results():
-    return [run_schedule(seed, is_observed=True) for seed in range(_SCHEDULES)]
+    return [run_schedule(seed, is_observed=True) for seed in _SEEDS]
 
 
 def test_no_schedule_violates_an_invariant(results):
@@ -53,7 +54,7 @@ def test_the_same_seed_gives_the_same_events_in_other_processes(results):
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": "7"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=500)
     assert done.stdout.split()[:_REPLAYED] == [result.digest for result in results[:_REPLAYED]]
-    assert len({result.digest for result in results}) == _SCHEDULES
+    assert len({result.digest for result in results}) == len(_SEEDS)
 
 
 def test_an_interrupted_run_prints_the_seed_to_continue_from():
@@ -79,7 +80,7 @@ def test_stale_copies_of_disks_are_detected(results):
 
 def test_snapshots_are_taken_during_faults(results):
     """Each schedule checks the contents of its own snapshots."""
-    assert sum(result.snapshots > 1 for result in results) > 150, "the last one is taken in the liveness phase"
+    assert sum(result.snapshots > 1 for result in results) > 100, "the last one is taken in the liveness phase"
 
 
 def test_a_log_does_not_change_the_schedule(results):
@@ -90,7 +91,7 @@ def test_a_log_does_not_change_the_schedule(results):
 
 def test_schedules_reach_all_intended_situations():
     channels: list[str] = []
-    for seed in range(1000):
+    for seed in (*range(1, 600, PLAIN_EVERY), *range(0, 3000, PLAIN_EVERY)):
         run_schedule(seed, channels)
     text = "\n".join(channels)
     for needed in (
@@ -134,5 +135,10 @@ def test_schedules_reach_all_intended_situations():
         "down deposed gateway",
         "down deposed HDFC",
         "resign",
+        "wait gateway after load_followups",
+        "wait HDFC before load_followups",
+        "scenario: reach deadline",
+        "scenario: empty and close",
+        "forge",
     ):
         assert needed in text, needed

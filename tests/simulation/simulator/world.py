@@ -3,6 +3,7 @@
 import hashlib
 import re
 from ast import literal_eval
+from datetime import timedelta, timezone
 from math import inf
 from random import Random
 from types import ModuleType
@@ -13,7 +14,8 @@ import apsw
 from interbank.outbox import IN_FLIGHT_MAX_S
 from nodes.bank import batch as bank_batch
 from nodes.bank import snapshot as accounts_snapshot
-from nodes.core import participant
+from nodes.core import ledger, participant
+from nodes.core.limits import UserLimits
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.interface import LeaseLost
 from nodes.storage.sqlite import bank as bank_store
@@ -76,9 +78,17 @@ class World:
     """The cluster and its clients."""
 
     def __init__(
-        self, seed: int, log: list[str] | None = None, *, is_observed: bool = False, is_replicated: bool = False
+        self,
+        seed: int,
+        log: list[str] | None = None,
+        *,
+        is_observed: bool = False,
+        is_replicated: bool = False,
+        is_mixed: bool = False,
     ) -> None:
         self.rng = Random(seed)
+        self.is_mixed = is_mixed
+        """Whether it has every kind of transaction, limits and windows, or only payments."""
         self.phase: Phase
         self.now_ms = 0
         self.faults_end_ms: float = inf
@@ -86,22 +96,18 @@ class World:
         """When calls were last lost. None in transit is older."""
 
         # Limits of the real code, which are tiny in some worlds.
-        self.capacity = self.rng.choice([100_000, 100_000, 1])
+        capacities = [100_000] * 9 + [2] if is_mixed else [100_000, 100_000, 1]
+        self.capacity = self.rng.choice(capacities)
         """The gateway's limit of payments in flight. ``bank_capacity`` is the limit for each bank."""
-        self.bank_capacity = self.rng.choice([100_000, 100_000, 1])
+        self.bank_capacity = self.rng.choice(capacities)
         self.cached_accounts = self.rng.choice([100_000, 100_000, 1])
         """How many accounts a bank caches between batches."""
         self._constants: list[tuple[ModuleType, str, float]] = []
         """The original values of changed constants, to restore at the end."""
-        self.balance_max = self._vary(participant, "BALANCE_MAX", _LOW_BALANCE_MAX)
-        self._vary(bank_store, "_FULL_CHECK_ROWS_MAX", 0)
-        self._vary(history_index, "_MERGE_THRESHOLD", 2)
-        self._vary(history_index, "_SLICE_MIN", 1)
-        self._vary(history_index, "_SEQUENCES_PER_ROW", 1)
-        # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
-        self.set_constant(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
-        self.set_constant(accounts_snapshot, "_LINGER_S", inf)
+        self._vary_constants()
 
+        self.limits: tuple[dict[str, UserLimits], dict[str, int]] = {}, {}
+        """The users' limits and the banks' caps."""
         self.crash_rate = 0.0
         """The probability that a process crashes, in each batch, while it waits, and before each send."""
         self.suspension_rate = 0.0
@@ -134,6 +140,23 @@ class World:
         self.shells = {user: Shell(user, self) for user in USERS}
         self.callers = Callers(self)
         self._clients = {CALLERS: self.callers, **self.shells}
+
+    def _vary_constants(self) -> None:
+        self.midnight_s = self.rng.choice([1, 3, 40_000]) if self.is_mixed else 0
+        """When the first day ends in the cluster's time zone."""
+        # A paid-in account starts below the low limit, which would prevent deposits and settlements.
+        low_balance_max = ledger.BALANCE_MAX if self.is_mixed else _LOW_BALANCE_MAX
+        self.balance_max = self._vary(participant, "BALANCE_MAX", low_balance_max)
+        self._vary(bank_store, "_FULL_CHECK_ROWS_MAX", 0)
+        self._vary(history_index, "_MERGE_THRESHOLD", 2)
+        self._vary(history_index, "_SLICE_MIN", 1)
+        self._vary(history_index, "_SEQUENCES_PER_ROW", 1)
+        # These run on the machine's clock: a schedule must not change if its process is stopped for a while.
+        self.set_constant(accounts_snapshot, "_IDLE_TIMEOUT_S", inf)
+        self.set_constant(accounts_snapshot, "_LINGER_S", inf)
+        if self.is_mixed:
+            self.set_constant(gateway_batch, "TOTALS_INTERVAL", self.rng.choice([-2, 1, 3]))
+            self._vary(gateway_batch, "RECORDS_PAGE", 2)
 
     def _start_nodes(self, is_replicated: bool) -> None:
         self.replicas = {node: ReplicaSet(node, self) for node in NODES if is_replicated}
@@ -306,7 +329,8 @@ class World:
         if node != GATEWAY:
             return Bank(await bank_batch.load_state(node, suspending), store, self)
         limits = {"timeout_ms": TIMEOUT_MS, "capacity": self.capacity, "bank_capacity": self.bank_capacity}
-        return Gateway(await gateway_batch.begin_epoch(suspending, **limits), store, self)
+        time_zone = timezone(timedelta(seconds=-self.midnight_s))
+        return Gateway(await gateway_batch.begin_epoch(suspending, time_zone, **limits), store, self)
 
     def lead(self, process: Gateway | Bank) -> None:
         """Make a new process the one that serves its node. All but the first are checked, and connect."""

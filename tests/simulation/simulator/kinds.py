@@ -1,0 +1,194 @@
+"""The events of a mixed schedule: customers, an operator and a faulty gateway use every kind of transaction."""
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from nodes.core import authorization, followups
+from nodes.core.limits import UserLimits
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, PayerAuthorization, Payment
+from tests.simulation.simulator import rules
+from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
+from tests.simulation.simulator.gateway import Gateway
+from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
+from tests.simulation.simulator.node_faults import send_prepare
+from tests.simulation.simulator.oracle import read_accounts
+from tests.simulation.simulator.world import World
+
+_AMOUNTS_MINOR = (50, 100, 100, 300)
+_PARTS_MINOR = (None, None, 1, 40, 50, 60, 100, 101)
+_LIMITS_MINOR = (None, None, 0, 100, 150, 200)
+_STAGES = "pay", "receive", "receive_response", "receive"
+
+
+class KindEvents:
+    """Most requests concern one account and the newest originals, so that they race."""
+
+    def __init__(self, world: World, base: BaseEvents) -> None:
+        self._world = world
+        self._rng = world.rng
+        self._base = base
+        self._accounts = [(user, world.rng.choice(BANKS)) for user in world.rng.sample(USERS, 2)]
+
+    def weighted_events(self) -> list[WeightedEvent]:
+        """Return what may happen, and how often."""
+        return [
+            (5, ALWAYS, partial(self._request, self._draw_original)),
+            (10, SOMETIMES, partial(self._request, self._draw_refund)),
+            (10, SOMETIMES, partial(self._request, self._draw_ending)),
+            (3, SOMETIMES, partial(self._request, self._draw_funding)),
+            (6, SOMETIMES, partial(self._request, self._draw_status_change)),
+            (2, SOMETIMES, self._empty_and_close),
+            (4, SOMETIMES, self._reach_deadline),
+            (4, SOMETIMES, self._change_limits),
+            (3, SOMETIMES, partial(self._operate, Gateway.close_window, Gateway.settle)),
+            (3, SOMETIMES, partial(self._operate, Gateway.settle)),
+            (4, SOMETIMES, self._forge),
+            (2, SOMETIMES, lambda: self._base.restart(self._rng.choice((GATEWAY, *NODES)))),
+        ]
+
+    def begin(self) -> None:
+        """Complete a payment or an authorization, for the follow-ups to refer to."""
+        self._world.callers.submit(self._draw_original())
+        self._base.deliver_in_order(*_STAGES)
+
+    def _request(self, draw: Callable[[], Payment]) -> None:
+        for _ in range(self._rng.choice((1, 1, 2))):
+            self._world.callers.submit(draw())
+        self._advance()
+
+    def _advance(self) -> None:
+        if stages := _STAGES[: self._rng.choice((0, 1, 2, 3, 4, 4))]:
+            self._base.deliver_in_order(*stages)
+
+    def _operate(self, *actions: Callable[[Gateway], None]) -> None:
+        for action in actions:
+            if gateway := self._world.gateway:
+                self._world.trace(action.__name__.replace("_", " "))
+                action(gateway)
+                self._world.process_batch(GATEWAY)
+        self._advance()
+
+    # -- requests ---------------------------------------------------------------
+
+    def _draw_original(self, *kinds: Kind) -> Payment:
+        rng, kind = self._rng, self._rng.choice(kinds or rules.SPENDING)
+        payer, payee = self._accounts[:: rng.choice((1, 1, -1))]
+        payment = Payment(
+            self._world.callers.new_id(), *payer, *payee, rng.choice(_AMOUNTS_MINOR), "INR", "", kind
+        )
+        return replace(payment, duration_s=rng.choice((1, 3, 30, 2_000_000)) * (kind is Kind.AUTHORIZATION))
+
+    def _choose_decided(self, *kinds: Kind) -> Payment | None:
+        """Usually return a recent commit of these kinds, and sometimes any decision between two customers."""
+        decisions, is_any = self._world.observer.decided.values(), self._rng.random() < 0.15
+        fitting = [
+            each.payment for each in decisions if is_any or (each.is_committed and each.payment.kind in kinds)
+        ]
+        fitting = [each for each in fitting if each.payer in USERS and each.payee in USERS and each.amount_minor]
+        return self._rng.choice(fitting[-2:]) if fitting else None
+
+    def _draw_refund(self) -> Payment:
+        if original := self._choose_decided(Kind.PAYMENT, Kind.CAPTURE):
+            return followups.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
+        return self._draw_original(Kind.PAYMENT)
+
+    def _draw_ending(self) -> Payment:
+        original, payment_id = self._choose_decided(Kind.AUTHORIZATION), self._world.callers.new_id()
+        if original is None:
+            return self._draw_original(Kind.AUTHORIZATION)
+        if self._rng.random() < 0.6:
+            return followups.capture_of(original, payment_id, self._rng.choice(_PARTS_MINOR))
+        return followups.void_of(original, payment_id, self._rng.choice((original.payee, BY_OPERATOR)))
+
+    def _by_operator(self, kind: Kind, account: tuple[str, str], amount_minor: int = 0) -> Payment:
+        payer, payee = (account, (THE_BANK, account[1]))[:: -1 if kind is Kind.DEPOSIT else 1]
+        payment_id = self._world.callers.new_id()
+        return Payment(payment_id, *payer, *payee, amount_minor, "INR", "", kind, None, BY_OPERATOR, actor="eve")
+
+    def _draw_funding(self) -> Payment:
+        choice = self._rng.choice
+        return self._by_operator(
+            choice((Kind.DEPOSIT, Kind.WITHDRAWAL)), choice(self._accounts), choice(_AMOUNTS_MINOR)
+        )
+
+    def _draw_status_change(self) -> Payment:
+        kind = self._rng.choice((Kind.FREEZE, Kind.FREEZE, Kind.UNFREEZE, Kind.UNFREEZE, Kind.CLOSE))
+        return self._by_operator(kind, self._rng.choice(self._accounts))
+
+    # -- scenarios and faults ---------------------------------------------------
+
+    def _empty_and_close(self) -> None:
+        """Withdraw all that is available. Then close the account while it is paid, or frozen."""
+        account = user, bank = self._rng.choice(self._accounts)
+        self._world.trace("scenario: empty and close", user, bank)
+        if available_minor := read_accounts(self._world.disks[bank])[user].available:
+            self._world.callers.submit(self._by_operator(Kind.WITHDRAWAL, account, available_minor))
+            self._base.deliver_in_order(*_STAGES)
+        other = self._rng.choice((self._draw_original, self._draw_funding, self._draw_status_change))
+        draws: list[Callable[[], Payment]] = [other, partial(self._by_operator, Kind.CLOSE, account)]
+        for draw in self._rng.sample(draws, 2):
+            self._world.callers.submit(draw())
+            self._base.deliver_in_order(*_STAGES[:2])
+        if other == self._draw_status_change and not self._world.network.is_fifo:
+            # The later of the two commits first.
+            for vote in [each for each in self._world.network.in_transit if each.kind == "receive_response"][::-1]:
+                self._base.try_deliver(vote)
+        self._advance()
+
+    def _reach_deadline(self) -> None:
+        """Set the clock to the deadline of an authorization, or just before, while its payee ends it."""
+        world, original = self._world, self._choose_decided(Kind.AUTHORIZATION)
+        world.trace("scenario: reach deadline")
+        if original and original.duration_s < 60:
+            world.advance_clock(max(0, original.expires_at_us // 1000 - world.now_ms - self._rng.randrange(2)))
+        world.callers.submit(self._draw_ending())
+        if self._rng.random() < 0.5:
+            self._base.deliver_in_order("pay")
+            world.now_ms += 1
+        self._operate(Gateway.expire)
+
+    def _change_limits(self) -> None:
+        world, choice = self._world, self._rng.choice
+        users = {user: UserLimits(choice((None, None, 100)), choice(_LIMITS_MINOR)) for user, _ in self._accounts}
+        caps = {bank: cap for bank in BANKS if (cap := choice(_LIMITS_MINOR)) is not None}
+        world.limits = users, caps
+        world.trace("limits", users, caps)
+        self._operate(Gateway.reload_limits)
+        self._request(self._draw_original)
+
+    def _forge(self) -> None:
+        """Have a faulty gateway send a prepare without its own checks: any kind, by anybody, with any token."""
+        world, rng, now_us = self._world, self._rng, self._world.now_ms * 1000
+        draws = (
+            self._draw_refund,
+            self._draw_ending,
+            self._draw_original,
+            self._draw_funding,
+            self._draw_status_change,
+        )
+        payment = rng.choice(draws[: rng.choice((2, 5))])()
+        settlements = [each for each in world.observer.requested if each.kind is Kind.SETTLEMENT]
+        if settlements and rng.random() < 0.5:
+            payment = settlements[-1]
+        elif rng.random() < 0.2 and (original := self._choose_decided(Kind.AUTHORIZATION)):
+            payment = followups.expiry_of(original, now_us)
+        amount_minor = payment.amount_minor or 50 * payment.is_remainder
+        payment = replace(payment, payment_id=rng.randbytes(16), amount_minor=amount_minor, is_remainder=False)
+        payment = replace(payment, expires_at_us=payment.duration_s and now_us + 1_000_000)
+        anybody, draw = rng.choice((*USERS, BY_OPERATOR, BY_GATEWAY)), rng.random()
+        if draw < 0.3:
+            payment = replace(payment, initiator=anybody)
+        elif draw < 0.45 and payment.payee in USERS:
+            payment = replace(
+                payment, payee=next(each for each in USERS if each not in (payment.payer, payment.payee))
+            )
+        token = anybody if draw > 0.85 else payment.key[1]
+        is_authorized = payment.key[1] in rules.list_authorities(payment) and payment.key[1] in (token, BY_GATEWAY)
+        is_authorized &= not (payment.initiator and payment.kind in rules.CAPPED)
+        world.trace("forge", payment, token)
+        world.observer.forged_references.add(payment.reference)
+        order = PayerAuthorization(token, authorization.fingerprint(payment), now_us)
+        send_prepare(world, rng.choice(payment.banks), payment, order, is_authorized=is_authorized)
+        self._base.deliver_in_order("receive")

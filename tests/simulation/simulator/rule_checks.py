@@ -1,0 +1,190 @@
+"""Checks each batch against rules.py. The gateway and a bank are checked separately, since either hides the other.
+
+The order of events within a batch is not visible from outside. A decline is compared with the records before its
+own. A start or a yes vote leaves no record, so it must have been right at some moment of its batch.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from nodes.core.coordinator import Coordinator, Effects
+from nodes.core.ledger import Entry, Hold
+from nodes.core.models import Decision, Kind, Outcome, Payment, PaymentKey, Prepare, Reason, Vote
+from nodes.core.validation import validate_prepares
+from tests.simulation.simulator import rules
+from tests.simulation.simulator.network import BANKS, USERS
+from tests.simulation.simulator.oracle import fold, list_accounts, list_flows, read_journal, require
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator.world import World
+
+_DAY_US = 86_400_000_000
+
+
+class GatewayRuleChecks:
+    """The checks of one epoch. ``started`` has the undecided transactions whose prepares were sent."""
+
+    def __init__(self, coordinator: Coordinator, world: "World") -> None:
+        self.started: dict[PaymentKey, Payment] = {}
+        self._coordinator = coordinator
+        self._world = world
+        self._log: list[Decision] = []
+        self._now_us = 0
+
+    def check(self, effects: Effects, now_us: int) -> None:
+        """Check a batch, whose decisions the observer has recorded."""
+        self._log = sorted(self._world.observer.decided.values(), key=lambda decision: decision.sequence)
+        self._now_us = now_us
+        new: dict[PaymentKey, Payment] = {}
+        for bank, prepares in effects.prepares.items():
+            validate_prepares(bank, prepares)
+            new |= {each.payment.key: each.payment for each in prepares if each.payment.key not in self.started}
+        self.started |= new
+        moments = range(len(self._log) - len(effects.decisions), len(self._log) + 1)
+        for payment in new.values():
+            self._check_start(payment, moments)
+        for key, decision in effects.decisions.items():
+            if key in self.started:
+                require(
+                    decision.payment == self.started[key], "I19 what is decided is what was prepared", decision
+                )
+                self._check_veto(decision)
+            elif decision.reason is not Reason.BANK_UNAVAILABLE:
+                is_true = decision.reason in self._find_objections(decision)
+                require(is_true, "I10 the gateway declines only with a true reason", decision)
+        self.started = {key: each for key, each in self.started.items() if key not in effects.decisions}
+        for key in self._coordinator.in_flight.keys() - self.started.keys():
+            waiting = self._coordinator.in_flight[key].payment
+            is_behind = waiting.reference in [each.reference for each in self.started.values() if each.reference]
+            require(is_behind, "I10 a follow-up waits only while another is in flight", waiting)
+        self._check_totals()
+
+    def _list_committed(self, moment: int) -> list[Payment]:
+        return [each.payment for each in self._log[:moment] if each.is_committed]
+
+    def _list_started(self, moment: int) -> list[Payment]:
+        ended = {each.payment.key for each in self._log[:moment]}
+        return [payment for key, payment in self.started.items() if key not in ended]
+
+    def _sum_used(self, moment: int) -> Counter[str]:
+        midnight_us = self._now_us - (self._now_us - self._world.midnight_s * 1_000_000) % _DAY_US
+        today = [each for each in self._log[:moment] if each.is_committed and each.decided_at_us >= midnight_us]
+        return rules.sum_used(
+            self._list_committed(moment), [each.payment for each in today], self._list_started(moment)
+        )
+
+    def _find_exceeded(self, payment: Payment, moment: int, added_minor: int) -> set[Reason]:
+        limiter, used, found = self._coordinator.limiter, self._sum_used(moment), set()
+        for name in rules.list_limited(payment):
+            if name in limiter.caps and used[name] + added_minor > limiter.caps[name]:
+                found.add(Reason.BANK_LIMIT_EXCEEDED)
+            if limits := limiter.users.get(name):
+                pairs = (
+                    (limits.per_payment_minor, payment.amount_minor),
+                    (limits.per_day_minor, used[name] + added_minor),
+                )
+                found |= {Reason.USER_LIMIT_EXCEEDED for most, total in pairs if most is not None and total > most}
+        return found
+
+    def _find_objections(self, decision: Decision) -> set[Reason]:
+        """Follow-ups in flight are no reason: the gateway must wait for them."""
+        payment, moment = decision.payment, decision.sequence - 1
+        found = rules.find_objections(rules.as_requested(payment), self._list_committed(moment), self._now_us)
+        return found | self._find_exceeded(payment, moment, payment.amount_minor)
+
+    def _check_start(self, payment: Payment, moments: range) -> None:
+        earlier = [*self.started.values()][: [*self.started].index(payment.key)]
+        found = []
+        for moment in moments:
+            in_flight = [each for each in self._list_started(moment) if each in earlier]
+            found.append(rules.find_objections(payment, self._list_committed(moment) + in_flight, self._now_us))
+        require(not all(found), "I19 the gateway starts only follow-ups that fit beside those in flight", payment)
+        exceeded = set.intersection(*[self._find_exceeded(payment, moment, 0) for moment in moments])
+        require(not exceeded, "I21 the gateway starts nothing that exceeds a limit", (payment, exceeded))
+
+    def _check_veto(self, decision: Decision) -> None:
+        """On streams that keep their order, a bank knows all that a correct gateway knows about an original."""
+        if (
+            self._world.network.is_fifo
+            and decision.payment.reference not in self._world.observer.forged_references
+        ):
+            is_veto = decision.reason in (Reason.NOT_AUTHORIZED, Reason.EXCEEDS_REFUNDABLE, Reason.ABORTED_BY_BANK)
+            is_veto &= decision.payment.reference is not None
+            require(not is_veto, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
+
+    def _check_totals(self) -> None:
+        limiter, totals, end = self._coordinator.limiter, self._coordinator.totals, len(self._log)
+        found = Counter({user: limiter.used_today_minor(user) for user in USERS})
+        found.update({bank: limiter.net_debit_minor(bank) for bank in BANKS})
+        used = self._sum_used(end)
+        wrong = {name: (each, used[name]) for name, each in found.items() if each != used[name]}
+        require(not wrong, "I21 the use of each limit follows from the log and from what is in flight", wrong)
+        is_right = list_flows(totals.flows) == rules.sum_flows(self._list_committed(end))
+        require(is_right and totals.sequence == end, "I22 the totals follow from the log", totals)
+
+
+class BankRuleChecks:
+    """The checks of one batch, which began with ``held``, and with at least ``length`` entries in the journal."""
+
+    def __init__(self, bank: str, held: Mapping[PaymentKey, Hold], length: int, world: "World") -> None:
+        self._bank = bank
+        self._held = held
+        self._journal = read_journal(world.disks[bank])
+        self._moments = range(length, len(self._journal) + 1)
+
+    def _list_posted(self, moment: int) -> list[Entry]:
+        return [each for each in self._journal[:moment] if each.outcome == Outcome.COMMITTED]
+
+    def _find_objections(self, prepare: Prepare, posted: Sequence[Entry]) -> set[Reason]:
+        payment, accounts = prepare.payment, list_accounts(prepare.payment, self._bank)
+        assert prepare.authorization is not None
+        now_us = prepare.authorization.accepted_at_us if payment.kind is Kind.EXPIRY else None
+        found = rules.find_objections(payment, posted, now_us)
+        if payment.reference and payment.kind is not Kind.SETTLEMENT:
+            original = [
+                (each.debit_account, each.credit_account) for each in posted if each.key == payment.reference
+            ]
+            if original != [accounts[:: -1 if payment.kind is Kind.REFUND else 1]]:
+                found.add(Reason.NOT_AUTHORIZED)
+        return found | rules.find_status_objections(payment.kind, *accounts, posted)
+
+    def check_yes(self, prepare: Prepare) -> None:
+        """Check a yes vote. One that is repeated stands, whatever has happened since."""
+        hold = self._held.get(prepare.payment.key)
+        if hold is None or hold.epoch != prepare.epoch:
+            found = [self._find_objections(prepare, self._list_posted(moment)) for moment in self._moments]
+            require(
+                not all(found), f"I19 {self._bank} votes yes only on what its journal allows", (prepare, found)
+            )
+
+    def is_reason_true(self, vote: Vote, prepare: Prepare, prepares: Sequence[Prepare]) -> bool:
+        """Return whether the journal, or a hold that may have existed during the batch, justifies a no vote."""
+        payment, (debit, credit) = prepare.payment, list_accounts(prepare.payment, self._bank)
+        entry = next(each for each in self._journal if each.transaction == vote.transaction)
+        posted = self._list_posted(entry.sequence)
+        found = self._find_objections(prepare, posted)
+        others = [(each, each.debit_account, each.credit_account) for each in self._held.values()]
+        others += [(each.payment, *list_accounts(each.payment, self._bank)) for each in prepares]  # type: ignore[misc]
+        others = [each for each in others if each[0].key != payment.key]
+        if rules.find_objections(payment, [*posted, *[other for other, _, _ in others if other.reference]]):
+            found.add(Reason.ABORTED_BY_BANK)
+        if payment.kind not in (Kind.VOID, Kind.EXPIRY):
+            closing = {account for other, account, _ in others if other.kind is Kind.CLOSE}
+            found |= {Reason.ACCOUNT_CLOSED for account in closing if account == debit}
+            found |= {Reason.PAYEE_CANNOT_RECEIVE for account in closing if account == credit}
+        if payment.kind is Kind.CLOSE and (debit in fold(posted, ()) or debit in [each[2] for each in others]):
+            found.add(Reason.ACCOUNT_NOT_EMPTY)
+        return vote.reason in found
+
+    def check_holds(self, holds: Collection[Hold]) -> None:
+        """Check that no rule breaks if all holds commit."""
+        posted, claim = self._list_posted(len(self._journal)), f"I19 the follow-ups at {self._bank} fit together"
+        for hold in holds:
+            others = [each for each in holds if each is not hold]
+            require(not rules.find_objections(hold, [*posted, *others]), claim, (hold, others))
+        records: list[Entry | Hold] = [*posted, *holds]
+        if closed := {each.debit_account for each in records if each.kind == Kind.CLOSE}:
+            due = [each for each in holds if each.kind in (*rules.MOVE_MONEY, Kind.AUTHORIZATION)]
+            used = closed & {*fold(posted, holds), *[each.credit_account for each in due]}
+            require(not used, f"I20 an account at {self._bank} that is closed or closing is empty", used)

@@ -1,0 +1,145 @@
+"""The rules of refunds, authorizations, accounts, limits and windows, stated again without the product's code.
+
+Each function reads a whole list of committed records, oldest first, and keeps no running state. A record is a
+`Payment` of the gateway's log, or an `Entry` or a `Hold` of a bank.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from nodes.core.ledger import AccountStatus, Entry, Hold
+from nodes.core.models import Kind, Payment, Reason
+
+Records = Sequence[Payment | Entry | Hold]
+_Record = TypeVar("_Record", bound=Payment | Entry | Hold)
+
+BETWEEN_CUSTOMERS = Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE
+MOVE_MONEY = *BETWEEN_CUSTOMERS, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT
+SPENDING = Kind.PAYMENT, Kind.AUTHORIZATION
+CAPPED = *SPENDING, Kind.REFUND
+ENDED = {
+    Kind.CAPTURE: Reason.ALREADY_CAPTURED,
+    Kind.VOID: Reason.ALREADY_VOIDED,
+    Kind.EXPIRY: Reason.AUTHORIZATION_EXPIRED,
+}
+_STATUSES = {
+    Kind.FREEZE: AccountStatus.FROZEN,
+    Kind.UNFREEZE: AccountStatus.ACTIVE,
+    Kind.CLOSE: AccountStatus.CLOSED,
+}
+
+
+def as_requested(payment: Payment) -> Payment:
+    """Return a payment without what the gateway has determined: a deadline, or the amount of a remainder."""
+    if payment.is_remainder or payment.expires_at_us:
+        return replace(payment, amount_minor=payment.amount_minor * (not payment.is_remainder), expires_at_us=0)
+    return payment
+
+
+def list_authorities(payment: Payment) -> tuple[str, ...]:
+    """Return who may order a transaction."""
+    if payment.kind in CAPPED:
+        return (payment.payer,)
+    others = {Kind.CAPTURE: (payment.payee,), Kind.VOID: (payment.payee, "@operator"), Kind.EXPIRY: ("@gateway",)}
+    return others.get(payment.kind, ("@operator",))
+
+
+# -- follow-ups -----------------------------------------------------------------
+
+
+def find_objections(followup: Payment | Hold, records: Records, now_us: int | None = None) -> set[Reason]:
+    """Return the true reasons why a transaction cannot follow ``records``. ``now_us`` brings in the deadline."""
+    if followup.reference is None:
+        return set()
+    original = next((each for each in records if each.key == followup.reference), None)
+    earlier = [each for each in records if each.reference == followup.reference]
+    if followup.kind == Kind.SETTLEMENT:
+        return {Reason.ALREADY_SETTLED for _ in earlier}
+    if followup.kind == Kind.REFUND:
+        if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE):
+            return {Reason.NOT_REFUNDABLE}
+        # A remainder that is still undetermined needs at least one unit.
+        total_minor = max(followup.amount_minor, 1) + sum(each.amount_minor for each in earlier)
+        return {Reason.EXCEEDS_REFUNDABLE} if total_minor > original.amount_minor else set()
+    if original is None or original.kind != Kind.AUTHORIZATION:
+        return {Reason.NOT_AN_AUTHORIZATION}
+    found = {ENDED[each.kind] for each in earlier}
+    if followup.amount_minor > original.amount_minor:
+        found.add(Reason.EXCEEDS_AUTHORIZED)
+    if now_us is not None and (now_us >= original.expires_at_us) != (followup.kind == Kind.EXPIRY):
+        found.add(Reason.NOT_AUTHORIZED if followup.kind == Kind.EXPIRY else Reason.AUTHORIZATION_EXPIRED)
+    return found
+
+
+def list_open(records: Sequence[_Record]) -> list[_Record]:
+    """Return the authorizations that nothing has ended."""
+    ended = {each.reference for each in records if each.kind in ENDED}
+    return [each for each in records if each.kind == Kind.AUTHORIZATION and each.key not in ended]
+
+
+# -- accounts -------------------------------------------------------------------
+
+
+def find_status(account: str, posted: Iterable[Entry]) -> AccountStatus:
+    """Return the status of an account after the committed entries of its bank."""
+    changes = [_STATUSES[each.kind] for each in posted if each.kind in _STATUSES and each.debit_account == account]
+    return AccountStatus.CLOSED if AccountStatus.CLOSED in changes else [AccountStatus.ACTIVE, *changes][-1]
+
+
+def find_status_objections(kind: Kind, debit: str, credit: str, posted: Sequence[Entry]) -> set[Reason]:
+    """Return the reasons that the statuses of two accounts give against a transaction."""
+    if kind in (Kind.VOID, Kind.EXPIRY):
+        return set()
+    status = find_status(debit, posted)
+    reasons = {
+        Reason.ACCOUNT_CLOSED: status == AccountStatus.CLOSED,
+        Reason.ACCOUNT_FROZEN: status == AccountStatus.FROZEN and kind not in (Kind.FREEZE, Kind.UNFREEZE),
+        Reason.PAYEE_CANNOT_RECEIVE: find_status(credit, posted) != AccountStatus.ACTIVE,
+    }
+    return {reason for reason, is_true in reasons.items() if is_true}
+
+
+# -- limits and windows ---------------------------------------------------------
+
+
+def sum_used(committed: Sequence[Payment], today: Iterable[Payment], started: Iterable[Payment]) -> Counter[str]:
+    """Return what counts towards each user's daily limit and each bank's cap. Their names differ."""
+    used = Counter[str]()
+    for payment in today:
+        if payment.kind in (Kind.PAYMENT, Kind.CAPTURE):
+            used[payment.payer] += payment.amount_minor
+    for payment in committed:
+        if payment.kind in MOVE_MONEY:
+            used[payment.payer_bank] += payment.amount_minor
+            used[payment.payee_bank] -= payment.amount_minor
+    for payment in (*list_open(committed), *started):
+        for name in list_limited(payment):
+            used[name] += payment.amount_minor
+    return used
+
+
+def list_limited(payment: Payment) -> list[str]:
+    """Return the user and the bank, if any, whose limits apply to a transaction."""
+    is_outgoing = payment.kind in CAPPED and payment.payer_bank != payment.payee_bank
+    return [payment.payer] * (payment.kind in SPENDING) + [payment.payer_bank] * is_outgoing
+
+
+def sum_flows(committed: Iterable[Payment]) -> dict[tuple[str, str], tuple[int, int]]:
+    """Return the number and the sum of the customers' transfers, by (payer's bank, payee's bank)."""
+    amounts: dict[tuple[str, str], list[int]] = {}
+    for payment in committed:
+        if payment.kind in BETWEEN_CUSTOMERS:
+            amounts.setdefault((payment.payer_bank, payment.payee_bank), []).append(payment.amount_minor)
+    return {pair: (len(each), sum(each)) for pair, each in amounts.items()}
+
+
+def sum_debts(committed: Iterable[Payment]) -> dict[tuple[str, str], int]:
+    """Return the net debts that the customers' transfers leave, by (debtor, creditor)."""
+    net = Counter[tuple[str, str]]()
+    for pair, (_, gross_minor) in sum_flows(committed).items():
+        net[pair] += gross_minor
+        net[pair[1], pair[0]] -= gross_minor
+    return dict(+net)
