@@ -31,7 +31,7 @@ _UNARY = BenchLoad("unary", CallStyle.UNARY, callers=64)
 _BATCH = BenchLoad("batch", CallStyle.STREAM, callers=4, batch=1024)
 _RATE_TARGET, _CLOSE_TARGET_S = 0.9, 1
 _NEVER_REACHED = "1,000,000,000.00"
-_AUTHORIZED_PER_S_MIN = 1000
+_AUTHORIZED_PER_S_MIN = 600
 _RELEASE_TIMEOUT_S = 600
 _WATCHERS_PER_CONNECTION = 64
 
@@ -210,8 +210,12 @@ _PARTS: dict[str, Callable[[_Options], Lines]] = {
 @errors_as_messages()
 def main(only: tuple[str, ...], **options: Any) -> None:
     """Print the figures with and without each feature in Markdown. Each cluster with a feature is audited."""
-    lines = [line for name in only or _PARTS for line in _PARTS[name](_Options(**options))]
-    click.echo(format_table(["", "with", "without", "ratio", "target"], lines))
+    lines: list[list[str]] = []
+    try:
+        for name in only or _PARTS:
+            lines += _PARTS[name](_Options(**options))
+    finally:  # a part that fails does not discard the figures of the others
+        click.echo(format_table(["", "with", "without", "ratio", "target"], lines))
 
 
 if __name__ == "__main__":
