@@ -96,13 +96,13 @@ async def _find_original(
         raise invalid_fields(
             ("original_payer", f"is required, because {shown} was used by {', '.join(payers[:5])}")
         )
-    # The user's own capture first, as in GetPayment: its payer may have used the same id for a larger payment.
+    # The user's own capture first, as in GetPayment: its payer may have used the same id for a larger amount.
     return max(
         found,
         key=lambda each: (
             each.is_committed,
             each.payment.kind in suitable,
-            each.payment.key[1] == user,
+            each.payment.key == (original_id, user),
             -each.sequence,
         ),
     ).payment

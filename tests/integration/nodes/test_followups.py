@@ -86,6 +86,13 @@ def test_the_refund_of_a_capture_is_not_misdirected_to_a_payment_with_the_same_i
     assert call(bob, "Refund", original_id=shared_id, original_payer="alice").amount_minor == 20
 
 
+def test_the_refund_of_a_capture_is_not_misdirected_to_an_authorization_with_the_same_id(alice, bob):
+    large, small = authorize(alice, amount_minor=900), authorize(alice, amount_minor=20)
+    call(bob, "Capture", original_id=large.payment_id)
+    call(bob, "Capture", payment_id=large.payment_id, original_id=small.payment_id)
+    assert call(bob, "Refund", original_id=large.payment_id).amount_minor == 20
+
+
 @pytest.mark.parametrize("method", ["Refund", "Capture"])
 def test_an_amount_in_another_currency_is_refused(alice, bob, method):
     original = authorize(alice) if method == "Capture" else alice.pay("bob@HDFC", 100)
