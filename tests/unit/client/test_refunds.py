@@ -59,7 +59,7 @@ def call(request, monkeypatch):
     [
         (("refund", "a"), {}, pb.RefundRequest(**ORIGINAL)),
         (("refund", "a"), {"amount_minor": 0}, pb.RefundRequest(**ORIGINAL, amount_minor=0)),  # not "all"
-        (("capture", "a", "1.50", "inr"), {}, pb.CaptureRequest(**ORIGINAL, amount_minor=150)),
+        (("capture", "a", "1.50", "inr"), {}, pb.CaptureRequest(**ORIGINAL, amount_minor=150, currency="INR")),
         (("void", "a"), {"payer": "al", "memo": "m"}, pb.VoidRequest(**ORIGINAL, original_payer="al", memo="m")),
         (
             ("authorize", *ACCOUNTS, "1", "INR"),
