@@ -281,6 +281,8 @@ class ClusterConfig(_Section):
 
     name: ClusterName = "payments.local"
     profile: Literal["standard", "test"] = "standard"
+    demo: bool = False
+    """Whether operators may inject faults and start a load from the console."""
     currency: Currency = _DEFAULT_CURRENCY
     time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
     gateway: GatewayConfig = GatewayConfig()

@@ -199,11 +199,12 @@ class PeerKind(Enum):
     BANK = 3
     GATEWAY = 4
     PROXY = 5
+    API = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The principal of a certificate. ``name`` is empty for the gateway, the operator and the proxy."""
+    """The principal of a certificate. ``name`` is empty except for banks and clients."""
 
     cluster: str
     kind: PeerKind
@@ -232,7 +233,7 @@ def parse_identity(uri: str) -> Identity:
     cluster, _, path = rest.partition("/")
     kind, _, name = path.partition("/")
     named = {"bank": (PeerKind.BANK, _BANK_NAME), "client": (PeerKind.CLIENT, _CLIENT_NAME)}
-    single = {"gateway": PeerKind.GATEWAY, "operator": PeerKind.OPERATOR, "proxy": PeerKind.PROXY}
+    single = {each.name.lower(): each for each in PeerKind if each.name.lower() not in named}
     if scheme == "spiffe" and is_cluster_name(cluster):
         if path in single:
             return Identity(cluster, single[path])

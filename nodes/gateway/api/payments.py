@@ -296,7 +296,9 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
                     is_current=session.token_id == principal.token_id,
                 )
                 for session in self._sessions.list_sessions(principal.user)
-            ]
+            ],
+            user=principal.user,
+            role=access_pb2.Role.ValueType(principal.role),
         )
 
 

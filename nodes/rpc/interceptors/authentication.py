@@ -5,7 +5,7 @@ outlives revocations and a resumed TLS session skips the certificate altogether 
 stream the token is checked again for each message, and the certificate whenever revocations or CAs change.
 
 A call may come through a proxy, which passes on its caller's certificate. Certificates are public, so that is
-believed only from the gateway's proxy, for clients, and from another replica of this node, for anybody but the
+believed only from Envoy and the HTTP API, for clients, and from another replica of this node, for anybody but the
 gateway. A replica must also present the fencing token of the lease, so that a node's key alone is not enough.
 """
 
@@ -26,6 +26,7 @@ from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, Peer, read_forwarded_peer
 
 FENCING_TOKEN_KEY = "x-fencing-token"  # noqa: S105 - the name of metadata
+_PROXIES = PeerKind.PROXY, PeerKind.API
 
 Authenticate = Callable[[str, str], Principal]
 """Takes a token and the thumbprint of the caller's certificate, and returns the user. Raises `RpcError`."""
@@ -87,12 +88,12 @@ class AuthenticationInterceptor(Interceptor):
     def verify_certificate(self, call: Call) -> Identity:
         """Return who is calling, directly or through a proxy. Raises `PermissionDenied` or `Unavailable`."""
         sender = self._verify_peer(call, call.proxy or call.peer)
-        if call.proxy is None and (sender.kind is PeerKind.PROXY or sender == self._tls.identity):
+        if call.proxy is None and (sender.kind in _PROXIES or sender == self._tls.identity):
             self._read_forwarded(call)
         if call.proxy is None:
             return sender
         identity = self._verify_peer(call, call.peer)
-        if sender.kind is PeerKind.PROXY:
+        if sender.kind in _PROXIES:
             is_allowed = identity.kind is PeerKind.CLIENT and self._tls.identity.kind is PeerKind.GATEWAY
         else:
             token = str(dict(call.metadata).get(FENCING_TOKEN_KEY, "")).encode()

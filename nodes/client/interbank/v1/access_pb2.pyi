@@ -38,10 +38,12 @@ class _PeerKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     PEER_KIND_GATEWAY: _PeerKind.ValueType  # 4
     PEER_KIND_PROXY: _PeerKind.ValueType  # 5
     """The reverse proxy in front of the gateway. It calls on behalf of clients."""
+    PEER_KIND_API: _PeerKind.ValueType  # 6
+    """The HTTP API. It calls on behalf of clients, and reads events for webhooks."""
 
 class PeerKind(_PeerKind, metaclass=_PeerKindEnumTypeWrapper):
     """The kind of peer that a certificate identifies, from the path of its single SPIFFE URI:
-    spiffe://<cluster>/gateway, /bank/<NAME>, /client/<name>, /operator or /proxy.
+    spiffe://<cluster>/gateway, /bank/<NAME>, /client/<name>, /operator, /proxy or /api.
     """
 
 PEER_KIND_UNSPECIFIED: PeerKind.ValueType  # 0
@@ -51,6 +53,8 @@ PEER_KIND_BANK: PeerKind.ValueType  # 3
 PEER_KIND_GATEWAY: PeerKind.ValueType  # 4
 PEER_KIND_PROXY: PeerKind.ValueType  # 5
 """The reverse proxy in front of the gateway. It calls on behalf of clients."""
+PEER_KIND_API: PeerKind.ValueType  # 6
+"""The HTTP API. It calls on behalf of clients, and reads events for webhooks."""
 Global___PeerKind: typing_extensions.TypeAlias = PeerKind
 
 class _Role:

@@ -376,14 +376,21 @@ class ListSessionsResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SESSIONS_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    ROLE_FIELD_NUMBER: builtins.int
+    user: builtins.str
+    """The calling user."""
+    role: interbank.v1.access_pb2.Role.ValueType
     @property
     def sessions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     def __init__(
         self,
         *,
         sessions: collections.abc.Iterable[Global___Session] | None = ...,
+        user: builtins.str = ...,
+        role: interbank.v1.access_pb2.Role.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["sessions", b"sessions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
 
 Global___ListSessionsResponse: typing_extensions.TypeAlias = ListSessionsResponse
 

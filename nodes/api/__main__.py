@@ -1,0 +1,5 @@
+"""``python -m nodes.api``."""
+
+from nodes.api.main import main
+
+main()

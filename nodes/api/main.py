@@ -1,0 +1,69 @@
+"""The process of the HTTP API."""
+
+import asyncio
+import sys
+from contextlib import aclosing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+from fastapi import FastAPI, Request, Response
+
+from interbank.names import PeerKind
+from nodes.common.location import Location, PostgresLocation, parse_database
+from nodes.common.process import FILE, exit_with_parent, run_node
+from nodes.web.gateway import Gateway
+from nodes.web.problems import EXPECTED_ERRORS, to_problem
+from nodes.web.server import WebOptions, WebServer, web_options
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiOptions(WebOptions):
+    """The values of the command line."""
+
+    database: str | Path
+    database_password_file: Path | None
+    cluster_id: str
+    webhook_allow: tuple[str, ...]
+
+    @property
+    def location(self) -> Location:
+        """Where the webhook endpoints are stored."""
+        if isinstance(self.database, Path):
+            return self.database
+        return PostgresLocation(self.database, self.cluster_id, self.database_password_file, False)
+
+
+@click.command()
+@web_options
+@click.option("--database", type=parse_database, metavar="FILE|URL", required=True, help="The store of webhooks.")
+@click.option("--database-password-file", type=FILE, help="PostgreSQL password. Default: PGPASSWORD.")
+@click.option("--cluster-id", default="", help="Recorded in a PostgreSQL database, which refuses any other.")
+@click.option(
+    "--webhook-allow", multiple=True, metavar="CIDR", help="A private network that webhooks may reach. Repeatable."
+)
+def main(**values: Any) -> None:
+    """Serve the HTTP API until SIGTERM or SIGINT."""
+    options = ApiOptions(**values)
+    exit_with_parent(options.lifeline_fd)
+    sys.exit(run_node(lambda stop: _serve(options, stop)))
+
+
+def create_app(gateway: Gateway) -> FastAPI:
+    """Return the application."""
+    app = FastAPI(docs_url=None, redoc_url=None, telemetry={"tracing": False})
+    app.state.gateway = gateway
+    for kind in (*EXPECTED_ERRORS, Exception):
+        app.add_exception_handler(kind, _respond_with_problem)
+    return app
+
+
+async def _respond_with_problem(_: Request, error: Exception) -> Response:
+    return to_problem(error).to_response()
+
+
+async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
+    server = WebServer("api", options, PeerKind.API, "mutual")
+    async with aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway:
+        await server.serve(create_app(gateway), stop)

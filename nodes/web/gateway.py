@@ -1,0 +1,60 @@
+"""An asynchronous connection to the gateway that many callers share, each with a session of its own."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import grpc
+
+from interbank.errors import from_rpc_error
+from interbank.names import Identity, PeerKind
+from interbank.resolver import resolve
+from interbank.tls import Tls, dial
+from interbank.v1 import feed_pb2_grpc, operator_pb2_grpc, payment_pb2_grpc, settlement_pb2_grpc
+
+_CALLS_PER_CHANNEL = 64
+"""The gateway limits the streams of a connection, and gRPC would queue a payment behind as many watchers."""
+
+
+class Stubs:
+    """The gateway's services on one channel."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.channel = channel
+        self.payments = payment_pb2_grpc.PaymentServiceStub(channel)
+        self.feed = feed_pb2_grpc.FeedServiceStub(channel)
+        self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
+        self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
+        self.calls = 0
+
+
+class Gateway:
+    """A pool of channels to ``address``, which follows changes of DNS and of the certificate from ``get_tls``."""
+
+    def __init__(self, address: str, get_tls: Callable[[], Tls]) -> None:
+        self._address = address
+        self._get_tls = get_tls
+        self._dialed_with: object = None
+        self._pool: list[Stubs] = []
+
+    @contextmanager
+    def connect(self) -> Iterator[Stubs]:
+        """Provide the stubs for one call or stream. An error of gRPC leaves the block as a `ClientError`."""
+        tls = self._get_tls()
+        if (current := (tls, resolve(self._address))) != self._dialed_with:
+            self._dialed_with, self._pool = current, []  # an old channel ends with its last call
+        stubs = next((each for each in self._pool if each.calls < _CALLS_PER_CHANNEL), None)
+        if stubs is None:
+            stubs = Stubs(dial(self._address, tls, Identity(tls.identity.cluster, PeerKind.GATEWAY)))
+            self._pool.append(stubs)
+        stubs.calls += 1
+        try:
+            yield stubs
+        except grpc.RpcError as error:
+            raise from_rpc_error(error) from None
+        finally:
+            stubs.calls -= 1
+
+    async def aclose(self) -> None:
+        """Close the channels, which cancels their calls."""
+        await asyncio.gather(*(each.channel.close() for each in self._pool))

@@ -1,0 +1,113 @@
+"""Errors as problem documents (RFC 9457), each of which says whether and how to retry.
+
+    no         The request will never succeed.
+    same_key   Repeat it unchanged. After a 5xx the outcome is unknown, and only a repeat reveals it.
+    new_key    The transaction was declined, and that is final for its idempotency key.
+
+A document never repeats the request's body, which may contain a password.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Literal
+
+from fastapi.exceptions import RequestValidationError
+from starlette.exceptions import HTTPException
+from starlette.responses import JSONResponse
+
+from interbank import errors
+from interbank.sanitize import escape_unprintable
+
+MEDIA_TYPE = "application/problem+json"
+Retry = Literal["no", "same_key", "new_key"]
+
+_FIELD_MAX = 100
+_CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
+    errors.InvalidArgument: (400, "invalid_request"),
+    errors.Unauthenticated: (401, "unauthenticated"),
+    errors.PermissionDenied: (403, "permission_denied"),
+    errors.TlsError: (403, "certificate_rejected"),
+    errors.NotFound: (404, "not_found"),
+    errors.FailedPrecondition: (422, "idempotency_conflict"),
+    errors.ResourceExhausted: (429, "rate_limited"),
+    errors.DeadlineExceeded: (504, "timeout"),
+    errors.ClientError: (503, "unavailable"),
+}
+"""The status and the code, by the first class that matches."""
+
+
+class Problem(Exception):
+    """An HTTP error. ``violations`` are (field, description) pairs, and ``members`` extend the document."""
+
+    def __init__(
+        self,
+        status: int,
+        code: str,
+        detail: str,
+        violations: Sequence[tuple[str, str]] = (),
+        headers: Mapping[str, str] | None = None,
+        **members: object,
+    ) -> None:
+        super().__init__(detail)
+        self.status, self.code, self.detail = status, code, detail
+        self.violations, self.headers, self.members = violations, headers, members
+
+    @property
+    def retry(self) -> Retry:
+        """Whether and how to retry."""
+        if self.status == HTTPStatus.PAYMENT_REQUIRED:
+            return "new_key"
+        is_transient = self.status in (401, 429) or self.status >= 500 or self.code == "certificate_rejected"
+        return "same_key" if is_transient else "no"
+
+    def to_response(self) -> JSONResponse:
+        """Return the document as a response."""
+        document = {
+            "type": "about:blank",
+            "title": HTTPStatus(self.status).phrase,
+            "status": self.status,
+            "code": self.code,
+            "detail": escape_unprintable(self.detail),
+            "errors": [
+                {"field": escape_unprintable(field), "message": escape_unprintable(message)}
+                for field, message in self.violations
+            ],
+            "retry": self.retry,
+        }
+        return JSONResponse(document | self.members, self.status, self.headers, MEDIA_TYPE)
+
+
+def invalid_request(*violations: tuple[str, str]) -> Problem:
+    """Return the problem for invalid fields, each given as (field, description)."""
+    return Problem(400, "invalid_request", "; ".join(map(": ".join, violations)), violations)
+
+
+def to_problem(error: Exception) -> Problem:
+    """Convert one of `EXPECTED_ERRORS`. Anything else is a bug, after which the outcome is unknown."""
+    match error:
+        case Problem():
+            return error
+        case errors.ClientError():
+            status, code = next(found for kind, found in _CLIENT_ERRORS.items() if isinstance(error, kind))
+            headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
+            if error.retry_after_s:
+                headers["Retry-After"] = str(math.ceil(error.retry_after_s))
+            elif status == HTTPStatus.TOO_MANY_REQUESTS:
+                status, code = 413, "too_large"
+            return Problem(status, code, error.message, getattr(error, "violations", ()), headers)
+        case RequestValidationError():
+            # The first part of a location is body, query, path or header.
+            return invalid_request(
+                *(
+                    (".".join(map(str, each["loc"][1:]))[:_FIELD_MAX] or each["loc"][0], each["msg"])
+                    for each in error.errors()[:20]
+                )
+            )
+        case HTTPException():
+            code = HTTPStatus(error.status_code).name.lower()
+            return Problem(error.status_code, code, str(error.detail), headers=error.headers)
+    return Problem(500, "internal", "the server failed; its log has the details")
+
+
+EXPECTED_ERRORS = Problem, errors.ClientError, RequestValidationError, HTTPException

@@ -1,0 +1,225 @@
+"""An HTTP server as a supervised process: uvicorn with TLS that follows the files, and checks on every request."""
+
+import asyncio
+import errno
+import socket
+import ssl
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+import click
+import uvicorn
+from starlette.datastructures import Headers
+from starlette.exceptions import HTTPException
+from starlette.responses import JSONResponse
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from interbank.names import PeerKind
+from interbank.tls import Tls, TlsFiles
+from nodes.common.errors import TransientError
+from nodes.common.file_watch import FileWatch
+from nodes.common.process import FILE, Command, parse_address
+from nodes.common.tasks import cancel_all
+from nodes.security.tls import load_server_tls, reload_server_tls
+from nodes.telemetry.logs import open_event_log, truncate
+from nodes.web.problems import Problem
+
+Security = Literal["plain", "tls", "mutual"]
+
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+_BODY_BYTES_MAX = 16 * 1024
+_DRAIN_S = 2
+_RESPONSE_HEADERS = [
+    (
+        "content-security-policy",
+        "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class WebOptions:
+    """The values of `web_options`."""
+
+    listen: str
+    hosts: tuple[str, ...]
+    gateway: str
+    ca: Path
+    certificate: Path
+    key: Path
+    revoked: Path | None
+    log: Path
+    instance: str
+    lifeline_fd: int | None
+
+
+_WEB_OPTIONS = (
+    click.option("--listen", type=parse_address, metavar="HOST:PORT", required=True, help="Address to listen on."),
+    click.option("--host", "hosts", multiple=True, help="A name of this server besides localhost. Repeatable."),
+    click.option("--gateway", metavar="HOST:PORT,...", required=True, help="The gateway, or its replicas."),
+    click.option("--ca", type=FILE, required=True, help="Certificate of the cluster's CA (PEM)."),
+    click.option("--certificate", type=FILE, required=True, help="This process's certificate (PEM)."),
+    click.option("--key", type=FILE, required=True, help="Its private key (PEM), readable only by the owner."),
+    click.option("--revoked", type=FILE, help="Revocation list (JSON)."),
+    click.option("--log", type=FILE, required=True, help="Log of requests and events (JSON lines)."),
+    click.option("--instance", default="", help="An id for this process, which its status reports."),
+    click.option("--lifeline-fd", type=int, metavar="FD", help="Exit when this pipe is closed."),
+)
+
+
+def web_options(command: Command) -> Command:
+    """Add the options that every HTTP server has to a click command."""
+    for option in reversed(_WEB_OPTIONS):
+        command = option(command)
+    return command
+
+
+class WebServer:
+    """Serves an application as the process ``name``, whose certificate is of ``kind``. Raises `ConfigError`.
+
+    With mutual TLS, ``request.state.client_certificate`` is the caller's certificate in DER.
+    """
+
+    def __init__(self, name: str, options: WebOptions, kind: PeerKind, security: Security) -> None:
+        self.log = open_event_log(options.log, name)
+        files = TlsFiles(options.ca, options.certificate, options.key, options.revoked)
+        self.tls = load_server_tls(files, kind=kind)
+        self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
+        self.watch.add(self._reload, *files.paths)
+        self._options, self._security = options, security
+        self._context = _ssl_context(self.tls, security)
+        self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
+
+    async def serve(self, app: ASGIApp, stop: asyncio.Event) -> None:
+        """Serve until ``stop`` is set. Raises `TransientError` if the address cannot be bound."""
+
+        async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+            await self._handle(app, scope, receive, send)
+
+        self._context.sni_callback = lambda connection, *_: setattr(connection, "context", self._context)
+        config = uvicorn.Config(
+            guarded,
+            http=_Protocol,
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            proxy_headers=False,
+            server_header=False,
+            headers=_RESPONSE_HEADERS,
+            timeout_graceful_shutdown=_DRAIN_S,
+            ssl_context_factory=None if self._security == "plain" else lambda *_: self._context,
+        )
+        server = _Server(config)
+        with _listening(self._options.listen) as sockets:
+            stopping = asyncio.create_task(stop.wait())
+            stopping.add_done_callback(lambda _: setattr(server, "should_exit", True))
+            watching = asyncio.create_task(self.watch.run())
+            self.log.info("started", listen=self._options.listen)
+            try:
+                await server.serve(sockets)
+            finally:
+                await cancel_all(stopping, watching)
+
+    def _reload(self) -> None:
+        if (tls := reload_server_tls(self.tls)) != self.tls:
+            self.tls, self._context = tls, _ssl_context(tls, self._security)
+
+    async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
+            return await JSONResponse({"instance": self._options.instance})(scope, receive, send)
+        started_s, status = time.perf_counter(), 0
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal status
+            status = message.get("status", status)
+            await send(message)
+
+        problem = self._check_origin(scope)
+        try:
+            await (problem.to_response() if problem else app)(scope, _limited(receive), send_and_note)
+        finally:
+            # Without the query, the headers and the body, any of which may contain a secret.
+            duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
+            path = truncate(scope["path"])
+            self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
+
+    def _check_origin(self, scope: Scope) -> Problem | None:
+        """Refuse DNS rebinding, and requests that a page of another origin makes."""
+        headers = Headers(scope=scope)
+        host = headers.get("host", "").lower()
+        name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+        if name not in self._hosts:
+            return Problem(421, "unknown_host", "the Host header must name this server, as cluster.yaml does")
+        if headers.get("origin", own := f"{scope['scheme']}://{host}").lower() != own:
+            return Problem(403, "foreign_origin", "requests from other origins are not allowed")
+        return None
+
+
+class _Protocol(HttpToolsProtocol):
+    """uvicorn does not pass on the client's certificate (Kludex/uvicorn#3132), so it goes into ASGI's state."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        if connection := transport.get_extra_info("ssl_object"):
+            self.app_state = {"client_certificate": connection.getpeercert(binary_form=True)}
+
+
+class _Server(uvicorn.Server):
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave the signals to `run_node`."""
+        yield
+
+
+def _ssl_context(tls: Tls, security: Security) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tls.files.certificate, tls.files.key)
+    if security == "mutual":
+        context.load_verify_locations(cadata=tls.ca_pem.decode())
+        context.verify_mode = ssl.CERT_REQUIRED
+    return context
+
+
+@contextmanager
+def _listening(address: str) -> Iterator[list[socket.socket]]:
+    """Bind every address of the host that this machine has: many containers resolve localhost to a missing ::1."""
+    host, _, port = address.rpartition(":")
+    with ExitStack() as stack:
+        sockets, failure = [], None
+        try:
+            for family, _, _, _, target in set(
+                socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+            ):
+                try:
+                    sockets.append(stack.enter_context(socket.create_server(target[:2], family=family)))
+                except OSError as error:
+                    if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                        raise
+                    failure = error
+            if failure and not sockets:
+                raise failure
+        except OSError as error:
+            raise TransientError(f"cannot listen on {address}: {error.strerror}") from error
+        yield sockets
+
+
+def _limited(receive: Receive) -> Receive:
+    size = 0
+
+    async def receive_within_limit() -> Message:
+        nonlocal size
+        message = await receive()
+        if (size := size + len(message.get("body", b""))) > _BODY_BYTES_MAX:
+            raise HTTPException(413, f"a request's body may have at most {_BODY_BYTES_MAX} bytes")
+        return message
+
+    return receive_within_limit

@@ -1,0 +1,5 @@
+"""``python -m orchestrator.console``."""
+
+from orchestrator.console.main import main
+
+main()

@@ -1,0 +1,86 @@
+"""The process of the console."""
+
+import asyncio
+import sys
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+from fastapi import FastAPI
+from fastapi.staticfiles import StaticFiles
+
+from interbank.names import PeerKind
+from interbank.tls import Tls, TlsFiles
+from nodes.common.process import FILE, exit_with_parent, run_node
+from nodes.security.tls import load_server_tls
+from nodes.web.gateway import Gateway
+from nodes.web.problems import EXPECTED_ERRORS
+from nodes.web.server import WebOptions, WebServer, web_options
+from orchestrator.chaos.harness.report import STATIC_FOLDER
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.users import read_users, users_with_demo_password
+from orchestrator.console import sessions
+from orchestrator.console.pages import respond_with_error
+from orchestrator.console.state import Console
+
+_SCREENS = (sessions.router,)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConsoleOptions(WebOptions):
+    """The values of the command line."""
+
+    file: Path
+    tls: bool
+
+
+@click.command()
+@web_options
+@click.option("--file", type=FILE, required=True, help="cluster.yaml, beside certs/ with the operator's key.")
+@click.option("--tls", is_flag=True, help="Serve HTTPS. Only loopback may do without.")
+def main(**values: Any) -> None:
+    """Serve the console until SIGTERM or SIGINT."""
+    options = ConsoleOptions(**values)
+    exit_with_parent(options.lifeline_fd)
+    sys.exit(run_node(lambda stop: _serve(options, stop)))
+
+
+async def _serve(options: ConsoleOptions, stop: asyncio.Event) -> None:
+    config = load_config(options.file)
+    server = WebServer("console", options, PeerKind.CLIENT, "tls" if options.tls else "plain")
+    folder = config.folder
+    files = TlsFiles(options.ca, folder.certificate("operator"), folder.key("operator"), options.revoked)
+    operator_tls: Tls
+
+    def load_operator_tls() -> None:
+        nonlocal operator_tls
+        operator_tls = load_server_tls(files, kind=PeerKind.OPERATOR)
+
+    load_operator_tls()
+    server.watch.add(load_operator_tls, *files.paths)
+    async with AsyncExitStack() as stack:
+        gateway = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: server.tls)))
+        operator = await stack.enter_async_context(aclosing(Gateway(options.gateway, lambda: operator_tls)))
+        app = _create_app(Console(config, server, gateway, operator, _demo_users(config)))
+        await server.serve(app, stop)
+
+
+def _create_app(console: Console) -> FastAPI:
+    app = FastAPI(openapi_url=None, telemetry={"tracing": False})
+    app.state.console = console
+    for router in _SCREENS:
+        app.include_router(router)
+    app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
+    app.mount("/static", StaticFiles(directory=Path(__file__).parent / "static"))
+    for kind in (*EXPECTED_ERRORS, Exception):
+        app.add_exception_handler(kind, respond_with_error)
+    return app
+
+
+def _demo_users(config: ClusterConfig) -> dict[str, str]:
+    if not config.demo:
+        return {}
+    names = users_with_demo_password(config)
+    return {user.name: user.role.name.lower() for user in read_users(config) if user.name in names}

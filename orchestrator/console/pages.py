@@ -1,0 +1,97 @@
+"""Responses: whole pages, fragments for htmx, and streams that keep a part of a page current."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from zoneinfo import ZoneInfo
+
+import jinja2
+from fastapi import Request, Response
+from fastapi.responses import HTMLResponse, RedirectResponse, StreamingResponse
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from interbank import ClientError, Unauthenticated
+from interbank.models import describe_reason
+from interbank.money import format_money
+from nodes.web.problems import to_problem
+from orchestrator.chaos.harness.report import template_environment
+
+
+@jinja2.pass_context
+def _format_time(
+    context: jinja2.runtime.Context, at: datetime | Timestamp, form: str = "%Y-%m-%d %H:%M:%S"
+) -> str:
+    """Format a time in the cluster's time zone."""
+    at = at.ToDatetime(UTC) if isinstance(at, Timestamp) else at
+    return at.astimezone(ZoneInfo(context["config"].time_zone)).strftime(form)
+
+
+_TEMPLATES = template_environment(Path(__file__).parent / "templates")
+_TEMPLATES.filters.update(money=format_money, time=_format_time, reason=describe_reason)
+
+
+def render(request: Request, template: str, **context: object) -> str:
+    """Render a template, which also sees ``config``, ``demo_users``, ``path`` and any ``session``."""
+    console, session = request.app.state.console, getattr(request.state, "session", None)
+    return _TEMPLATES.get_template(template).render(
+        config=console.config, demo_users=console.demo_users, path=request.url.path, session=session, **context
+    )
+
+
+def page(request: Request, template: str, status: int = 200, **context: object) -> Response:
+    """Respond with a template."""
+    return HTMLResponse(render(request, template, **context), status)
+
+
+def redirect(path: str) -> Response:
+    """Respond by sending the browser to another page."""
+    return RedirectResponse(path, 303)
+
+
+def toast(request: Request, text: str, command: str = "", status: int = 200) -> Response:
+    """Respond to a form of htmx with a message, and the command that does the same."""
+    response = page(request, "toast.html.j2", status, text=text, command=command, is_error=status >= 400)
+    response.headers.update({"HX-Retarget": "#toast", "HX-Reswap": "innerHTML"})
+    return response
+
+
+def live(request: Request, render_fragment: Callable[[], Awaitable[str]], interval_s: float = 1.0) -> Response:
+    """Respond with server-sent events: the fragment whenever it changes, for as long as the session is valid.
+
+    The macro ``live`` receives them. While the fragment raises `ClientError`, the last one stays, marked as stale.
+    """
+
+    async def events() -> AsyncIterator[str]:
+        previous = None
+        while True:
+            try:
+                await request.state.session.confirm(request.app.state.console)
+                html = await render_fragment()
+            except Unauthenticated:
+                yield "event: logged-out\ndata:\n\n"
+                return
+            except ClientError as error:
+                yield _event("stale", error.message)
+            else:
+                yield _event("current", "") + (_event("", html) if html != previous else "")
+                previous = html
+            await asyncio.sleep(interval_s)
+
+    return StreamingResponse(events(), media_type="text/event-stream")
+
+
+def _event(name: str, data: str) -> str:
+    lines = "".join(f"data: {line}\n" for line in data.splitlines() or [""])
+    return f"event: {name}\n{lines}\n" if name else f"{lines}\n"
+
+
+async def respond_with_error(request: Request, error: Exception) -> Response:
+    """Show an error as a message, as a page, or to a program as a problem document."""
+    problem = to_problem(error)
+    is_htmx, is_browser = "hx-request" in request.headers, "text/html" in request.headers.get("accept", "")
+    if problem.status == 401 and (is_htmx or is_browser):
+        return Response(status_code=401, headers={"HX-Redirect": "/login"}) if is_htmx else redirect("/login")
+    if is_htmx:
+        return toast(request, problem.detail, status=problem.status)
+    return page(request, "error.html.j2", problem.status, problem=problem) if is_browser else problem.to_response()

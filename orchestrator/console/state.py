@@ -1,0 +1,32 @@
+"""What every screen needs: the cluster's configuration, and the connections to its gateway."""
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from fastapi import Depends, Request
+
+from nodes.web.gateway import Gateway
+from nodes.web.server import WebServer
+from orchestrator.config.cluster_yaml import ClusterConfig
+
+
+@dataclass(frozen=True, slots=True)
+class Console:
+    """The state of the process."""
+
+    config: ClusterConfig
+    server: WebServer
+    gateway: Gateway
+    """Calls as a client. The gateway checks the session."""
+    operator: Gateway
+    """Calls as the operator. The route must check the role."""
+    demo_users: dict[str, str]
+    """With ``demo: true``, the role of each user who still has the demo password."""
+
+
+async def _current_console(request: Request) -> Console:
+    console: Console = request.app.state.console
+    return console
+
+
+CurrentConsole = Annotated[Console, Depends(_current_console)]
