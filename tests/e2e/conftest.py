@@ -1,5 +1,6 @@
 import pytest
 
+from tests.support.browser import browser, open_page  # noqa: F401 - fixtures
 from tests.support.running_cluster import RunningCluster
 
 

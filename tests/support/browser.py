@@ -1,0 +1,65 @@
+"""The system's Chromium, driven by Playwright, for the tests of the console."""
+
+import shutil
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from tests.support.running_cluster import RunningCluster
+from tests.support.tools import require_programs
+
+_TIMEOUT_MS = 30_000
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    """Playwright keeps an event loop running in this thread, so asynchronous tests need another module."""
+    require_programs("chromium")
+    expect.set_options(timeout=_TIMEOUT_MS)
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=shutil.which("chromium")) as browser,
+    ):
+        yield browser
+
+
+@pytest.fixture
+def open_page(browser: Browser) -> Iterator[Callable[..., Page]]:
+    """``open_page(cluster, user, path="/")`` logs a demo user in, or with "" nobody, and opens the path.
+
+    Further options are those of `Browser.new_context`. A script's error or a violation of the content security
+    policy fails the test.
+    """
+    contexts, errors = [], []
+
+    def open_page(cluster: RunningCluster, user: str, path: str = "/", **options: Any) -> Page:
+        context = browser.new_context(base_url=cluster.console_url, **options)
+        contexts.append(context)
+        context.set_default_timeout(_TIMEOUT_MS)
+        context.on("weberror", lambda error: errors.append(str(error.error)))
+        context.on("console", lambda line: errors.append(line.text) if "Security Policy" in line.text else None)
+        if user:
+            form = {"user": user, "password": f"{user}123"}
+            response = context.request.post("/login", form=form, max_redirects=0)
+            assert response.status == 303, response.text()
+        page = context.new_page()
+        page.goto(path)
+        return page
+
+    yield open_page
+    for context in contexts:
+        context.close()
+    assert not errors
+
+
+def assert_accessible(page: Page) -> None:
+    """Require that axe-core has no serious finding, in the light and in the dark scheme."""
+    from axe_playwright_python.sync_playwright import Axe  # noqa: PLC0415 - it reads half a megabyte
+
+    for scheme in ("dark", "light"):
+        page.emulate_media(color_scheme=scheme)
+        results = Axe().run(page)
+        serious = [each for each in results.response["violations"] if each["impact"] in ("serious", "critical")]
+        assert not serious, f"{page.url}, {scheme}: {results.generate_report()}"
