@@ -14,6 +14,9 @@ name: payments.local
 # standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
 # profile: standard
 
+# Whether operators may kill nodes and start a load from the console. Off by default; never with real money.
+demo: true
+
 gateway:
   # host:port that clients and banks connect to. On a machine with many outgoing connections, use ports below 32768
   # for all nodes: the kernel assigns higher ones as ephemeral ports, which a node cannot bind meanwhile.
@@ -52,6 +55,17 @@ banks:
   # AXIS:
   #   address: axis.example.org:60053
   #   runs: elsewhere
+
+# The HTTP API and its webhooks; see docs/http.md. Remove this section or the next to switch it off.
+api:
+  address: localhost:5443
+  # `listen`, `database` and `password_file` are as for the gateway. The database has the webhook endpoints.
+  # Webhooks reach only public addresses over HTTPS, except in these networks. By default, there is no exception.
+  webhooks: {allow: [127.0.0.0/8, "::1/128"]}
+
+# The web console; see docs/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
+console:
+  address: localhost:5080
 
 # Programs that pay, such as [till, webshop]. `up` or `cluster certs renew` issues a certificate for each: copy
 # certs/client/till.crt and till.key to where the program runs. To lock one out, run `cluster certs revoke till`;

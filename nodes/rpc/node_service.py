@@ -11,6 +11,7 @@ from interbank import __version__
 from interbank.tls import Tls
 from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
+from nodes.common.file_watch import FileWatch
 from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.log_file import log_errors
@@ -37,7 +38,6 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
             role=role,
             instance=instance,
             pid=os.getpid(),
-            version=__version__,
             started_at=Timestamp(seconds=int(time.time())),
         )
         self._describe = describe
@@ -49,16 +49,9 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
 
     def status(self) -> pb.GetStatusResponse:
         """Collect the status, without waiting for anything."""
-        status = pb.GetStatusResponse()
-        status.CopyFrom(self._constant)
         tls = self._server.tls
-        status.certificate.serial = tls.serial
-        status.certificate.not_after.FromDatetime(tls.not_after)
-        status.certificate.authorities.extend(tls.authorities)
-        status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
-        status.warnings.extend([*self._server.watch.errors, *log_errors()])
-        if problem := _certificate_problem(tls):
-            status.warnings.append(f"its certificate {problem}: `cluster certs rotate {self._constant.name}`")
+        status = process_status(self._constant.name, tls, self._server.watch)
+        status.MergeFrom(self._constant)
         if self._constant.role == "gateway" and tls.ca_not_after < datetime.now(UTC) + _CA_EXPIRY_WARNING:
             status.warnings.append(
                 f"the authority expires at {tls.ca_not_after:%Y-%m-%d}, and all certificates with it:"
@@ -68,6 +61,18 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
             status.rejections.add(identity=identity, limit=limit, count=count)
         self._describe(status)
         return status
+
+
+def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusResponse:
+    """Return the part of the status that every process has: its version, its certificate and its warnings."""
+    status = pb.GetStatusResponse(version=__version__, warnings=[*watch.errors, *log_errors()])
+    status.certificate.serial = tls.serial
+    status.certificate.not_after.FromDatetime(tls.not_after)
+    status.certificate.authorities.extend(tls.authorities)
+    status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
+    if problem := _certificate_problem(tls):
+        status.warnings.append(f"its certificate {problem}: `cluster certs rotate {name}`")
+    return status
 
 
 def _certificate_problem(tls: Tls) -> str:

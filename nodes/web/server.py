@@ -13,6 +13,7 @@ from typing import Literal
 
 import click
 import uvicorn
+from google.protobuf.json_format import MessageToDict
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
@@ -25,6 +26,7 @@ from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import FILE, Command, parse_address
 from nodes.common.tasks import cancel_all
+from nodes.rpc.node_service import process_status
 from nodes.security.tls import load_server_tls, reload_server_tls
 from nodes.telemetry.logs import open_event_log, truncate
 from nodes.web.problems import Problem
@@ -94,7 +96,7 @@ class WebServer:
         self.tls = load_server_tls(files, kind=kind)
         self.watch = FileWatch(lambda message: self.log.warning("reload_failed", error=message))
         self.watch.add(self._reload, *files.paths)
-        self._options, self._security = options, security
+        self._name, self._options, self._security = name, options, security
         self._context = _ssl_context(self.tls, security)
         self._hosts = {*LOOPBACK_HOSTS, self.tls.identity.tls_name, *map(str.lower, options.hosts)}
 
@@ -135,7 +137,7 @@ class WebServer:
 
     async def _handle(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/readyz":  # before the check of Host: a probe may use any address
-            return await JSONResponse({"instance": self._options.instance})(scope, receive, send)
+            return await JSONResponse(self._status(scope["query_string"]))(scope, receive, send)
         started_s, status = time.perf_counter(), 0
 
         async def send_and_note(message: Message) -> None:
@@ -151,6 +153,13 @@ class WebServer:
             duration_ms = round((time.perf_counter() - started_s) * 1000, 3)
             path = truncate(scope["path"])
             self.log.info("http", method=scope["method"], path=path, status=status, duration_ms=duration_ms)
+
+    def _status(self, query: bytes) -> dict[str, object]:
+        """Return a ``GetStatusResponse``. Only the supervisor knows the instance id, and gets the details."""
+        if not self._options.instance or query != f"instance={self._options.instance}".encode():
+            return {"is_ready": True}
+        status = MessageToDict(process_status(self._name, self.tls, self.watch))
+        return status | {"is_ready": True, "instance": self._options.instance}
 
     def _check_origin(self, scope: Scope) -> Problem | None:
         """Refuse DNS rebinding, and requests that a page of another origin makes."""
@@ -182,7 +191,10 @@ class _Server(uvicorn.Server):
 
 def _ssl_context(tls: Tls, security: Security) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(tls.files.certificate, tls.files.key)
+    try:
+        context.load_cert_chain(tls.files.certificate, tls.files.key)
+    except OSError as error:  # it reads only the first key, which is the old one in the middle of a rotation
+        raise TransientError(f"{tls.files.certificate}: cannot be loaded: {error}") from error
     if security == "mutual":
         context.load_verify_locations(cadata=tls.ca_pem.decode())
         context.verify_mode = ssl.CERT_REQUIRED

@@ -15,7 +15,7 @@ from interbank.names import fold_node
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import enable_failpoints, failpoint
 from orchestrator.cli.options import DURATION, complete_node, folder_option, output_option, require_here
-from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, init_folder
+from orchestrator.config.paths import API, CONFIG_NAME, ClusterFolder, init_folder
 from orchestrator.output.console import Progress, print_result
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
@@ -35,8 +35,9 @@ if TYPE_CHECKING:
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
 @click.option("--free-ports", is_flag=True, help="Always pick free ports; safe for tests that run in parallel.")
 @click.option("--replicated", is_flag=True, help="Two replicas of each node, on a PostgreSQL that `up` starts.")
+@click.option("--no-web", is_flag=True, help="Leave out the HTTP API and the console.")
 @output_option
-def init(*, folder: Path, free_ports: bool, replicated: bool, output: str) -> None:
+def init(*, folder: Path, free_ports: bool, replicated: bool, no_web: bool, output: str) -> None:
     """Write a commented cluster.yaml and a users.json into FOLDER, creating it if necessary.
 
     If a default port is in use, all nodes get free ports instead.
@@ -54,7 +55,7 @@ def init(*, folder: Path, free_ports: bool, replicated: bool, output: str) -> No
 
     if replicated:
         find_programs()
-    written = [str(path) for path in init_folder(folder, is_replicated=replicated)]
+    written = [str(path) for path in init_folder(folder, is_replicated=replicated, has_web=not no_web)]
     has_other_ports = assign_free_ports(folder / CONFIG_NAME, always=free_ports)
     addresses = load_config(folder / CONFIG_NAME).addresses
     lines = [f"Wrote {' and '.join(written)}."]
@@ -168,6 +169,8 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
             click.echo(format_last_output(node), err=True, nl=False)
         elif node["state"] == "REMOTE" and not node["is_responding"] and node["name"] == node["node"]:
             click.echo(f"{export_hint(node['name'])}, and start it there.", err=True)
+        elif node.get("url") and node["is_ready"] and output != "json":
+            click.echo(f"The {'HTTP API' if node['name'] == API else 'console'} is at {node['url']}", err=True)
     if has_program_changed(config.folder.control_socket):
         _warn(PROGRAM_CHANGED)
     for drift in check_drift(config, nodes):

@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from difflib import get_close_matches
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 from urllib.parse import quote
@@ -34,7 +35,7 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location, PostgresLocation, parse_postgres_url
-from orchestrator.config.paths import POSTGRES, ClusterFolder
+from orchestrator.config.paths import API, CONSOLE, POSTGRES, ClusterFolder
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
@@ -46,7 +47,8 @@ _DEFAULT_CURRENCY = "INR"
 _DURATION_MAX_S = 3600.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
-_RESERVED_NAMES = ("ca", "gateway", "operator", "proxy", "shell")
+_LOOPBACK_HOST = re.compile(r"localhost|127(\.[0-9]+){3}|::1", re.IGNORECASE)
+_RESERVED_NAMES = (API, CONSOLE, "ca", "gateway", "operator", "proxy", "shell")
 _START_LIMIT = re.compile(r"(?P<starts>[0-9]{1,4}) starts in (?P<window>\S+)")
 
 
@@ -117,6 +119,13 @@ def _parse_database(text: str) -> str:
     return text if text == SUPERVISED else parse_postgres_url(text)
 
 
+def _parse_network(text: str) -> str:
+    try:
+        return str(ip_network(text))
+    except ValueError:
+        raise ValueError(f"{text!r} is not a network, such as 10.1.0.0/16 or 10.1.2.3/32") from None
+
+
 def _require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
     def validate(value: str) -> str:
         if not is_valid(value):
@@ -151,14 +160,12 @@ class LimitsConfig(_Section):
     """Requests per second, or None for no limit."""
 
 
-class ProcessConfig(_Section):
-    """Where one process listens: a node without replicas, or one replica."""
+class ServerConfig(_Section):
+    """Where one process listens."""
 
     address: Address
     """Where other hosts reach it."""
     listen: Annotated[str, AfterValidator(_parse_listen)] = ""
-    monitoring: Address = ""
-    """Where it serves metrics, liveness and readiness over HTTP; empty for nowhere."""
 
     @property
     def listen_address(self) -> str:
@@ -173,6 +180,13 @@ class ProcessConfig(_Section):
         return f"127.0.0.1:{port}" if host in _WILDCARD_HOSTS else self.listen_address
 
 
+class ProcessConfig(ServerConfig):
+    """A node without replicas, or one replica."""
+
+    monitoring: Address = ""
+    """Where it serves metrics, liveness and readiness over HTTP; empty for nowhere."""
+
+
 class ReplicaConfig(ProcessConfig):
     """One replica of a node, and whether this host starts it. It may be written as its address alone."""
 
@@ -183,13 +197,16 @@ def _expand_replica(value: object) -> object:
     return {"address": value} if isinstance(value, str) else value
 
 
-class _NodeConfig(ProcessConfig):
-    address: Address = ""
-    replicas: tuple[Annotated[ReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
-    """In place of ``address``, ``listen`` and ``monitoring``."""
+class _StoreConfig(_Section):
     database: Annotated[str, AfterValidator(_parse_database)] = ""
     """The URL of a PostgreSQL database, or `SUPERVISED`; empty for a SQLite file in state/."""
     password_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
+
+
+class _NodeConfig(ProcessConfig, _StoreConfig):
+    address: Address = ""
+    replicas: tuple[Annotated[ReplicaConfig, BeforeValidator(_expand_replica)], ...] = ()
+    """In place of ``address``, ``listen`` and ``monitoring``."""
     require_standby: bool = False
     lease_duration: Seconds = 1.5
 
@@ -234,6 +251,40 @@ class BankConfig(_NodeConfig):
     runs: Literal["here", "elsewhere"] = "here"
     net_debit_cap: str | None = None
     """An amount in the cluster's currency, as written."""
+
+
+class WebhooksConfig(_Section):
+    """The networks that webhooks may reach although they are not public."""
+
+    allow: tuple[Annotated[str, AfterValidator(_parse_network)], ...] = ()
+
+
+class ApiConfig(ServerConfig, _StoreConfig):
+    """Where the HTTP API listens, and where it keeps its webhook endpoints."""
+
+    address: Address = "localhost:5443"
+    webhooks: WebhooksConfig = WebhooksConfig()
+
+    @property
+    def url(self) -> str:
+        """Where clients reach it."""
+        return f"https://{self.address}"
+
+
+class ConsoleConfig(ServerConfig):
+    """Where the console listens."""
+
+    address: Address = "localhost:5080"
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether it serves HTTPS, as it does on any address but loopback."""
+        return not _LOOPBACK_HOST.fullmatch(split_address(self.listen_address)[0])
+
+    @property
+    def url(self) -> str:
+        """Where browsers reach it."""
+        return f"{'https' if self.has_tls else 'http'}://{self.address}"
 
 
 class PostgresConfig(_Section):
@@ -288,6 +339,8 @@ class ClusterConfig(_Section):
     gateway: GatewayConfig = GatewayConfig()
     banks: dict[BankName, BankConfig]
     postgres: PostgresConfig | None = None
+    api: ApiConfig | None = None
+    console: ConsoleConfig | None = None
     clients: tuple[ClientName, ...] = ()
     users: Annotated[Path, BeforeValidator(_validate_path)] = Path("users.json")
     settlement: SettlementConfig = SettlementConfig()
@@ -316,6 +369,24 @@ class ClusterConfig(_Section):
         return {GATEWAY: self.gateway, **self.banks}
 
     @property
+    def web(self) -> dict[str, ApiConfig | ConsoleConfig]:
+        """The API and the console by name, unless they are switched off."""
+        return {name: each for name, each in ((API, self.api), (CONSOLE, self.console)) if each}
+
+    @property
+    def web_members(self) -> list[Member]:
+        """The processes of `web`, which are not among `members`."""
+        return [
+            Member(name, name, ProcessConfig(address=each.address, listen=each.listen_address), True)
+            for name, each in self.web.items()
+        ]
+
+    @property
+    def stores(self) -> dict[str, GatewayConfig | BankConfig | ApiConfig]:
+        """Whatever has a database, by name: the nodes, and the API."""
+        return {**self.nodes, **({API: self.api} if self.api else {})}
+
+    @property
     def members(self) -> list[Member]:
         """All processes of the nodes, the gateway's first."""
         return [member for node in self.nodes for member in self.members_of(node)]
@@ -335,16 +406,15 @@ class ClusterConfig(_Section):
         ] or [Member(node, node, config, is_local)]
 
     def database(self, node: str, folder: ClusterFolder | None = None) -> Location:
-        """Return where a node keeps its data, if its files are in ``folder`` (default: the cluster's own)."""
-        config, folder = self.nodes[node], folder or self.folder
+        """Return where one of `stores` keeps its data, if its files are in ``folder`` (default: the cluster's own)."""
+        config, folder = self.stores[node], folder or self.folder
         if not config.database:
             return folder.database(node)
         if config.database == SUPERVISED:
             return self.supervised_database(node)
         password_file = config.password_file and folder.root / config.password_file
-        return PostgresLocation(
-            config.database, self.folder.read_cluster_id(), password_file, config.require_standby
-        )
+        require_standby = isinstance(config, _NodeConfig) and config.require_standby
+        return PostgresLocation(config.database, self.folder.read_cluster_id(), password_file, require_standby)
 
     def supervised_database(self, node: str) -> PostgresLocation:
         """Return the database that the supervised server has for a node. The cluster must have ``postgres``."""
@@ -372,7 +442,9 @@ class ClusterConfig(_Section):
     @property
     def listen_addresses(self) -> dict[str, str]:
         """The address that each process of this host binds, by name, the gateway's first."""
-        members = {member.name: member.config.listen_address for member in self.members if member.is_local}
+        members = {
+            each.name: each.config.listen_address for each in self.members + self.web_members if each.is_local
+        }
         return members | ({POSTGRES: self.postgres.address} if self.postgres else {})
 
     @property
@@ -408,7 +480,7 @@ class ClusterConfig(_Section):
 
 def role_name(node: str) -> str:
     """Return the name of a node's role and database on the supervised server, such as ``bank_hdfc``."""
-    return node if node == GATEWAY else f"bank_{node.lower().replace('-', '_')}"
+    return node if node in (GATEWAY, API) else f"bank_{node.lower().replace('-', '_')}"
 
 
 def export_hint(name: str) -> str:
@@ -438,7 +510,8 @@ def load_config(path: Path) -> ClusterConfig:
         _check_names(document)
         nodes = _valid_nodes(document)
         _check_nodes(document, nodes)
-        _check_databases(document, nodes)
+        api = _valid_section(document, ApiConfig, API)
+        _check_databases(document, {**nodes, **({(API,): api} if api else {})})
         _check_addresses(document, nodes)
         _check_durations(document)
         _check_caps(document)
@@ -465,8 +538,8 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
             case "model_type" | "model_attributes_type" | "dict_type":
                 message = f"must be a block of keys, not {actual}"
             case "tuple_type":
-                example = "[localhost:50052, localhost:50053]" if key[-1] == "replicas" else "[till]"
-                message = f"must be a list, such as {example}, not {actual}"
+                examples = {"replicas": "[localhost:50052, localhost:50053]", "allow": "[10.1.0.0/16]"}
+                message = f"must be a list, such as {examples.get(key[-1], '[till]')}, not {actual}"
             case "bool_parsing" | "bool_type":
                 message = f"must be true or false, not {actual}"
             case "literal_error":
@@ -481,13 +554,14 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
 
 def _suggest_key(key: tuple[str, ...]) -> str:
     section: type[BaseModel] = ClusterConfig
+    optional: dict[str, type[BaseModel]] = {POSTGRES: PostgresConfig, API: ApiConfig, CONSOLE: ConsoleConfig}
     if key[0] == "banks":
         section, key = BankConfig, key[2:]
     for name in key[:-1]:
-        if name in ("replicas", POSTGRES):
-            section = PostgresConfig if name == POSTGRES else ReplicaConfig
+        if name == "replicas":
+            section = ReplicaConfig
             break
-        section = type(section.model_fields[name].default)
+        section = optional.get(name) or type(section.model_fields[name].default)
     similar = get_close_matches(key[-1], section.model_fields, n=1)
     return f"did you mean {similar[0]}?" if similar else "`cluster init` writes a cluster.yaml with all keys"
 
@@ -542,9 +616,6 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> N
                 "share one PostgreSQL database, which SQLite cannot replace: add `database: postgresql://...`"
             )
             document.report((*key, "replicas"), message)
-        for name in ("password_file", "require_standby") if node.database in ("", SUPERVISED) else ():
-            if getattr(node, name):
-                document.report((*key, name), "applies only with `database: postgresql://...`")
     for name, bank in document.section("banks").items():
         if isinstance(bank, dict) and "address" not in bank and not bank.get("replicas"):
             document.report(("banks", name, "address"), "is missing")
@@ -552,13 +623,16 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> N
             document.report(("banks", name), f"{name!r} is also the name of another process; rename the bank")
 
 
-def _check_databases(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) -> None:
+def _check_databases(document: YamlDocument, nodes: dict[KeyPath, _StoreConfig]) -> None:
     owners: dict[str, KeyPath] = {}
     for key, node in nodes.items():
+        for name in ("password_file", "require_standby") if node.database in ("", SUPERVISED) else ():
+            if getattr(node, name, None):
+                document.report((*key, name), "applies only with `database: postgresql://...`")
         if node.database == SUPERVISED:
             if POSTGRES not in document.section():
                 document.report((*key, "database"), "needs the server: add `postgres: {address: localhost:5433}`")
-            elif any(is_elsewhere for _, _, is_elsewhere in _processes(key, node)):
+            elif isinstance(node, _NodeConfig) and any(elsewhere for _, _, elsewhere in _processes(key, node)):
                 document.report((*key, "database"), "is only for this host; write a URL that all hosts can reach")
         elif node.database:
             servers_and_name = node.database.partition("://")[2].partition("?")[0].rpartition("@")[2]
@@ -584,6 +658,9 @@ def _check_addresses(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) 
             document.report((*key, "runs"), "in a test cluster, every bank runs here: remove this")
     if POSTGRES in document.section() and (postgres := _valid_section(document, PostgresConfig, POSTGRES)):
         ports.append(((POSTGRES, "address"), postgres.address, False))
+    for name, model in ((API, ApiConfig), (CONSOLE, ConsoleConfig)):
+        if name in document.section() and (server := _valid_section(document, model, name)):
+            ports.append(((name, _bound_key(server)), server.listen_address, False))
     owners: dict[tuple[str, int], KeyPath] = {}
     for key, address, is_remote in ports:
         host, port = split_address(address)
@@ -596,7 +673,7 @@ def _check_addresses(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig]) 
             document.report((*key, "address"), message)
 
 
-def _bound_key(node: ProcessConfig) -> str:
+def _bound_key(node: ServerConfig) -> str:
     return "listen" if node.listen else "address"
 
 

@@ -4,6 +4,7 @@ Names of banks and clients are safe in paths, because `interbank.names` permits 
 """
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,9 +17,13 @@ PROXY = "proxy"
 """The name of Envoy's certificate."""
 POSTGRES = "postgres"
 """The process name and the role of the PostgreSQL server that the supervisor runs."""
+API, CONSOLE = WEB = "api", "console"
+"""The names and roles of the processes that serve HTTP. Payments depend on neither."""
 README = "README.md"
 """In a checkout, certs/ and logs/ have this file before the cluster was ever up, and keep it after a wipe."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
+_DEMO_SETTING = re.compile(r"^( *)(?=demo: true|webhooks: )", re.MULTILINE)
+_WEB_SECTION = re.compile(r"^(#.*\n)*(api|console):\n( .*\n)+\n", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +96,7 @@ class ClusterFolder:
 
     def certificate(self, name: str) -> Path:
         """Return the certificate of a node or a client, such as ``HDFC`` or ``operator``."""
-        kind = name if name in (GATEWAY, PROXY) else "bank" if is_bank_name(name) else "client"
+        kind = name if name in (GATEWAY, PROXY, API) else "bank" if is_bank_name(name) else "client"
         return self.certs / kind / f"{name}.crt"
 
     def key(self, name: str) -> Path:
@@ -230,10 +235,11 @@ def find_config() -> Path:
     return here.config
 
 
-def init_folder(root: Path, *, is_replicated: bool = False) -> list[Path]:
+def init_folder(root: Path, *, is_replicated: bool = False, has_web: bool = True) -> list[Path]:
     """Write the default cluster.yaml and users.json into ``root``, and return their paths.
 
-    Raises `CommandError`, and writes nothing, if either exists.
+    What the checkout's file permits for a demo is commented out. Without ``has_web``, the API and the console are
+    left out. Raises `CommandError`, and writes nothing, if either file exists.
     """
     paths = [root / name for name in _TEMPLATES]
     for path in paths:
@@ -246,5 +252,6 @@ def init_folder(root: Path, *, is_replicated: bool = False) -> list[Path]:
         is_variant = is_replicated and path.name == CONFIG_NAME
         template = package / "config" / "replicated.yaml" if is_variant else templates / path.name
         path.touch(mode=0o600, exist_ok=False)  # others could attack the password hashes offline
-        path.write_bytes(template.read_bytes())
+        text = _DEMO_SETTING.sub(r"\1# ", template.read_text(encoding="utf-8"))
+        path.write_text(text if has_web else _WEB_SECTION.sub("", text), encoding="utf-8")
     return paths

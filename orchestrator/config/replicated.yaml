@@ -8,6 +8,9 @@ name: payments.local
 # standard or test. Only a test cluster permits failpoints, and network faults between its nodes.
 # profile: standard
 
+# Whether operators may kill nodes and start a load from the console. Off by default; never with real money.
+# demo: true
+
 # `cluster up` runs this server, with its files in state/postgres. It has no standby: to survive the loss of a
 # machine, give each node the URL of a replicated PostgreSQL, as in `database: postgresql://USER@HOST/DATABASE`.
 postgres:
@@ -30,6 +33,17 @@ banks:
   SBI:
     replicas: [localhost:60053, localhost:60063]
     database: supervised
+
+# The HTTP API and its webhooks; see docs/http.md. Remove this section or the next to switch it off.
+api:
+  address: localhost:5443
+  database: supervised
+  # Webhooks reach only public addresses over HTTPS, except in these networks. By default, there is no exception.
+  # webhooks: {allow: [127.0.0.0/8, "::1/128"]}
+
+# The web console; see docs/console.md. It serves plain HTTP on loopback, and HTTPS on any other address.
+console:
+  address: localhost:5080
 
 # Programs that pay, such as [till, webshop]. `up` issues a certificate for each.
 # clients: []

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from interbank.money import format_amount
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import WEB, ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
@@ -102,6 +102,8 @@ def list_warnings(nodes: Nodes) -> list[str]:
 
 def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
     yield from node["warnings"]
+    if node["role"] in WEB and not node["is_ready"] and not is_down(nodes):
+        yield "is not serving; payments over gRPC do not depend on it"
     yield from _replica_warnings(node, _other_replicas(node, nodes))
     if (error := node["counters"].get("balance_check_error")) and _is_balance_check_overdue(nodes):
         yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"

@@ -4,7 +4,8 @@ The CA signs one certificate for each node, for the operator, for the shells and
 exactly one URI, its SPIFFE ID, and repeats that identity as a DNS name (`interbank.names`). Only the gateway's is
 also valid for host names. Clients in other languages may verify nothing else, so a bank with a certificate for the
 same host could impersonate the gateway. The exception is the proxy, which answers clients in the gateway's name.
-Its certificate exists only after `cluster export envoy`.
+Its certificate exists only after `cluster export envoy`. The API, and a console with TLS, have host names too:
+curl and browsers need them, and both processes see users' passwords anyway.
 
 Every decision is based on the files alone, so `ensure_certificates` repairs whatever a crash or an edit has left.
 """
@@ -36,7 +37,7 @@ from interbank.tls import (
 )
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
-from orchestrator.config.paths import PROXY, ClusterFolder
+from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.revocation import write_revocations
@@ -86,8 +87,8 @@ class LeafSpec(NamedTuple):
 
     @property
     def is_server(self) -> bool:
-        """Whether it belongs to a server: a node or the proxy."""
-        return self.identity.kind in (PeerKind.GATEWAY, PeerKind.BANK, PeerKind.PROXY)
+        """Whether it belongs to a process that serves TLS."""
+        return self.identity.kind is PeerKind.BANK or bool(self.hosts)
 
 
 class CertificateChange(NamedTuple):
@@ -119,12 +120,17 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
         "operator": Identity(config.name, PeerKind.OPERATOR),
         **{name: Identity(config.name, PeerKind.CLIENT, name) for name in ("shell", *config.clients)},
     }
+    if config.api:
+        identities[API] = Identity(config.name, PeerKind.API)
+    if config.console:
+        identities[CONSOLE] = Identity(config.name, PeerKind.CLIENT, CONSOLE)
     if with_proxy or config.folder.certificate(PROXY).exists():
         identities[PROXY] = Identity(config.name, PeerKind.PROXY)
     revoked, gateway = _load_revocations(config.folder), identities[GATEWAY]
     hosts = {
         GATEWAY: _host_names(config.gateway.public_address),
         PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *_host_names(config.envoy.address)),
+        **{name: _host_names(each.address) for name, each in config.web.items() if each.url.startswith("https:")},
     }
     return [
         LeafSpec(
@@ -320,7 +326,7 @@ def is_leaf_revoked(leaf: LeafSpec) -> bool:
     certificate = load_certificate(leaf.certificate)
     if certificate is None:
         # The gateway and the operator get a new certificate before each revocation, so theirs is merely lost.
-        return leaf.revoked_before > 0 and leaf.identity.kind in (PeerKind.BANK, PeerKind.CLIENT)
+        return leaf.revoked_before > 0 and leaf.identity.kind in (PeerKind.BANK, PeerKind.CLIENT, PeerKind.API)
     return valid_from(certificate) < leaf.revoked_before
 
 

@@ -10,21 +10,22 @@ from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import PROXY, ClusterFolder
+from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.x509 import load_certificates, valid_from
 
 
 def resolve_identity(config: ClusterConfig, name: str) -> Identity:
-    """Return the identity of ``HDFC``, ``shell``, ``client/till`` or ``proxy``; raises `CommandError`."""
-    clients = ("shell", *config.clients)
-    name = match_name(name, ["gateway", "operator", PROXY, *config.banks, *clients])
+    """Return the identity of ``HDFC``, ``client/till``, ``api`` or ``proxy``. Raises `CommandError`."""
+    clients = ("shell", *config.clients, *([CONSOLE] if config.console else []))
+    name = match_name(name, ["gateway", "operator", PROXY, API, *config.banks, *clients])
     if name in ("gateway", "operator"):
         raise CommandError(
             f"the cluster cannot work without a certificate of the {name}: "
             f"use `cluster certs rotate {name} --revoke`, which issues a new one first"
         )
-    path = name if "/" in name or name == PROXY else f"bank/{name}" if name in config.banks else f"client/{name}"
+    kind = "bank" if name in config.banks else "client"
+    path = name if "/" in name or name in (PROXY, API) else f"{kind}/{name}"
     try:
         identity = parse_identity(f"spiffe://{config.name}/{path}")
     except ValueError as error:

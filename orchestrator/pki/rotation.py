@@ -95,7 +95,7 @@ class Rollout:
         is_resumable: bool = False,
     ) -> None:
         self._folder = config.folder
-        self._members = config.members
+        self._members = config.members + config.web_members
         self._remote = [member.name for member in config.remote_members]
         self._list_nodes = list_nodes
         self._timeout_s = timeout_s
@@ -105,7 +105,8 @@ class Rollout:
         """Wait until every replica of the node of ``leaf`` uses this certificate on all its connections."""
 
         def is_served(node: NodeReport) -> bool:
-            served, reported = served_serial(self._folder, node["address"], leaf.identity), node["certificate"]
+            served = served_serial(self._folder, node["address"], leaf.identity) if leaf.is_server else serial
+            reported = node["certificate"]
             return served == reported.get("serial") == serial and not reported.get("has_stale_streams")
 
         self._wait(self._names(leaf.name), is_served, "does not use its new certificate")

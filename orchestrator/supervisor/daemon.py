@@ -37,7 +37,7 @@ from interbank.names import match_name
 from nodes.common.failpoints import enable_failpoints, failpoint
 from nodes.common.platform import avoid_child_watcher_threads
 from nodes.common.tasks import cancel_all
-from orchestrator.config.paths import POSTGRES
+from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.faults import ANY
 from orchestrator.supervisor.control import Message, program_fingerprint
@@ -108,7 +108,8 @@ class Supervisor:
             self._add_node(spec)
         await self._stopping.wait()
         failpoint("supervisor.down.requested")
-        # The gateway first, so that payments in flight can finish while the banks still respond.
+        # Callers first, so that payments in flight can finish while the gateway and the banks still respond.
+        await self._stop_nodes(*WEB)
         await self._stop_nodes("gateway")
         failpoint("supervisor.down.gateway-stopped")
         await self._stop_nodes("bank")
@@ -127,8 +128,8 @@ class Supervisor:
             self._nodes[spec.name] = RemoteNode(spec, self._monitor, self._record)
         self._nodes[spec.name].start()
 
-    async def _stop_nodes(self, role: str) -> None:
-        nodes = [node for node in self._managed if node.spec.role == role]
+    async def _stop_nodes(self, *roles: str) -> None:
+        nodes = [node for node in self._managed if node.spec.role in roles]
         for node in nodes:
             node.stop()
         while not all(node.is_down for node in nodes):

@@ -1,4 +1,4 @@
-"""The health checker: a helper process that polls the nodes' status over gRPC for the daemon.
+"""The health checker: a helper process that polls the nodes' status for the daemon.
 
 The daemon cannot do this itself, because a process that has loaded gRPC can deadlock when it forks (grpc#14258).
 The two exchange JSON lines, and the checker exits at the end of its input::
@@ -8,18 +8,22 @@ The two exchange JSON lines, and the checker exits at the end of its input::
     out  {"node": "HDFC", "instance": "...", "responder": "...", "health": {"is_ready": true, ...}}
     out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
 
+A target with a ``url`` is checked over HTTP, any other over gRPC.
 ``instance`` repeats that of the target. ``responder`` is the instance id in the node's response.
 """
 
 import asyncio
 import json
+import ssl
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import click
 import grpc
+from google.protobuf import json_format
 
 from interbank.money import EXPONENTS
 from interbank.names import Identity, PeerKind
@@ -30,12 +34,14 @@ from nodes.common.errors import print_error
 from nodes.common.file_watch import FileWatch
 from nodes.common.tasks import cancel_all
 from nodes.security.tls import reload_server_tls
+from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.control import Message
 
 _STARTUP_INTERVAL_S = 0.05
 _STARTUP_PERIOD_S = 10.0
 """A new node is polled at the startup interval until it is ready, but for no longer than this."""
 _CHECK_TIMEOUT_S = 1.0
+_HTTP_TIMEOUT_S = 3.0
 _CALL_TIMEOUT_S = 60.0
 _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
@@ -102,6 +108,44 @@ class _HealthProbe:
         self._tls = tls
         self._channel = dial(self._target["address"], tls, Identity(tls.identity.cluster, kind, name))
         self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
+
+
+class _HttpProbe:
+    """Requests /readyz from one instance of the API or the console, on a new connection each time."""
+
+    def __init__(self, target: Message, credentials: _OperatorCredentials) -> None:
+        self._target = target
+        self._credentials = credentials
+
+    async def check(self) -> Message:
+        """Return ``responder`` and ``health``, or ``error``."""
+        try:
+            body = await asyncio.wait_for(self._get(), _HTTP_TIMEOUT_S)
+            status = json_format.Parse(body, operator_pb2.GetStatusResponse())
+            return _status_from_proto(status, self._target["role"])
+        except OSError as error:
+            return {"error": _sanitize(str(error)) or f"timed out after {_HTTP_TIMEOUT_S:g} s"}
+        except (ValueError, json_format.ParseError):
+            return {"error": "invalid status"}
+
+    async def close(self) -> None:
+        """Nothing stays open."""
+
+    async def _get(self) -> bytes:
+        tls, context, name = self._credentials.current(), None, None
+        if self._target["url"].startswith("https:"):
+            context = ssl.create_default_context(cadata=tls.ca_pem.decode())
+            context.load_cert_chain(tls.files.certificate, tls.files.key)
+            name = "localhost"
+        host, port = split_address(self._target["address"])
+        reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=name)
+        with closing(writer):
+            writer.write(f"GET /readyz?instance={self._target['instance']} HTTP/1.0\r\n\r\n".encode())
+            try:
+                await reader.readexactly(_RESPONSE_MAX_BYTES)
+            except asyncio.IncompleteReadError as end:
+                return end.partial.partition(b"\r\n\r\n")[2]
+        raise ValueError("it is too large")
 
 
 def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str) -> Message:
@@ -176,7 +220,7 @@ def _sanitize(text: str) -> str:
 
 
 async def _poll(node: str, target: Message, credentials: _OperatorCredentials, interval_s: float) -> None:
-    probe = _HealthProbe(target, credentials)
+    probe = (_HttpProbe if "url" in target else _HealthProbe)(target, credentials)
     startup_until_s = time.monotonic() + _STARTUP_PERIOD_S
     try:
         while True:

@@ -73,6 +73,7 @@ class Health:
             "role": spec.role,
             "address": spec.address,
             "listen": spec.listen,
+            "url": spec.url,
             "version": self.version,
             "certificate_ends_at": self.certificate.get("ends_at") or spec.certificate_ends_at,
             "certificate": self.certificate,
@@ -108,6 +109,7 @@ class HealthMonitor:
     def watch(self, spec: NodeSpec, instance: str) -> None:
         """Start checking this instance of a node."""
         target = {"role": spec.role, "node": spec.node, "address": spec.address, "instance": instance}
+        target |= {"url": spec.url} if spec.url else {}
         self._watched[spec.name] = {"node": spec.name, "target": target}
         self.checker.send(self._watched[spec.name])
 

@@ -20,7 +20,7 @@ class NodeSpec:
 
     name: str
     role: str
-    """``gateway``, ``bank`` or ``postgres``."""
+    """``gateway``, ``bank``, ``postgres``, ``api`` or ``console``."""
     address: str
     """host:port at which this host reaches it."""
     command: list[str]
@@ -31,6 +31,8 @@ class NodeSpec:
     """host:port that it binds; empty for a remote node."""
     replica_of: str = ""
     """For a replica such as ``HDFC-2``, the name of its node."""
+    url: str = ""
+    """Where users reach the API or the console."""
 
     @property
     def node(self) -> str:

@@ -5,8 +5,8 @@ from typing import Any
 
 from nodes.common.location import PostgresLocation
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
-from orchestrator.config.paths import POSTGRES, ClusterFolder
-from orchestrator.proxy.addresses import GATEWAY, Link, split_address
+from orchestrator.config.paths import API, CONSOLE, POSTGRES, WEB, ClusterFolder
+from orchestrator.proxy.addresses import CLIENT, GATEWAY, Link, split_address
 from orchestrator.supervisor.control import Nodes
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.process import module_command
@@ -20,7 +20,7 @@ def make_plan(config: ClusterConfig) -> Plan:
     folder = config.folder
     expiry = expiry_times(folder)
     start_limit, window_s = config.restart.give_up_after
-    nodes = [_node_spec(config, member, expiry.get(member.node, "")) for member in config.members]
+    nodes = [_node_spec(config, each, expiry.get(each.node, "")) for each in config.members + config.web_members]
     if server := config.postgres:
         nodes.append(NodeSpec(POSTGRES, POSTGRES, server.address, postgres_command(config), listen=server.address))
     return Plan(
@@ -67,7 +67,7 @@ def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
     the same accounts again. None can in a test cluster either, whose proxy is configured at the start.
     Databases on the supervised server are created only while that is stopped.
     """
-    running = {node["node"] for node in nodes if node["role"] != POSTGRES}
+    running = {node["node"] for node in nodes if node["role"] in ("gateway", "bank")}
     if config.is_test or not running <= config.nodes.keys():
         return []
     return [name for name, bank in config.banks.items() if name not in running and bank.database != SUPERVISED]
@@ -88,7 +88,7 @@ def postgres_command(config: ClusterConfig) -> list[str]:
 
 
 def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -> list[str]:
-    """Return the command line of a node or replica whose files are in ``folder``, on this host or another."""
+    """Return the command line of a member or web member whose files are in ``folder``, on this host or another."""
     flags = {
         "listen": member.config.listen_address,
         **({"monitoring": member.config.monitoring} if member.config.monitoring else {}),
@@ -98,6 +98,10 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         "key": folder.key(member.node),
         "revoked": folder.revoked,
         "log": folder.logs / f"{member.name}.log",
+    }
+    if member.node in WEB:
+        return _web_command(config, folder, member, flags)
+    flags |= {
         "audit": folder.audit_log(member.name),
         **({"failpoints": folder.failpoint_file(member.node)} if config.is_test else {}),
     }
@@ -149,6 +153,20 @@ def have_caps_changed(config: ClusterConfig) -> bool:
     return not config.folder.caps.exists() or config.folder.caps.read_bytes() != caps_file(config)
 
 
+def _web_command(
+    config: ClusterConfig, folder: ClusterFolder, member: Member, flags: dict[str, object]
+) -> list[str]:
+    # The console bypasses the fault proxy, so that it can show and heal a cut between clients and the gateway.
+    local = config.address_for(CLIENT if member.node == API else CONSOLE, GATEWAY)
+    gateway = local if member.is_local else config.gateway.public_address
+    flags = {**flags, "host": split_address(member.config.address)[0], "gateway": gateway}
+    if member.node == API and config.api:
+        allowed = [word for network in config.api.webhooks.allow for word in ("--webhook-allow", network)]
+        return module_command("nodes.api", **flags) + allowed
+    tls = ["--tls"] if config.console and config.console.has_tls else []
+    return module_command("orchestrator.console", file=folder.config, **flags) + tls
+
+
 def _advertised_address(config: ClusterConfig, member: Member) -> str:
     """Return where the gateway, and the other replicas of a bank, reach one of its processes."""
     is_shared = member.is_replica or not all(gateway.is_local for gateway in config.members_of(GATEWAY))
@@ -156,6 +174,8 @@ def _advertised_address(config: ClusterConfig, member: Member) -> str:
 
 
 def _database_flags(config: ClusterConfig, folder: ClusterFolder, node: str) -> dict[str, object]:
+    if node == CONSOLE:
+        return {}
     location = config.database(node, folder)
     if not isinstance(location, PostgresLocation):
         return {"database": location}
@@ -164,7 +184,7 @@ def _database_flags(config: ClusterConfig, folder: ClusterFolder, node: str) -> 
         "database_password_file": location.password_file,
         "require_standby": location.require_standby,
         "cluster_id": location.cluster_id,
-        "lease_duration": f"{config.nodes[node].lease_duration:g}s",
+        "lease_duration": node != API and f"{config.nodes[node].lease_duration:g}s",
     }
     return {name: value for name, value in flags.items() if value}
 
@@ -172,10 +192,11 @@ def _database_flags(config: ClusterConfig, folder: ClusterFolder, node: str) -> 
 def _node_spec(config: ClusterConfig, member: Member, certificate_ends_at: str) -> NodeSpec:
     return NodeSpec(
         member.name,
-        role="gateway" if member.node == GATEWAY else "bank",
+        role="bank" if member.node in config.banks else member.node,
         address=member.address,
         command=node_command(config, config.folder, member) if member.is_local else [],
         certificate_ends_at=certificate_ends_at,
         listen=member.config.listen_address if member.is_local else "",
         replica_of=member.node if member.is_replica else "",
+        url=config.web[member.node].url if member.node in WEB else "",
     )

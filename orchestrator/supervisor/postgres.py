@@ -49,7 +49,7 @@ def ensure_databases(config: ClusterConfig) -> bool:
     if is_new := not folder.postgres_data.exists():
         _create_server(folder)
     # Every node gets one, so that `migrate` can move it there.
-    missing = [node for node in config.nodes if not folder.postgres_password(node).exists()]
+    missing = [node for node in config.stores if not folder.postgres_password(node).exists()]
     if passwords := {node: secrets.token_hex(24) for node in missing}:
         script = provisioning_script({role_name(node): password for node, password in passwords.items()})
         _run(folder.postgres_data, "sql", script)

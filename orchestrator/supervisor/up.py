@@ -17,7 +17,7 @@ from interbank.names import match_name
 from nodes.common.failpoints import failpoint
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint, load_config
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import POSTGRES, ClusterFolder
+from orchestrator.config.paths import POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import ensure_accounts, read_users
 from orchestrator.output.console import Progress
@@ -86,7 +86,8 @@ def run_in_foreground(
 def is_settled(nodes: Nodes) -> bool:
     """Return whether every local node is ready, or cannot become ready without an operator.
 
-    A bank never becomes ready if the gateway is FATAL or rejects it, and no node does without its database.
+    A bank never becomes ready if the gateway is FATAL or rejects it, and no node does without its database. The
+    API or the console is not awaited once it has failed, as it does for as long as its port is taken.
     """
     roles = {node["role"] for node in nodes}
     is_blocked = bool({"gateway", POSTGRES} & roles - {node["role"] for node in nodes if node["state"] != "FATAL"})
@@ -94,6 +95,7 @@ def is_settled(nodes: Nodes) -> bool:
     return all(
         node["is_ready"]
         or node["state"] in ("FATAL", "REMOTE")
+        or (node["state"] == "BACKOFF" and node["role"] in WEB)
         or (node["state"] == "RUNNING" and (is_blocked or node["node"] in rejected))
         for node in nodes
     )
@@ -236,10 +238,10 @@ def _require_ports(nodes: Iterable[NodeSpec]) -> None:
     deadline_s = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
     for node in nodes:
         if node.listen and (error := _wait_for_port(node.listen, deadline_s)):
-            raise CommandError(
-                f"{node.name} cannot listen at {node.listen}: {error.cause}; "
-                f"{error.remedy} in cluster.yaml, then run `cluster up` again"
-            )
+            problem = f"{node.name} cannot listen at {node.listen}: {error.cause}; {error.remedy} in cluster.yaml"
+            if node.role not in WEB:
+                raise CommandError(f"{problem}, then run `cluster up` again")
+            _notify(f"{problem}. Payments do not depend on it.")
 
 
 def _wait_for_port(address: str, deadline_s: float) -> BindError | None:
@@ -298,7 +300,7 @@ def _update_running_cluster(config: ClusterConfig) -> None:
         new_banks = addable_banks(config, nodes)
         changes = list(refresh(config))
         # A bank that is no longer in cluster.yaml, but still runs, must keep its cap.
-        if have_caps_changed(config) and running <= {*config.nodes, POSTGRES}:
+        if have_caps_changed(config) and running <= {*config.nodes, POSTGRES, *WEB}:
             atomic_write(config.folder.caps, caps_file(config))
             hints = [export_hint(each.name) for each in config.remote_members if each.node == GATEWAY]
             changes.append((GATEWAY, "; ".join(["net debit caps: updated", *hints])))

@@ -8,6 +8,8 @@ The code blocks of a page run in order, in a new cluster folder with free ports:
     yaml      is appended to cluster.yaml, if its first line is ``# cluster.yaml``
     sh        needs another host, root or much time: only its ``cluster`` options and ``make`` targets are checked
 
+The API and the console run only for a page that has the address of either in a code block.
+
 Every line of output that a page shows must appear, in that order. Numbers and ids may differ, except amounts of
 money, and ``...`` stands for any text.
 """
@@ -81,7 +83,7 @@ class Reader:
         definitions = ""  # of functions and variables, for the later commands of the block
         for command, expected in re.findall(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
             status = re.search(r"# exits (\d+)", command)
-            script = definitions + command.replace("50052", str(self.cluster.gateway_port))
+            script = definitions + self.cluster.with_own_ports(command)
             if re.match(r"\w+(\(\) |=\$\()", command):
                 definitions = f"{script}\n"
             output = self.run("bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0)
@@ -95,7 +97,7 @@ class Reader:
 
     def python(self, block):
         program = self.cluster.folder / "test_example.py"
-        program.write_text(block.replace("50052", str(self.cluster.gateway_port)))
+        program.write_text(self.cluster.with_own_ports(block))
         runner = ["-m", "pytest", "-q", "-p", "interbank.testing", "--interbank-cluster=./cluster"]
         self.run(sys.executable, *(runner if "def test_" in block else []), program)
 
@@ -112,7 +114,8 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq") if re.search(rf"\b{name} ", commands)))
     (tmp_path / "payments").mkdir()
-    with RunningCluster(tmp_path / "payments") as cluster:
+    is_web = re.search(r"localhost:(5443|5080)", "".join(block for _, block in code_blocks(page))) is not None
+    with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
         reader = Reader(cluster)
         for language, block in code_blocks(page):
             if language in ("console", "session", "python", "yaml"):

@@ -1,5 +1,6 @@
 """The cluster of `cluster init --replicated` on free ports, with its supervised PostgreSQL server."""
 
+import re
 from pathlib import Path
 
 from orchestrator.config.cluster_yaml import load_config
@@ -14,23 +15,23 @@ from tests.support.tools import skip_for_lack_of
 class ReplicatedCluster(RunningCluster):
     """``run("up")`` starts it, and as a context manager it is stopped at the end. Skips without PostgreSQL."""
 
-    def __init__(self, folder: Path, *, is_test: bool = False, lease_duration: str = "1.5s") -> None:
+    def __init__(
+        self, folder: Path, *, is_test: bool = False, is_web: bool = False, lease_duration: str = "1.5s"
+    ) -> None:
         try:
             find_programs()
         except CommandError:
             skip_for_lack_of("PostgreSQL's initdb and postgres")
         self.folder = folder
-        path, _ = init_folder(folder, is_replicated=True)
+        path, _ = init_folder(folder, is_replicated=True, has_web=is_web)
         assign_free_ports(path, always=True)
-        lines = path.read_text().splitlines(keepends=True)
-        text = "".join(
-            line + line.replace("database: supervised", f"lease_duration: {lease_duration}")
-            if line.strip() == "database: supervised"
-            else line
-            for line in lines
-        )
+        text = re.sub(r"(?m)^( +)replicas: .*\n", rf"\g<0>\1lease_duration: {lease_duration}\n", path.read_text())
+        if is_web:
+            text = re.sub(r"# (?=demo: |webhooks: )", "", text)
         path.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         self.config = load_config(path)
+        if is_web:
+            self.api_url, self.console_url = (each.url for each in self.config.web.values())
 
     def leader(self, node: str) -> str | None:
         """Return the replica that leads ``node``, such as ``HDFC-2``, as of the last health check."""

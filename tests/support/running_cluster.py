@@ -45,17 +45,26 @@ def _handle(folder: Path, password: str = "") -> ClusterHandle:
 class RunningCluster:
     """A folder made by `cluster init`, in which `run` runs commands. ``is_test`` selects ``profile: test``.
 
-    As a context manager, it stops the cluster at the end.
+    With ``is_web`` it has the checkout's cluster.yaml: the API at ``api_url``, the console at ``console_url``,
+    ``demo: true`` and webhooks to loopback. As a context manager, it stops the cluster at the end.
     """
 
-    def __init__(self, folder: Path, *, is_test: bool = False) -> None:
+    def __init__(self, folder: Path, *, is_test: bool = False, is_web: bool = False) -> None:
         self.folder = folder
-        init_folder(folder)
-        self.ports = {default: str(reserve_port()) for default in ("50052", "60051", "60052", "60053")}
-        config = folder / "cluster.yaml"
-        text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), config.read_text())
+        config, _ = init_folder(folder, has_web=False)
+        defaults = ("50052", "60051", "60052", "60053", *(("5443", "5080") if is_web else ()))
+        self.ports = {default: str(reserve_port()) for default in defaults}
+        template = (ROOT / "cluster.yaml" if is_web else config).read_text()
+        text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), template)
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         self.gateway_port = int(self.ports["50052"])
+        if is_web:
+            self.api_url = f"https://localhost:{self.ports['5443']}"
+            self.console_url = f"http://localhost:{self.ports['5080']}"
+
+    def with_own_ports(self, text: str) -> str:
+        """Replace the default ports of the gateway, the API and the console in an example with this cluster's."""
+        return re.sub(r"\b(50052|5443|5080)\b", lambda port: self.ports.get(port[0], port[0]), text)
 
     def __enter__(self) -> Self:
         return self

@@ -36,7 +36,7 @@ from zoneinfo import ZoneInfo
 
 from interbank.sanitize import describe_character, quote
 
-_RESERVED_BANK_NAMES = "AUDIT|CLIENT|GATEWAY|HEALTH-CHECKER|OPERATOR|OUTBOX|PROXY|SHELL|SUPERVISOR"
+_RESERVED_BANK_NAMES = "API|AUDIT|CLIENT|CONSOLE|GATEWAY|HEALTH-CHECKER|OPERATOR|OUTBOX|PROXY|SHELL|SUPERVISOR"
 """In lower case these name other files, certificates and targets of commands, and some disks ignore case."""
 _BANK_NAME = re.compile(rf"(?=.{{1,32}}$)(?!({_RESERVED_BANK_NAMES})$)[A-Z0-9]+(-[A-Z0-9]+)*")
 _USER_NAME = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9._-]{0,63}(?<!\.)")

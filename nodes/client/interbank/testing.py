@@ -54,7 +54,7 @@ class Cluster:
         self._clients = ExitStack()
         self._is_disturbed = False
         self.folder.mkdir(parents=True, exist_ok=True)
-        self.run("init", "--free-ports")
+        self.run("init", "--free-ports", "--no-web")
         with (self.folder / "cluster.yaml").open("a", encoding="utf-8") as config:
             config.write("\nprofile: test\n")
         # The supervisor stops all nodes when the only write end of this pipe is closed.
