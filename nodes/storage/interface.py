@@ -16,7 +16,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Self
+from typing import Any, Self
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.file_watch import FileWatch
@@ -29,6 +29,12 @@ from nodes.core.models import Contradiction, Decision, PaymentKey, Record, Trans
 from nodes.core.records import BankRecords, GatewayRecords, PasswordOverride, Recovery
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
+
+API = "api"
+"""The name under which the HTTP API owns its database."""
+
+Statement = tuple[str, tuple[Any, ...]]
+"""SQL that both databases accept, with the placeholders $1, $2 and so on, and their values."""
 
 
 class DatabaseError(ConfigError):
@@ -364,6 +370,18 @@ class Follower(ABC):
         await self.close()
 
 
+class Executor(ABC):
+    """Runs portable SQL on the API's database. It connects when it is used, and again after a failure."""
+
+    @abstractmethod
+    async def run(self, *statements: Statement) -> list[tuple[Any, ...]]:
+        """Commit the statements atomically and durably, and return the last one's rows. Raises `DatabaseError`."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close the connection."""
+
+
 class Database(ABC):
     """The place where one node keeps its data. ``str`` gives its name for messages.
 
@@ -409,6 +427,10 @@ class Database(ABC):
     @abstractmethod
     async def open_bank(self, bank: str) -> BankStore:
         """Like `open_gateway`, for the ledger of ``bank``. It refuses the ledger of another bank."""
+
+    @abstractmethod
+    def open_api(self) -> Executor:
+        """Return what `nodes.storage.webhooks.WebhookStore` runs on. Its first use creates or migrates tables."""
 
     @abstractmethod
     def read_gateway(self) -> AbstractContextManager[GatewayRecords]:

@@ -26,7 +26,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.codec import payment_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context, current_caller, current_principal
-from nodes.rpc.errors import Unavailable, invalid_fields
+from nodes.rpc.errors import NotFound, Unavailable, invalid_fields
 
 _BEGINNING = "start"
 """The cursor of a feed that has no events yet."""
@@ -64,19 +64,19 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
     ) -> AsyncIterator[pb.WatchEventsResponse]:
         """Send the user's events until the session ends or the gateway stops."""
         user, token_id = self._payments.authorize_subject(request.user), current_principal().token_id
-        cursor, is_first = request.after, True
         with self._open_stream({user, token_id}) as wakeup:
-            while True:
-                wakeup.clear()  # before the read, so that a decision during it is not missed
-                page = await self._engine.query(partial(_read_page, user, cursor, _PAGE_SIZE_DEFAULT))
-                self._require_open()
-                if page.events or is_first:
-                    yield pb.WatchEventsResponse(events=page.events, cursor=page.cursor)
-                cursor, is_first = page.cursor, False
-                if not page.has_more:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(self._sessions.remaining_s(token_id)):
-                            await wakeup.wait()
+            async for page in self._watch(user, request.after, wakeup, token_id):
+                yield pb.WatchEventsResponse(events=page.events, cursor=page.cursor)
+
+    async def WatchUserEvents(
+        self, request: pb.WatchUserEventsRequest, context: Context
+    ) -> AsyncIterator[pb.WatchUserEventsResponse]:
+        """Send the events of any user to the HTTP API, for as long as that user is enabled."""
+        self._require_enabled(request.user)
+        with self._open_stream({request.user}) as wakeup:
+            async for page in self._watch(request.user, request.after, wakeup, None):
+                self._require_enabled(request.user)
+                yield pb.WatchUserEventsResponse(events=page.events, cursor=page.cursor)
 
     async def GetStatements(
         self, request: pb.GetStatementsRequest, context: Context
@@ -100,6 +100,23 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
             await asyncio.wait(self._streams, timeout=_DRAIN_S)
             await cancel_all(*self._streams)
 
+    async def _watch(
+        self, user: str, cursor: str, wakeup: asyncio.Event, token_id: str | None
+    ) -> AsyncIterator[pb.ListEventsResponse]:
+        """Yield the first page, and then each one that has events. ``token_id`` is the caller's session."""
+        is_first = True
+        while True:
+            wakeup.clear()  # before the read, so that a decision during it is not missed
+            page = await self._engine.query(partial(_read_page, user, cursor, _PAGE_SIZE_DEFAULT))
+            self._require_open()
+            if page.events or is_first:
+                yield page
+            cursor, is_first = page.cursor, False
+            if not page.has_more:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._sessions.remaining_s(token_id) if token_id else None):
+                        await wakeup.wait()
+
     @contextmanager
     def _open_stream(self, names: Set[str] = frozenset()) -> Iterator[asyncio.Event]:
         """Register the current call, and provide an event that `_wake` sets for any of ``names``."""
@@ -122,7 +139,12 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         if self._is_stopping:
             raise Unavailable("the gateway is stopping; retry later", retry_after_s=_RETRY_AFTER_S)
         caller = current_caller()
-        self._sessions.authenticate(caller.token, caller.thumbprint)
+        if caller.principal is not None:
+            self._sessions.authenticate(caller.token, caller.thumbprint)
+
+    def _require_enabled(self, user: str) -> None:
+        if not self._sessions.is_enabled(user):
+            raise NotFound("this user is disabled or does not exist")
 
     def _wake_parties(self, decisions: Collection[Decision]) -> None:
         if self._wakeups:

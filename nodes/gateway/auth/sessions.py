@@ -132,6 +132,10 @@ class SessionManager:
             raise Unauthenticated("this session has ended: log in again", about=claims.user)
         return Principal(claims.user, claims.role, claims.token_id)
 
+    def is_enabled(self, user: str) -> bool:
+        """Return whether ``user`` exists and is not disabled."""
+        return user in self._users
+
     def remaining_s(self, token_id: str) -> float:
         """Return the seconds until a session expires, which are not positive if it has ended."""
         return self._deadlines.get(token_id, 0) - self._monotonic()

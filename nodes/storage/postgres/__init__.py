@@ -7,6 +7,7 @@ schema          checks the server and the database's owner, and migrates it
 tables          inserts and selects records
 lease           the follower, which takes the lease
 gateway, bank   the stores; `store` has the fence, and what else they share
+executor        runs the SQL of the API's store
 reader          reads the database of a stopped node
 """
 
@@ -20,6 +21,7 @@ from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.storage.interface import BankStore, Database, DatabaseError, DatabaseInUse, GatewayStore, Store
 from nodes.storage.postgres import schema
 from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.executor import PostgresExecutor
 from nodes.storage.postgres.gateway import unknown_banks
 from nodes.storage.postgres.lease import FOLLOWER_TIMEOUT_S, PostgresFollower, await_expiry, in_use
 from nodes.storage.postgres.reader import bank_records, block_on, gateway_records
@@ -52,6 +54,9 @@ class PostgresDatabase(Database):
 
     async def open_bank(self, bank: str) -> BankStore:
         return cast("BankStore", await self._open(bank))
+
+    def open_api(self) -> PostgresExecutor:
+        return PostgresExecutor(self.location, self._schema)
 
     async def _open(self, node: str) -> Store:
         connection = await self._connect_as(node)

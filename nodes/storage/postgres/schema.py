@@ -8,7 +8,7 @@ from pathlib import Path
 from psycopg.sql import Literal
 
 from nodes.core.records import GATEWAY
-from nodes.storage.interface import DatabaseError, DatabaseUnavailable, SchemaVersionError
+from nodes.storage.interface import API, DatabaseError, DatabaseUnavailable, SchemaVersionError
 from nodes.storage.postgres.connection import Connection
 
 LONG_TIMEOUT_S = 600
@@ -16,6 +16,8 @@ LONG_TIMEOUT_S = 600
 NO_STANDBY = "synchronous_standby_names is empty, but require_standby is set: configure a synchronous standby"
 
 _MIGRATIONS = Path(__file__).with_name("migrations")
+_SHARED_MIGRATIONS = Path(__file__).parents[1] / "sqlite" / "migrations"
+"""Those of the API are portable."""
 _VERSION_MIN = 15
 _REQUIRED = {
     "fsync": ("on",),
@@ -99,7 +101,8 @@ async def read_owner(connection: Connection, node: str | None = None) -> tuple[s
             f" this one, write its id {cluster_id} into certs/ca/cluster-id"
         )
     if node and _kind(node) != _kind(owner):
-        raise DatabaseError(f"{location} is not the database of a {_kind(node)}, but of {owner}: correct the URL")
+        wanted = "the API" if node == API else f"a {_kind(node)}"
+        raise DatabaseError(f"{location} is not the database of {wanted}, but of {owner}: correct the URL")
     if version > (expected := len(migrations(owner))):
         raise SchemaVersionError(
             f"{location} was written by a newer version of this program (schema version {version}, expected"
@@ -130,8 +133,8 @@ async def prepare(connection: Connection, schema: str, node: str) -> None:
 
 def migrations(node: str) -> list[Path]:
     """Return the files of all migrations of the database of ``node``, in order."""
-    return sorted((_MIGRATIONS / _kind(node)).glob("*.sql"))
+    return sorted(((_SHARED_MIGRATIONS if node == API else _MIGRATIONS) / _kind(node)).glob("*.sql"))
 
 
 def _kind(node: str) -> str:
-    return GATEWAY if node == GATEWAY else "bank"
+    return node if node in (GATEWAY, API) else "bank"

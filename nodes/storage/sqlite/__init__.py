@@ -3,6 +3,7 @@
 database, schema   open a file for durable commits, and migrate it
 tables             inserts and selects records
 gateway, bank      the stores; `store` has what they share
+executor           runs the SQL of the API's store
 reader             reads the file of a stopped node
 """
 
@@ -15,6 +16,7 @@ from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage.interface import Database
 from nodes.storage.sqlite import reader
 from nodes.storage.sqlite.bank import SqliteBankStore, has_payments
+from nodes.storage.sqlite.executor import SqliteExecutor
 from nodes.storage.sqlite.gateway import SqliteGatewayStore, unknown_banks
 from nodes.storage.sqlite.schema import migrate
 from nodes.storage.sqlite.swap import staging_path, swap_in
@@ -48,6 +50,9 @@ class SqliteDatabase(Database):
 
     async def open_bank(self, bank: str) -> SqliteBankStore:
         return await SqliteBankStore.open(self.path, bank)
+
+    def open_api(self) -> SqliteExecutor:
+        return SqliteExecutor(self.path)
 
     def read_gateway(self) -> AbstractContextManager[GatewayRecords]:
         return reader.read(self.path, "gateway", reader.gateway_records)

@@ -67,7 +67,7 @@ def open_database(path: Path, schema: Schema) -> apsw.Connection:
         )
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _create_private(path)
+        create_private(path)
         connection = connect_unmodified(path, schema)
         try:
             _configure(connection)
@@ -111,7 +111,7 @@ def wal_path(database: Path) -> Path:
     return database.with_name(f"{database.name}-wal")
 
 
-def _create_private(path: Path) -> None:
+def create_private(path: Path) -> None:
     """Create the file if it is missing, and restrict it to its owner. A new WAL inherits its mode.
 
     An existing file is never opened here, because closing it would release this process's POSIX locks on it.

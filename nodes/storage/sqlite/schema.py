@@ -1,4 +1,4 @@
-"""The two schemas, each defined by its numbered files in migrations/.
+"""The schemas, each defined by its numbered files in migrations/.
 
 A database states in its header which schema it has (application_id), and how many of that schema's migrations
 were applied to it (user_version). To change a schema, add the next file. Never edit a released one, not even a
@@ -14,10 +14,14 @@ import apsw
 
 from nodes.storage.interface import DatabaseError, SchemaVersionError
 
-Schema = Literal["gateway", "bank"]
+Schema = Literal["gateway", "bank", "api"]
 
 _MIGRATIONS = Path(__file__).with_name("migrations")
-_APPLICATION_IDS: dict[Schema, int] = {"gateway": int.from_bytes(b"IBgw"), "bank": int.from_bytes(b"IBbk")}
+_APPLICATION_IDS: dict[Schema, int] = {
+    "gateway": int.from_bytes(b"IBgw"),
+    "bank": int.from_bytes(b"IBbk"),
+    "api": int.from_bytes(b"IBap"),
+}
 
 
 def migrate(connection: apsw.Connection, schema: Schema) -> bool:
@@ -44,7 +48,7 @@ def pending_migrations(connection: apsw.Connection, schema: Schema) -> tuple[str
 
 
 def check_version(connection: apsw.Connection, path: Path, schema: Schema | None) -> None:
-    """Raise `DatabaseError` unless the database has ``schema`` or can be migrated to it. None means either."""
+    """Raise `DatabaseError` unless the database has ``schema`` or can be migrated to it. None means any."""
     application_id, version = connection.pragma("application_id"), connection.pragma("user_version")
     if version == 0:
         return  # A crash before the first commit leaves this.
@@ -52,7 +56,8 @@ def check_version(connection: apsw.Connection, path: Path, schema: Schema | None
     if application_id == 0:
         writer = f"an older version of this program (schema version {version}, which cannot be migrated)"
     elif found is None or schema not in (None, found) or version < 0:
-        raise DatabaseError(f"{path} is not the database of a {schema or 'node'}: use the right --database")
+        owner = "the API" if schema == "api" else f"a {schema or 'node'}"
+        raise DatabaseError(f"{path} is not the database of {owner}: use the right --database")
     elif version > (expected := len(_migrations(found))):
         writer = f"a newer version of this program (schema version {version}, expected {expected})"
     else:

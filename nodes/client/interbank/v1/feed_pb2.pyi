@@ -148,6 +148,45 @@ class WatchEventsResponse(google.protobuf.message.Message):
 Global___WatchEventsResponse: typing_extensions.TypeAlias = WatchEventsResponse
 
 @typing.final
+class WatchUserEventsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    after: builtins.str
+    """As in ListEventsRequest."""
+    user: builtins.str
+    def __init__(
+        self,
+        *,
+        after: builtins.str = ...,
+        user: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "user", b"user"]) -> None: ...
+
+Global___WatchUserEventsRequest: typing_extensions.TypeAlias = WatchUserEventsRequest
+
+@typing.final
+class WatchUserEventsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EVENTS_FIELD_NUMBER: builtins.int
+    CURSOR_FIELD_NUMBER: builtins.int
+    cursor: builtins.str
+    """Continues after this message. Never empty."""
+    @property
+    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Event]: ...
+    def __init__(
+        self,
+        *,
+        events: collections.abc.Iterable[Global___Event] | None = ...,
+        cursor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "events", b"events"]) -> None: ...
+
+Global___WatchUserEventsResponse: typing_extensions.TypeAlias = WatchUserEventsResponse
+
+@typing.final
 class GetStatementsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

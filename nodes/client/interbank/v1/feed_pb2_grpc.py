@@ -44,6 +44,11 @@ class FeedServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_feed__pb2.WatchEventsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_feed__pb2.WatchEventsResponse.FromString,
                 _registered_method=True)
+        self.WatchUserEvents = channel.unary_stream(
+                '/interbank.v1.FeedService/WatchUserEvents',
+                request_serializer=interbank_dot_v1_dot_feed__pb2.WatchUserEventsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_feed__pb2.WatchUserEventsResponse.FromString,
+                _registered_method=True)
         self.GetStatements = channel.unary_stream(
                 '/interbank.v1.FeedService/GetStatements',
                 request_serializer=interbank_dot_v1_dot_feed__pb2.GetStatementsRequest.SerializeToString,
@@ -70,6 +75,15 @@ class FeedServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchUserEvents(self, request, context):
+        """Like WatchEvents, but for the sender of webhooks, which names any user and has no session.
+        It ends with NOT_FOUND, before any further event, if the user is disabled or does not exist.
+        A connection carries at most 80 calls at once, so spread these over connections of their own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetStatements(self, request, context):
         """Sends a statement for each account, in parts, all as of one point in the user's feed.
         They are complete only if the stream ends with OK. The accounts' banks must be available.
@@ -90,6 +104,11 @@ def add_FeedServiceServicer_to_server(servicer, server):
                     servicer.WatchEvents,
                     request_deserializer=interbank_dot_v1_dot_feed__pb2.WatchEventsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_feed__pb2.WatchEventsResponse.SerializeToString,
+            ),
+            'WatchUserEvents': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchUserEvents,
+                    request_deserializer=interbank_dot_v1_dot_feed__pb2.WatchUserEventsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_feed__pb2.WatchUserEventsResponse.SerializeToString,
             ),
             'GetStatements': grpc.unary_stream_rpc_method_handler(
                     servicer.GetStatements,
@@ -151,6 +170,33 @@ class FeedService(object):
             '/interbank.v1.FeedService/WatchEvents',
             interbank_dot_v1_dot_feed__pb2.WatchEventsRequest.SerializeToString,
             interbank_dot_v1_dot_feed__pb2.WatchEventsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchUserEvents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/interbank.v1.FeedService/WatchUserEvents',
+            interbank_dot_v1_dot_feed__pb2.WatchUserEventsRequest.SerializeToString,
+            interbank_dot_v1_dot_feed__pb2.WatchUserEventsResponse.FromString,
             options,
             channel_credentials,
             insecure,

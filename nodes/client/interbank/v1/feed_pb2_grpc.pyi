@@ -63,6 +63,22 @@ _FeedServiceWatchEventsType = typing_extensions.TypeVar(
     ],
 )
 
+_FeedServiceWatchUserEventsType = typing_extensions.TypeVar(
+    '_FeedServiceWatchUserEventsType',
+    grpc.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchUserEventsRequest,
+        interbank.v1.feed_pb2.WatchUserEventsResponse,
+    ],
+    grpc.aio.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchUserEventsRequest,
+        interbank.v1.feed_pb2.WatchUserEventsResponse,
+    ],
+    default=grpc.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchUserEventsRequest,
+        interbank.v1.feed_pb2.WatchUserEventsResponse,
+    ],
+)
+
 _FeedServiceGetStatementsType = typing_extensions.TypeVar(
     '_FeedServiceGetStatementsType',
     grpc.UnaryStreamMultiCallable[
@@ -79,7 +95,7 @@ _FeedServiceGetStatementsType = typing_extensions.TypeVar(
     ],
 )
 
-class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWatchEventsType, _FeedServiceGetStatementsType]):
+class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWatchEventsType, _FeedServiceWatchUserEventsType, _FeedServiceGetStatementsType]):
     @typing.overload
     def __init__(self: FeedServiceStub[
         grpc.UnaryUnaryMultiCallable[
@@ -89,6 +105,10 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
         grpc.UnaryStreamMultiCallable[
             interbank.v1.feed_pb2.WatchEventsRequest,
             interbank.v1.feed_pb2.WatchEventsResponse,
+        ],
+        grpc.UnaryStreamMultiCallable[
+            interbank.v1.feed_pb2.WatchUserEventsRequest,
+            interbank.v1.feed_pb2.WatchUserEventsResponse,
         ],
         grpc.UnaryStreamMultiCallable[
             interbank.v1.feed_pb2.GetStatementsRequest,
@@ -107,6 +127,10 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
             interbank.v1.feed_pb2.WatchEventsResponse,
         ],
         grpc.aio.UnaryStreamMultiCallable[
+            interbank.v1.feed_pb2.WatchUserEventsRequest,
+            interbank.v1.feed_pb2.WatchUserEventsResponse,
+        ],
+        grpc.aio.UnaryStreamMultiCallable[
             interbank.v1.feed_pb2.GetStatementsRequest,
             interbank.v1.feed_pb2.GetStatementsResponse,
         ],
@@ -119,6 +143,12 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     """Sends the events after a cursor, and then each new one. The first message comes at once,
     even if it has no events. The stream ends with UNAUTHENTICATED when its session does, and
     with UNAVAILABLE when the gateway stops or fails over. Call again with the last cursor.
+    """
+
+    WatchUserEvents: _FeedServiceWatchUserEventsType
+    """Like WatchEvents, but for the sender of webhooks, which names any user and has no session.
+    It ends with NOT_FOUND, before any further event, if the user is disabled or does not exist.
+    A connection carries at most 80 calls at once, so spread these over connections of their own.
     """
 
     GetStatements: _FeedServiceGetStatementsType
@@ -134,6 +164,10 @@ FeedServiceAsyncStub: typing_extensions.TypeAlias = FeedServiceStub[
     grpc.aio.UnaryStreamMultiCallable[
         interbank.v1.feed_pb2.WatchEventsRequest,
         interbank.v1.feed_pb2.WatchEventsResponse,
+    ],
+    grpc.aio.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchUserEventsRequest,
+        interbank.v1.feed_pb2.WatchUserEventsResponse,
     ],
     grpc.aio.UnaryStreamMultiCallable[
         interbank.v1.feed_pb2.GetStatementsRequest,
@@ -159,6 +193,17 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         """Sends the events after a cursor, and then each new one. The first message comes at once,
         even if it has no events. The stream ends with UNAUTHENTICATED when its session does, and
         with UNAVAILABLE when the gateway stops or fails over. Call again with the last cursor.
+        """
+
+    @abc.abstractmethod
+    def WatchUserEvents(
+        self,
+        request: interbank.v1.feed_pb2.WatchUserEventsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.WatchUserEventsResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.WatchUserEventsResponse]]:
+        """Like WatchEvents, but for the sender of webhooks, which names any user and has no session.
+        It ends with NOT_FOUND, before any further event, if the user is disabled or does not exist.
+        A connection carries at most 80 calls at once, so spread these over connections of their own.
         """
 
     @abc.abstractmethod

@@ -1,0 +1,65 @@
+"""Runs the statements of `nodes.storage.webhooks` on a SQLite file, in a thread of its own.
+
+Unlike the file of the gateway or a bank, this one is not locked exclusively, so that a backup can read it.
+"""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import apsw
+
+from nodes.storage.columns import Row
+from nodes.storage.interface import DatabaseError, DatabaseUnavailable, Executor, Statement
+from nodes.storage.sqlite.database import create_private
+from nodes.storage.sqlite.schema import check_version, migrate
+
+_BUSY_TIMEOUT_MS = 2000
+
+
+class SqliteExecutor(Executor):
+    """The API's store in the file at ``path``."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._connection: apsw.Connection | None = None
+        self._thread = ThreadPoolExecutor(1, "sqlite")
+
+    async def run(self, *statements: Statement) -> list[Row]:
+        return await asyncio.wrap_future(self._thread.submit(self._run, *statements))
+
+    async def close(self) -> None:
+        await asyncio.wrap_future(self._thread.submit(self._close))
+        self._thread.shutdown()
+
+    def _run(self, *statements: Statement) -> list[Row]:
+        rows: list[Row] = []
+        try:
+            with self._connection or self._open() as connection:
+                for sql, parameters in statements:
+                    rows = connection.execute(sql.replace("$", "?"), parameters).fetchall()
+        except BaseException as error:
+            self._close()
+            if isinstance(error, apsw.NotADBError | apsw.CorruptError):
+                raise DatabaseError(f"{self._path} is corrupt: restore the newest intact copy") from error
+            if isinstance(error, apsw.Error | OSError):
+                kind = DatabaseError if isinstance(error, apsw.ConstraintError) else DatabaseUnavailable
+                raise kind(f"cannot use {self._path}: {error}") from error
+            raise
+        return rows
+
+    def _open(self) -> apsw.Connection:
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_private(self._path)
+        connection = self._connection = apsw.Connection(str(self._path))
+        connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
+        check_version(connection, self._path, "api")
+        connection.pragma("journal_mode", "WAL")
+        connection.execute("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA foreign_keys = ON")
+        migrate(connection, "api")
+        return connection
+
+    def _close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection:
+            connection.close(force=True)

@@ -1,0 +1,219 @@
+"""The store of the HTTP API: webhook endpoints, their deliveries, and a log of attempts.
+
+One set of SQL serves both databases. It is meant for one API process: nothing claims a delivery, so a second
+process would send each event again. Times are in seconds since 1970. Text must not contain NUL.
+"""
+
+# ruff: noqa: S608 - only names of columns and placeholders are interpolated
+
+import secrets
+import time
+from collections.abc import Iterable
+from contextlib import aclosing
+from typing import Any
+
+from msgspec import field
+from msgspec.structs import asdict, astuple
+
+from nodes.common.location import Location
+from nodes.core.models import Record
+from nodes.storage import database_at
+from nodes.storage.columns import Row
+from nodes.storage.interface import Database, Statement
+
+_BATCH_ROWS = 1000
+
+
+class Endpoint(Record, frozen=True):
+    """A URL to which a user's events are sent."""
+
+    id: str
+    user: str
+    url: str
+    secret: str
+    cursor: str
+    """The position in the user's feed up to which events have been enqueued."""
+    created_at: float
+    description: str = ""
+    event_types: tuple[str, ...] = ()
+    """Empty for all types. A type contains no white space."""
+    previous_secret: str = ""
+    previous_secret_expires_at: float = 0.0
+    disabled_reason: str = ""
+    """Empty while it is enabled."""
+
+    def __repr__(self) -> str:
+        return f"Endpoint({self.id!r})"  # without the secrets
+
+
+class Delivery(Record, frozen=True):
+    """One event for one endpoint."""
+
+    endpoint_id: str
+    event_id: str
+    event_type: str
+    payment_id: str
+    payload: bytes
+    next_attempt_at: float | None
+    """None once it has succeeded or was given up. It can still be retried, until it is pruned."""
+    attempts: int = 0
+    first_attempt_at: float | None = None
+
+
+class Attempt(Record, frozen=True):
+    """One request to an endpoint, and its result."""
+
+    endpoint_id: str
+    event_id: str
+    event_type: str
+    payment_id: str
+    attempted_at: float
+    status_code: int | None
+    """None if there was no response."""
+    error: str
+    duration_ms: int
+    next_attempt_at: float | None
+    """None if this was the last attempt."""
+    id: str = field(default_factory=lambda: f"att_{time.time_ns():016x}{secrets.token_hex(4)}")
+    """Ids ascend with time."""
+
+
+class WebhookStore:
+    """Connects when it is first used, and again after a failure. Tasks of one event loop may call it concurrently.
+
+    Each write is atomic, and durable when it returns. A write for an endpoint that was deleted does nothing.
+    Every method raises `DatabaseUnavailable` if a later call may succeed, and otherwise its base class
+    `DatabaseError`. The outcome of a write is then unknown.
+    """
+
+    def __init__(self, location: Location | Database) -> None:
+        self._executor = (location if isinstance(location, Database) else database_at(location)).open_api()
+        self._run = self._executor.run
+
+    async def connect(self) -> None:
+        """Connect now, and create or migrate the tables."""
+        await self._run()
+
+    async def aclose(self) -> None:
+        """Close it."""
+        await self._executor.close()
+
+    async def add_endpoint(self, endpoint: Endpoint) -> None:
+        """Insert an endpoint, whose id must be new."""
+        row = tuple(_to_columns(asdict(endpoint)).values())
+        await self._run((f"INSERT INTO endpoint VALUES ({_placeholders(row)})", row))
+
+    async def endpoints(self, user: str | None = None) -> list[Endpoint]:
+        """Return the endpoints of ``user``, or of all users, newest first."""
+        where, parameters = ("", ()) if user is None else ('WHERE "user" = $1', (user,))
+        rows = await self._run((f"SELECT * FROM endpoint {where} ORDER BY created_at DESC, id", parameters))
+        return [_to_endpoint(row) for row in rows]
+
+    async def endpoint(self, endpoint_id: str) -> Endpoint | None:
+        """Return an endpoint, whoever its user is, or None."""
+        rows = await self._run(("SELECT * FROM endpoint WHERE id = $1", (endpoint_id,)))
+        return _to_endpoint(rows[0]) if rows else None
+
+    async def update_endpoint(self, endpoint_id: str, **changes: Any) -> Endpoint | None:
+        """Set only the given fields of `Endpoint`. Return the result, or None if there is no such endpoint."""
+        assert changes.keys() <= set(Endpoint.__struct_fields__)
+        columns = _to_columns({"id": endpoint_id, **changes})
+        assignments = ", ".join(f'"{name}" = ${number}' for number, name in enumerate(columns, 1))
+        sql = f"UPDATE endpoint SET {assignments} WHERE id = $1 RETURNING *"
+        rows = await self._run((sql, tuple(columns.values())))
+        return _to_endpoint(rows[0]) if rows else None
+
+    async def delete_endpoint(self, endpoint_id: str) -> None:
+        """Delete an endpoint with its deliveries and attempts."""
+        await self._run(("DELETE FROM endpoint WHERE id = $1", (endpoint_id,)))
+
+    async def enqueue(self, endpoint_id: str, deliveries: Iterable[Delivery], cursor: str | None = None) -> None:
+        """Insert deliveries and, if given, set the endpoint's cursor. An event that exists already starts over."""
+        restart = """ON CONFLICT (endpoint_id, event_id) DO UPDATE SET next_attempt_at = excluded.next_attempt_at,
+            attempts = excluded.attempts, first_attempt_at = excluded.first_attempt_at"""
+        advance = "UPDATE endpoint SET cursor = coalesce($2, cursor) WHERE id = $1", (endpoint_id, cursor)
+        await self._run(*(_insert("delivery", astuple(each), restart) for each in deliveries), advance)
+
+    async def pending(self, endpoint_id: str, limit: int) -> list[Delivery]:
+        """Return unfinished deliveries by ``next_attempt_at``: those that are due, and then those that are not."""
+        sql = """SELECT * FROM delivery WHERE endpoint_id = $1 AND next_attempt_at IS NOT NULL
+            ORDER BY next_attempt_at LIMIT $2"""
+        return [Delivery(*row) for row in await self._run((sql, (endpoint_id, limit)))]
+
+    async def retry(self, endpoint_id: str, event_id: str, at: float) -> Delivery | None:
+        """Make a delivery due at ``at``, even if it has finished. Return it, or None if there is none."""
+        sql = "UPDATE delivery SET next_attempt_at = $3 WHERE endpoint_id = $1 AND event_id = $2 RETURNING *"
+        rows = await self._run((sql, (endpoint_id, event_id, at)))
+        return Delivery(*rows[0]) if rows else None
+
+    async def record(self, attempts: Iterable[Attempt]) -> None:
+        """Log attempts. Count each on its delivery, and reschedule or finish that by its ``next_attempt_at``."""
+        reschedule = """UPDATE delivery SET attempts = attempts + 1, next_attempt_at = $3,
+            first_attempt_at = coalesce(first_attempt_at, $4) WHERE endpoint_id = $1 AND event_id = $2"""
+        statements = []
+        for each in attempts:
+            statements.append(_insert("attempt", astuple(each), "ON CONFLICT DO NOTHING"))
+            statements.append(
+                (reschedule, (each.endpoint_id, each.event_id, each.next_attempt_at, each.attempted_at))
+            )
+        await self._run(*statements)
+
+    async def attempts(
+        self, user: str, limit: int, *, endpoint_id: str = "", payment_id: str = "", before: str = ""
+    ) -> list[Attempt]:
+        """Return a user's attempts, newest first. ``before`` is the id of the last one of the previous page."""
+        filters = {"payment_id =": payment_id, "id <": before}
+        filters = {test: value for test, value in filters.items() if value}
+        where = "".join(f" AND {test} ${number}" for number, test in enumerate(filters, 3))
+        sql = f"SELECT * FROM attempt WHERE endpoint_id = $1 {where} ORDER BY id DESC LIMIT $2"
+        # A join would sort the user's whole log.
+        found: list[Attempt] = []
+        for endpoint in await self.endpoints(user):
+            if endpoint_id in ("", endpoint.id):
+                found += [Attempt(*row) for row in await self._run((sql, (endpoint.id, limit, *filters.values())))]
+        return sorted(found, key=lambda attempt: attempt.id, reverse=True)[:limit]
+
+    async def prune(self, before: float) -> None:
+        """Delete the attempts before a time, and the finished deliveries that were first attempted before it."""
+        for table, key, condition in (
+            ("attempt", "id", "attempted_at < $1"),
+            ("delivery", "endpoint_id, event_id", "next_attempt_at IS NULL AND first_attempt_at < $1"),
+        ):
+            some = f"SELECT {key} FROM {table} WHERE {condition} LIMIT {_BATCH_ROWS}"
+            while await self._run((f"DELETE FROM {table} WHERE ({key}) IN ({some}) RETURNING 1", (before,))):
+                pass
+
+
+async def copy_webhooks(source: Database, target: Database) -> None:
+    """Copy the store at ``source``, which may be in use, into the empty ``target``. Raises `DatabaseError`.
+
+    Cursors are read first. Every event up to a copied cursor is therefore among the copied deliveries.
+    """
+    async with aclosing(WebhookStore(source)) as old, aclosing(WebhookStore(target)) as new:
+        await new.connect()
+        for endpoint in await old.endpoints():
+            await new.add_endpoint(endpoint)
+            for table, key in (("delivery", "event_id"), ("attempt", "id")):
+                sql = f"SELECT *, {key} FROM {table} WHERE endpoint_id = $1 AND {key} > $2 ORDER BY {key} LIMIT $3"
+                after = ""
+                while rows := await old._run((sql, (endpoint.id, after, _BATCH_ROWS))):
+                    await new._run(*(_insert(table, row[:-1]) for row in rows))
+                    after = rows[-1][-1]
+
+
+def _insert(table: str, row: Row, on_conflict: str = "") -> Statement:
+    """Return a statement that inserts a row, unless the endpoint in its first column has been deleted."""
+    return f"INSERT INTO {table} SELECT {_placeholders(row)} FROM endpoint WHERE id = $1 {on_conflict}", row
+
+
+def _placeholders(row: Row) -> str:
+    return ", ".join(f"${number}" for number in range(1, len(row) + 1))
+
+
+def _to_columns(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: " ".join(value) if name == "event_types" else value for name, value in fields.items()}
+
+
+def _to_endpoint(row: Row) -> Endpoint:
+    fields = dict(zip(Endpoint.__struct_fields__, row, strict=True))
+    return Endpoint(**fields | {"event_types": tuple(fields["event_types"].split())})
