@@ -216,4 +216,5 @@ def _to_columns(fields: dict[str, Any]) -> dict[str, Any]:
 
 def _to_endpoint(row: Row) -> Endpoint:
     fields = dict(zip(Endpoint.__struct_fields__, row, strict=True))
-    return Endpoint(**fields | {"event_types": tuple(fields["event_types"].split())})
+    fields["event_types"] = tuple(fields["event_types"].split())
+    return Endpoint(**fields)

@@ -16,7 +16,7 @@ from orchestrator.cli.options import (
     output_option,
     require_here,
 )
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import GATEWAY
@@ -33,8 +33,8 @@ def backup(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     continue during a backup. Either all nodes must be running, or none. DIR must be new or empty; the default is
     backups/TIME, next to cluster.yaml.
 
-    A backup contains keys and password hashes: protect it like the cluster itself, and keep it on another
-    disk. It does not contain logs.
+    A backup contains keys, webhook secrets and password hashes: protect it like the cluster itself, and keep it
+    on another disk. It does not contain logs.
 
     \b
     Examples:
@@ -73,6 +73,7 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
     The current cluster.yaml, users.json and certificates stay, so whatever was revoked or disabled after the
     backup stays so. A folder that has never been started gets those of the backup. Passwords that users have
     changed stay as well, unless the gateway's current database is unreadable. All users must log in again.
+    Webhook endpoints and their secrets become those of the backup.
 
     \b
     Examples:
@@ -95,6 +96,8 @@ def restore(ctx: click.Context, *, source: Path, output: str, folder: ClusterFol
             "Access that was withdrawn after the backup is valid again: repeat each `cluster certs revoke` and"
             " each change to users.json first."
         )
+    if ClusterFolder(source).database(API).exists():
+        lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
     lines.append(f"The previous files are in {previous_files}. Next: `cluster up`.")
     print_result(
@@ -220,7 +223,7 @@ def migrate(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Move the data of NODE, the gateway or a bank, from its SQLite file to a PostgreSQL database.
+    """Move the data of NODE (the gateway, a bank or api) from its SQLite file to a PostgreSQL database.
 
     The cluster must be down. The copy takes effect only after an audit of it with the other nodes' databases.
     Then the file is renamed, and cluster.yaml gets the URL. Users stay logged in.
@@ -239,11 +242,13 @@ def migrate(
     except ValueError as error:
         raise click.UsageError(f"--to {error}") from None
     config = load_config(folder.config)
-    _require_node(node, config.nodes)
+    _require_node(node, config.stores)
     report, previous, to_add = migrate_node(config, node, url, password_file, dict(bank_files))
+    moved = "its webhook endpoints, deliveries and attempts"
+    if report is not None:
+        moved = f"{pluralize(report.decisions, 'payment')}, money {describe_money(report)}; all records agree"
     lines = [
-        f"Moved {node} to PostgreSQL: {pluralize(report.decisions, 'payment')}, money {describe_money(report)};"
-        " all records agree.",
+        f"Moved {node} to PostgreSQL: {moved}.",
         f"The previous file is {previous}.",
         f"Add this to {node} in {folder.config}:" if to_add else f"{folder.config_name} is updated.",
         *(f"  {setting}" for setting in to_add),

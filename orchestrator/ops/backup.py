@@ -19,9 +19,10 @@ from nodes.common.platform import fsync, fsync_directory
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
+from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import README, ClusterFolder
+from orchestrator.config.paths import API, README, ClusterFolder
 from orchestrator.ops.audit import (
     audit_files,
     bank_databases,
@@ -103,6 +104,10 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder) -> None:
             # The outbox is copied first, so that the snapshot contains every outcome in it.
             with open_outbox(folder.outbox) as outbox:
                 outbox.copy_to(staging.outbox)
+        # So are the webhooks, so that it contains the event of every cursor. The file outlasts `api:`.
+        webhooks = database_at(config.database(API) if config.api else folder.database(API))
+        if webhooks.exists():
+            asyncio.run(copy_webhooks(webhooks, database_at(staging.database(API))))
         if is_responding(folder.control_socket):
             source = read_running(config, include_passwords=True)
         elif config.remote_banks:

@@ -23,9 +23,10 @@ from nodes.common.platform import fsync_directory
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database, SessionChanges
+from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import require_certificates
+from orchestrator.config.paths import API, require_certificates
 from orchestrator.ops.audit import bank_databases
 from orchestrator.ops.backup import require_clean
 from orchestrator.ops.restore import stopped
@@ -38,7 +39,8 @@ from orchestrator.supervisor import postgres
 class MigrationResult(NamedTuple):
     """The audit report of the copy, the new name of the file, and the lines that cluster.yaml still lacks."""
 
-    report: AuditReport
+    report: AuditReport | None
+    """None for the API, whose store has no money."""
     previous_file: Path
     settings_to_add: list[str]
 
@@ -54,10 +56,11 @@ def migrate_node(
     require_certificates(folder)
     with stopped(folder), postgres.running(config):
         # cluster.yaml may already name the databases to which nodes are about to move.
-        files = {name: path for name in config.local_banks if (path := folder.database(name)).exists()}
-        locations = {GATEWAY: config.database(GATEWAY), **bank_databases(config, {**files, **bank_files})}
-        if folder.database(GATEWAY).exists():
-            locations[GATEWAY] = folder.database(GATEWAY)
+        own = API if node == API else GATEWAY
+        locations = {own: path if (path := folder.database(own)).exists() else config.database(own)}
+        if node != API:
+            files = {name: path for name in config.local_banks if (path := folder.database(name)).exists()}
+            locations |= bank_databases(config, {**files, **bank_files})
         file = locations[node]
         if not isinstance(file, Path):
             raise CommandError(f"{node} has no SQLite file to move: its database is {file}")
@@ -68,15 +71,19 @@ def migrate_node(
         if target.exists():
             raise CommandError(f"{target} is not empty: choose another database, or drop it and create it again")
         with target.staging() as staged:
-            _copy(node, database_at(file), staged, ZoneInfo(config.time_zone))
-            report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
-            require_clean(report, f"{node} was not moved, because the databases are inconsistent")
+            if node == API:
+                asyncio.run(copy_webhooks(database_at(file), staged))
+                report = None
+            else:
+                _copy(node, database_at(file), staged, ZoneInfo(config.time_zone))
+                report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
+                require_clean(report, f"{node} was not moved, because the databases are inconsistent")
             target.replace_with(staged)
         atomic_write(folder.database_marker(node), f"{target}\n".encode())
         previous = file.rename(file.with_name(f"{file.name}.migrated"))
         fsync_directory(file.parent)
-        settings = {} if config.nodes[node].database else {"database": url}
-        if password_file and not config.nodes[node].password_file:
+        settings = {} if config.stores[node].database else {"database": url}
+        if password_file and not config.stores[node].password_file:
             path = password_file.absolute()
             settings["password_file"] = str(path.relative_to(folder.root) if folder.root in path.parents else path)
         lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
@@ -84,12 +91,13 @@ def migrate_node(
 
 
 def _target(config: ClusterConfig, node: str, url: str, password_file: Path | None) -> Location:
-    settings = config.nodes[node]
+    settings = config.stores[node]
     if settings.database not in ("", url):
         raise CommandError(f"{config.folder.config} gives {node} another database: pass that one as --to")
     if url != SUPERVISED:
         password_file = password_file or (settings.password_file and config.folder.root / settings.password_file)
-        return PostgresLocation(url, config.folder.read_cluster_id(), password_file, settings.require_standby)
+        require_standby = node != API and config.nodes[node].require_standby
+        return PostgresLocation(url, config.folder.read_cluster_id(), password_file, require_standby)
     if config.postgres is None or password_file:
         raise CommandError(
             f"--to {SUPERVISED} needs `postgres:` in {config.folder.config}, and no --password-file"
@@ -127,7 +135,7 @@ def _add_settings(path: Path, node: str, lines: list[str]) -> bool:
     text = decode_text(path.read_bytes())
     with suppress(KeyError, IndexError, OSError):  # The gateway needs no section, and the file may be read-only.
         section: Any = yaml.compose(text, Loader=yaml.SafeLoader)
-        for name in [GATEWAY] if node == GATEWAY else ["banks", node]:
+        for name in [node] if node in (GATEWAY, API) else ["banks", node]:
             section = {key.value.lower(): value for key, value in section.value}[name.lower()]
         start = section.value[0][0].start_mark
         separator = ", " if section.flow_style else "\n" + " " * start.column

@@ -26,8 +26,9 @@ from nodes.common.platform import fsync_directory
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database, DatabaseError, DatabaseInUse, SchemaVersionError, SessionChanges
+from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.config.users import ensure_accounts, read_users
 from orchestrator.ops.audit import bank_databases
 from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
@@ -104,7 +105,7 @@ def restore_backup(folder: ClusterFolder, path: Path) -> RestoreResult:
 
 
 def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
-    for node in (GATEWAY, *banks):
+    for node in (GATEWAY, API, *banks):
         try:
             database_at(folder.database(node)).check_schema()
         except SchemaVersionError:
@@ -123,7 +124,7 @@ def _require_banks(current: ClusterConfig, saved: ClusterConfig) -> None:
 
 def _require_empty_servers(saved: ClusterConfig, folder: ClusterFolder, backup: ClusterFolder) -> None:
     """Keep a restore in a new folder, such as a rehearsal, from undoing the payments of the original cluster."""
-    for node in (name for name, settings in saved.nodes.items() if settings.database not in ("", SUPERVISED)):
+    for node in (name for name, settings in saved.stores.items() if settings.database not in ("", SUPERVISED)):
         database = database_at(saved.database(node, folder))
         database.check(node)
         if database.exists():
@@ -145,6 +146,10 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str], curre
 
     A backup has neither sessions nor WAL files, but a copy of the folder of killed nodes has both.
     """
+    if staging.database(API).exists():
+        webhooks = database_at(staging.database(API))
+        with webhooks.staging() as scratch:  # No audit covers this store, but a copy reads every row.
+            await copy_webhooks(webhooks, scratch)
     for bank in banks:
         await _open_and_close(database_at(staging.database(bank)), bank)
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
@@ -210,14 +215,17 @@ def _replace_postgres_databases(staging: ClusterFolder, config: ClusterConfig) -
     """Move the staged files of nodes on PostgreSQL into their databases. None changes until all are loaded."""
     with ExitStack() as stack:
         loaded: dict[str, tuple[Database, Database]] = {}
-        for node in (name for name, settings in config.nodes.items() if settings.database):
+        for node in (name for name, settings in config.stores.items() if settings.database):
             target, source = database_at(config.database(node)), database_at(staging.database(node))
             _require_replaceable(target, node)
             loaded[node] = target, stack.enter_context(target.staging())
-            if not source.exists():  # The bank is newer than the backup, and starts again with an empty ledger.
-                asyncio.run(_open_and_close(source, node))
-            with read_node(source, node) as records:
-                asyncio.run(copy_node(records, loaded[node][1], ZoneInfo(config.time_zone)))
+            if node == API:  # If the backup has no such file, this creates an empty one.
+                asyncio.run(copy_webhooks(source, loaded[node][1]))
+            else:
+                if not source.exists():  # The bank is newer than the backup, and starts with an empty ledger.
+                    asyncio.run(_open_and_close(source, node))
+                with read_node(source, node) as records:
+                    asyncio.run(copy_node(records, loaded[node][1], ZoneInfo(config.time_zone)))
             staging.database(node).unlink()
         if loaded:
             _block_start(config.folder)
@@ -226,6 +234,8 @@ def _replace_postgres_databases(staging: ClusterFolder, config: ClusterConfig) -
 
 def _require_replaceable(database: Database, node: str) -> None:
     database.check(node)
+    if node == API:  # It has no lease.
+        return
     try:
         with read_node(database, node):
             pass

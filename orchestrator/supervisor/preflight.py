@@ -14,7 +14,7 @@ from nodes.storage import database_at
 from nodes.storage.interface import Database, DatabaseError, SchemaVersionError
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
-from orchestrator.config.paths import has_content
+from orchestrator.config.paths import API, has_content
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
@@ -60,14 +60,14 @@ def explain_missing_databases(config: ClusterConfig) -> str:
 
 def _check_stores(config: ClusterConfig) -> Iterator[str]:
     """Yield an error for each node whose data is in one kind of store, while cluster.yaml names the other."""
-    for node in _local_nodes(config):
+    for node in _local_stores(config):
         file, marker = config.folder.database(node), config.folder.database_marker(node)
-        if config.nodes[node].database and file.exists():
+        if config.stores[node].database and file.exists():
             yield (
                 f"cluster.yaml gives {node} a PostgreSQL database, but {file} has its data: move that with"
                 f" `cluster migrate {node} --to URL`, or, if it is only a copy, move the file away"
             )
-        elif not config.nodes[node].database and not file.exists() and marker.exists():
+        elif not config.stores[node].database and not file.exists() and marker.exists():
             yield (
                 f"cluster.yaml gives {node} no `database`, but its data is in {marker.read_text().strip()}: name"
                 f" that one again, or `cluster restore` a backup; to start with an empty file, delete {marker}"
@@ -76,8 +76,8 @@ def _check_stores(config: ClusterConfig) -> Iterator[str]:
 
 def record_stores(config: ClusterConfig) -> None:
     """Note which nodes start on PostgreSQL, so that none falls back to an empty SQLite file later."""
-    for node in _local_nodes(config):
-        if config.nodes[node].database:
+    for node in _local_stores(config):
+        if config.stores[node].database:
             atomic_write(config.folder.database_marker(node), f"{config.database(node)}\n".encode())
         else:
             config.folder.database_marker(node).unlink(missing_ok=True)
@@ -85,6 +85,10 @@ def record_stores(config: ClusterConfig) -> None:
 
 def _local_nodes(config: ClusterConfig) -> list[str]:
     return list(dict.fromkeys(member.node for member in config.members if member.is_local))
+
+
+def _local_stores(config: ClusterConfig) -> list[str]:
+    return [*_local_nodes(config), *([API] if config.api else [])]
 
 
 def local_databases(config: ClusterConfig) -> dict[str, Database]:

@@ -445,6 +445,7 @@ class FuzzCluster:
         # The token of the calls has no session, since a fuzzed logout would end it.
         manager: Any = SimpleNamespace(
             authenticate=lambda *_: None,
+            is_enabled=self.sessions.is_enabled,
             log_in=self.sessions.log_in,
             log_out=self.sessions.log_out,
             list_sessions=self.sessions.list_sessions,
@@ -528,5 +529,6 @@ def _short_name(name: str) -> str:
 
 OPERATOR = Identity(CLUSTER, PeerKind.OPERATOR)
 GATEWAY = Identity(CLUSTER, PeerKind.GATEWAY)
+API = Identity(CLUSTER, PeerKind.API)
 SHELL = Identity(CLUSTER, PeerKind.CLIENT, "shell")
 HDFC = Identity(CLUSTER, PeerKind.BANK, "HDFC")

@@ -41,6 +41,7 @@ from orchestrator.config import cluster_yaml as cluster_config
 from orchestrator.shell import parser as shell_parser
 from tests.integration.fuzz import history
 from tests.integration.fuzz.cluster import (
+    API,
     AUDITOR,
     GATEWAY,
     HDFC,
@@ -368,6 +369,7 @@ def all_targets() -> list[Target]:
         RpcTarget("AccountService/ListAccounts", OPERATOR, lambda _: account_pb2.ListAccountsRequest(page_size=3)),
         RpcTarget("FeedService/ListEvents", SHELL, lambda _: feed_pb2.ListEventsRequest(user="alice")),
         RpcTarget("FeedService/WatchEvents", SHELL, lambda _: feed_pb2.WatchEventsRequest(after="start")),
+        RpcTarget("FeedService/WatchUserEvents", API, lambda _: feed_pb2.WatchUserEventsRequest(user="alice")),
         RpcTarget("FeedService/GetStatements", SHELL, lambda _: _STATEMENTS),
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),

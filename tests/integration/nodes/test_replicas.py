@@ -11,7 +11,7 @@ import pytest
 
 from interbank import Client, InvalidArgument
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, bank_pb2_grpc, payment_pb2_grpc, replica_pb2_grpc
+from interbank.v1 import bank_pb2, bank_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from orchestrator.config.ports import reserve_port
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
@@ -134,6 +134,34 @@ def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
         guess = pb.LoginRequest(user="nobody", password="a wrong guess")
         wait_until(lambda: code_of(direct.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED, "the throttle")
         assert code_of(forwarded.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):
+    def watch(name, files, kind, metadata=()):
+        stub = feed_pb2_grpc.FeedServiceStub(channels.enter_context(nodes.channel(name, files, kind)))
+        request = feed_pb2.WatchUserEventsRequest(user="bob", after="now")
+        return stub.WatchUserEvents(request, metadata=metadata, timeout=DEADLINE_S)
+
+    def as_if(files):
+        return [("x-forwarded-client-cert", f'Cert="{quote(files.certificate.read_bytes())}"')]
+
+    api = nodes.authority.leaf(nodes.authority.identity(PeerKind.API))
+    proxy = nodes.authority.leaf(nodes.authority.identity(PeerKind.PROXY))
+    for name in nodes.roles("gateway"):
+        with ExitStack() as channels, nodes.client(at=name) as alice:
+            stream = watch(name, api, PeerKind.API)
+            assert not next(stream).events
+            paid = alice.pay("bob@HDFC", 1, timeout=DEADLINE_S)
+            assert [event.payment.payment_id for event in next(stream).events] == [paid.payment_id]
+            for caller in (
+                (nodes.client_files, PeerKind.CLIENT, [*alice.metadata, *as_if(api)]),
+                (nodes.operator_files, PeerKind.OPERATOR),
+                (nodes.leafs["SBI"], PeerKind.BANK),
+                (api, PeerKind.API, as_if(nodes.client_files)),
+                (api, PeerKind.API, as_if(api)),
+                (proxy, PeerKind.PROXY, as_if(api)),
+            ):
+                assert code_of(next, watch(name, *caller)) is grpc.StatusCode.PERMISSION_DENIED
 
 
 def test_only_a_replica_may_speak_for_another_certificate(nodes):

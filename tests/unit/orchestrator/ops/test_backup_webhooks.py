@@ -1,0 +1,84 @@
+"""The API's store is backed up, restored and migrated with the nodes' databases."""
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from nodes.storage.webhooks import WebhookStore
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops import backup as backup_module
+from tests.unit.orchestrator.ops.test_migrate import CONFIG, database, folder, migrate  # noqa: F401 - fixtures
+from tests.unit.storage.test_webhooks import OTHER, SHOP, attempt, delivery
+
+# ruff: noqa: F811 - the imported fixtures
+
+API = "api:\n  address: localhost:9004\n"
+
+
+def at_store(folder, call):
+    async def run():
+        async with aclosing(WebhookStore(load_config(folder.config).database("api"))) as store:
+            return await call(store)
+
+    return asyncio.run(run())
+
+
+async def fill(store):
+    await store.add_endpoint(SHOP)
+    await store.enqueue(SHOP.id, [delivery(1)], "c1")
+    await store.record([attempt(1, next_at=30.0)])
+
+
+async def read(store):
+    return await store.endpoints(), await store.pending(SHOP.id, 9), await store.attempts("alice", 9)
+
+
+@pytest.fixture
+def contents(folder):
+    """Switch the API on, on SQLite, and return what its store has."""
+    folder.config.write_text(CONFIG + API)
+    at_store(folder, fill)
+    return at_store(folder, read)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, contents, run, request, kind):
+    if kind == "postgres":
+        assert request.getfixturevalue("migrate")("api").code == 0
+        assert [path.name for path in folder.state.glob("api.db*")] == ["api.db.migrated"]
+    assert run("backup", "saved").code == 0
+    [saved] = folder.root.glob("saved/state/api.db*")
+    assert saved.stat().st_mode & 0o777 == 0o600
+    at_store(folder, lambda store: store.delete_endpoint(SHOP.id))
+    at_store(folder, lambda store: store.add_endpoint(OTHER))
+    assert "repeat later deletions" in run("restore", "saved").stderr
+    assert at_store(folder, read) == contents
+    saved.unlink()
+    assert run("restore", "saved").code == 0
+    assert at_store(folder, read) == ([], [], [])
+
+
+@pytest.mark.usefixtures("contents")
+def test_no_cursor_in_a_backup_is_ahead_of_the_gateways_snapshot(folder, run, monkeypatch):
+    def advance_and_read(*arguments, read=backup_module.read_stopped):
+        at_store(folder, lambda store: store.enqueue(SHOP.id, [], "ahead"))
+        return read(*arguments)
+
+    monkeypatch.setattr(backup_module, "read_stopped", advance_and_read)
+    assert (run("backup", "saved").code, run("restore", "saved").code) == (0, 0)
+    assert at_store(folder, lambda store: store.endpoint(SHOP.id)).cursor == "c1"
+
+
+def test_a_backup_with_a_damaged_store_is_not_restored(folder, contents, run):
+    run("backup", "saved")
+    saved = folder.root / "saved/state/api.db"
+    saved.write_bytes(saved.read_bytes()[:8192].ljust(saved.stat().st_size, b"x"))
+    assert "api.db is corrupt" in run("restore", "saved").stderr
+    assert at_store(folder, read) == contents
+
+
+@pytest.mark.usefixtures("contents")
+def test_up_refuses_an_empty_database_in_place_of_the_file(folder, database, run):
+    folder.config.write_text(f"{CONFIG}{API}  database: {database.url}\n")
+    assert "`cluster migrate api --to URL`" in run("up").stderr
