@@ -117,6 +117,10 @@ class Windows:
                 flows.setdefault(pair[0], {})[pair[1]] = flow
         return Window(last.number + 1, last.until, totals.sequence, flows, last.closed_at_us)
 
+    def number_of(self, sequence: int) -> int:
+        """Return the number of the window, closed or open, that has a decision."""
+        return 1 + next((each.number for each in reversed(self.closed.values()) if each.until < sequence), 0)
+
     def next_to_settle(self) -> Window | None:
         """Return the oldest closed window that is not settled."""
         return next((window for window in self.closed.values() if not window.settled_at_us), None)

@@ -115,6 +115,14 @@ class GatewayChanges(Record, frozen=True):
     """Replaces the stored totals."""
 
 
+class DecisionFilter(Record, frozen=True):
+    """Conditions on a decision. One that is empty or 0 matches all. ``bank`` is the payer's or the payee's."""
+
+    outcome: int = 0
+    kind: int = 0
+    bank: str = ""
+
+
 class Counters(Record, frozen=True):
     """The number of decisions by outcome."""
 
@@ -217,6 +225,13 @@ class GatewayStore(Store):
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         """Return the decisions with sequences in (after, until], oldest first."""
+
+    @abstractmethod
+    async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
+        """Return up to ``limit`` matching decisions with sequences in (after, until], newest first.
+
+        No index serves the filter, so this may read the whole range.
+        """
 
     @abstractmethod
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from enum import Enum, auto
 from mmap import ACCESS_READ, mmap
 from operator import attrgetter, itemgetter
 from pathlib import Path
@@ -30,7 +31,7 @@ from orchestrator.ops.logs import LogFilter, LogLine, read_last
 from orchestrator.output.errors import CommandError
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
-_REPLICA = re.compile(r"-[0-9]+$")
+REPLICA_SUFFIX = re.compile(r"-[0-9]+$")
 _REQUESTS = {"pay", *(kind.name.lower() for kind in Kind)}
 """The actions in the audit log that request a transaction."""
 _GATEWAY_RULES: dict[int, str] = {
@@ -47,16 +48,54 @@ _GATEWAY_RULES: dict[int, str] = {
 }
 """The reasons for which the gateway declines without asking a bank."""
 _NODE_EVENTS_MAX = 10_000
-_CONTEXT_US = 1_000_000
+CONTEXT_US = 1_000_000
 """Node events this long before and after a payment are shown with it."""
 
 
+class Step(Enum):
+    """What an event is in two-phase commit, or among the faults that can interrupt it."""
+
+    OTHER = auto()
+    BEGUN = auto()
+    HELD = auto()
+    REFUSED = auto()
+    VOTE_RECEIVED = auto()
+    DECIDED = auto()
+    POSTED = auto()
+    ABORTED = auto()
+    CRASHED = auto()
+    STOPPED = auto()
+    RESTARTED = auto()
+    PAUSED = auto()
+    RESUMED = auto()
+    NETWORK_FAULT = auto()
+    NETWORK_HEALED = auto()
+
+
+_NODE_STEPS = {
+    "terminated: exit code 0": Step.STOPPED,
+    "terminated": Step.CRASHED,
+    "started": Step.RESTARTED,
+    "chaos: paused": Step.PAUSED,
+    "chaos: resumed": Step.RESUMED,
+    "fault-injected": Step.NETWORK_FAULT,
+    "fault-healed": Step.NETWORK_HEALED,
+}
+"""By the start of a supervisor's event. The first match counts."""
+
+
 class TimelineEvent(NamedTuple):
-    """One line of the timeline."""
+    """One line of the timeline. ``peers`` are the banks that the gateway asked, or whose vote it received."""
 
     at_us: int
     node: str
     text: str
+    step: Step = Step.OTHER
+    peers: Sequence[str] = ()
+
+
+class RecordsUnavailable(CommandError):
+    """No record of a payment was found, but some nodes could not be queried."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +115,17 @@ class Evidence:
     """The first request of each session, from the audit log."""
     node_events: Sequence[TimelineEvent] = ()
     """The supervisor's events, oldest first."""
+    initiator: str = ""
 
 
 # -- evidence -------------------------------------------------------------------
 
 
-def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
-    """Return the evidence for each user who used a payment id. Raises `CommandError` if there is none."""
+def gather_evidence(config: ClusterConfig, payment_id: str, *, with_client: bool = True) -> list[Evidence]:
+    """Return the evidence for each user who used a payment id. Raises `CommandError` if there is none.
+
+    ``with_client`` includes the outbox and the audit log, which takes time in proportion to their size.
+    """
     logs = config.folder.logs
     traces: dict[str, PaymentTrace] = {}
     errors: dict[str, str] = {}
@@ -102,22 +145,23 @@ def gather_evidence(config: ClusterConfig, payment_id: str) -> list[Evidence]:
         if not errors:
             statuses = _in_doubt_statuses(config, banks)
         errors |= bank_errors
-    items = {
-        item.user: item
-        for item in Outbox(config.folder.outbox).all_items()
-        if item.request.payment_id == payment_id
-    }
+    saved = Outbox(config.folder.outbox).all_items() if with_client else []
+    items = {item.user: item for item in saved if item.request.payment_id == payment_id}
     users = {*traces, *items, *(each.key.payer for bank in banks for each in bank.transactions)}
     if not users and errors:
         causes = "; ".join(f"{node}: {error}" for node, error in errors.items())
-        raise CommandError(f"found no record of a payment {payment_id}, but these could not be queried: {causes}")
+        raise RecordsUnavailable(
+            f"found no record of a payment {payment_id}, but these could not be queried: {causes}"
+        )
     if not users:
-        raise CommandError(f"the gateway, the banks and the outbox have no record of a payment {payment_id}")
-    requests = audit_log_events(logs, payment_id)
+        sources = "the gateway, the banks and the outbox" if with_client else "the gateway and the banks"
+        raise CommandError(f"{sources} have no record of a payment {payment_id}")
+    requests = audit_log_events(logs, payment_id) if with_client else {}
     node_events = list(map(_node_event, read_last(logs, ["supervisor"], LogFilter(), _NODE_EVENTS_MAX)))
     return [
         Evidence(
             item=items.get(user),
+            initiator=user,
             trace=traces.get(user),
             banks=list(_records_of(user, banks)),
             errors=errors,
@@ -182,7 +226,8 @@ def _search(files: Sequence[Path], needle: str) -> Iterator[Mapping[str, Any]]:
 def _node_event(line: LogLine) -> TimelineEvent:
     fields = line.fields
     text = ": ".join(filter(None, (fields.get("event"), fields.get("text"))))
-    return TimelineEvent(_microseconds(line.time), fields.get("node") or "supervisor", text)
+    step = next((step for start, step in _NODE_STEPS.items() if text.startswith(start)), Step.OTHER)
+    return TimelineEvent(_microseconds(line.time), fields.get("node") or "supervisor", text, step)
 
 
 def _microseconds(time: str) -> int:
@@ -197,21 +242,23 @@ def make_timeline(evidence: Evidence) -> list[TimelineEvent]:
 
     The last earlier event of each node is included as well, because it shows the state that the node was in.
     """
-    events = [*_record_events(evidence), *evidence.requests]
+    events = [*record_events(evidence), *evidence.requests]
     if not events:
         return []
-    first_us, last_us = min(events).at_us - _CONTEXT_US, max(events).at_us + _CONTEXT_US
+    times_us = [each.at_us for each in events]
+    first_us, last_us = min(times_us) - CONTEXT_US, max(times_us) + CONTEXT_US
     nodes = {GATEWAY, *(each.node for each in events)}
     if evidence.trace:
         nodes.update(_banks_of(evidence.trace.payment))
-    node_events = [each for each in evidence.node_events if {each.node, _REPLICA.sub("", each.node)} & nodes]
+    node_events = [each for each in evidence.node_events if {each.node, REPLICA_SUFFIX.sub("", each.node)} & nodes]
     events += {each.node: each for each in node_events if each.at_us < first_us}.values()
     events += [each for each in evidence.node_events if first_us <= each.at_us <= last_us]
     ordered = sorted(events, key=attrgetter("at_us"))
     return [each._replace(text=escape_unprintable(each.text)) for each in ordered]  # Events quote banks.
 
 
-def _record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
+def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
+    """Yield the events that the records of the client, the gateway and the banks show, not ordered by time."""
     if item := evidence.item:
         request = item.request
         amount = format_money(request.amount_minor, request.currency)
@@ -219,31 +266,37 @@ def _record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
         yield TimelineEvent(int(item.saved_at * 1_000_000), "client", text)
     if trace := evidence.trace:
         payment = trace.payment
-        sent = "asked no bank" if _is_unasked(trace) else f"sent prepare to {' and '.join(_banks_of(payment))}"
+        asked = [] if _is_unasked(trace) else _banks_of(payment)
+        sent = f"sent prepare to {' and '.join(asked)}" if asked else "asked no bank"
         text = f"started in epoch {trace.epoch}: {sent}"
-        yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text)
+        yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text, Step.BEGUN, asked)
         for bank_name, at_us in zip(
             _banks_of(payment), (trace.payer_voted_at_us, trace.payee_voted_at_us), strict=False
         ):
             if at_us:
-                yield TimelineEvent(at_us, GATEWAY, f"received the vote of {bank_name}")
+                yield TimelineEvent(
+                    at_us, GATEWAY, f"received the vote of {bank_name}", Step.VOTE_RECEIVED, [bank_name]
+                )
         if payment.outcome != payment_pb2.OUTCOME_PENDING:
             yield TimelineEvent(
-                payment.decided_at.ToMicroseconds(), GATEWAY, f"decided: {describe_outcome(payment)}"
+                payment.decided_at.ToMicroseconds(), GATEWAY, f"decided: {describe_outcome(payment)}", Step.DECIDED
             )
     for bank in evidence.banks:
         for each in bank.transactions:
             if each.held_at_us and each.state != _PREPARED:
                 yield TimelineEvent(
-                    each.held_at_us, bank.bank, f"voted yes in epoch {each.key.epoch}: placed the hold"
+                    each.held_at_us, bank.bank, f"voted yes in epoch {each.key.epoch}: placed the hold", Step.HELD
                 )
             if each.state == _PREPARED:
                 text = f"voted yes in epoch {each.key.epoch}: the amount is held, but the decision has not arrived"
+                step = Step.HELD
             elif each.state == _POSTED:
-                text = "posted"
+                text, step = "posted", Step.POSTED
+            elif each.reason:
+                text, step = f"voted no: {Reason(each.reason).name.lower()}", Step.REFUSED
             else:
-                text = f"voted no: {Reason(each.reason).name.lower()}" if each.reason else "recorded the abort"
-            yield TimelineEvent(each.at_us, bank.bank, text)
+                text, step = "recorded the abort", Step.ABORTED
+            yield TimelineEvent(each.at_us, bank.bank, text, step)
 
 
 def _is_unasked(trace: PaymentTrace) -> bool:

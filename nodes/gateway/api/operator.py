@@ -1,4 +1,4 @@
-"""The service for operators: payment traces, snapshots, totals and in-doubt transactions."""
+"""The service for operators: payment traces and searches, snapshots, totals and in-doubt transactions."""
 
 import time
 from collections.abc import Mapping
@@ -17,6 +17,7 @@ from nodes.core.heuristic import (
 )
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, Decision, TransactionKey
+from nodes.gateway.api.search import search_payments
 from nodes.gateway.api.transactions import describe_payment
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.batch import GatewayState
@@ -52,6 +53,12 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         for payer, trace in traces.items():
             trace.banks.extend(_bank_traces(responses, errors, payer))
         return pb.TracePaymentResponse(traces=traces.values())
+
+    async def SearchPayments(
+        self, request: pb.SearchPaymentsRequest, context: Context
+    ) -> pb.SearchPaymentsResponse:
+        """Return one page of the matching decisions, newest first."""
+        return await search_payments(self._engine, request)
 
     async def CreateSnapshot(
         self, request: pb.CreateSnapshotRequest, context: Context
@@ -163,8 +170,9 @@ async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.Paymen
         payment = record.payment
         if isinstance(record, Decision):
             epoch, message = record.epoch, await describe_payment(state.store, record, BY_OPERATOR)
+            window = state.windows.number_of(record.sequence)
         else:
-            epoch, message = state.coordinator.epoch, payment_to_proto(record, BY_OPERATOR)
+            epoch, message, window = state.coordinator.epoch, payment_to_proto(record, BY_OPERATOR), 0
         message.ClearField("direction")  # The operator is not a party.
         traces[payment.key[1]] = pb.PaymentTrace(
             payment=message,
@@ -176,6 +184,7 @@ async def _traces(state: GatewayState, payment_id: bytes) -> dict[str, pb.Paymen
             reference=reference_to_proto(payment.reference) if payment.reference else None,
             payer_voted_at_us=record.payer_voted_at_us,
             payee_voted_at_us=record.payee_voted_at_us,
+            window=window,
         )
     return traces
 

@@ -35,7 +35,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         """Return one page of windows, newest first."""
 
         async def page(state: GatewayState) -> list[Window]:
-            windows = [*state.windows.closed.values(), await _find(state, 0)]
+            windows = [*state.windows.closed.values(), await find_window(state, 0)]
             return [each for each in reversed(windows) if not request.before or each.number < request.before]
 
         windows = (await self._engine.query(page))[: min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)]
@@ -43,7 +43,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
 
     async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
         """Return a window with its report."""
-        window = await self._engine.query(lambda state: _find(state, request.number))
+        window = await self._engine.query(lambda state: find_window(state, request.number))
         return pb.GetWindowResponse(window=_report(window))
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
@@ -52,7 +52,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         caller = current_caller()
 
         async def close(state: GatewayState) -> tuple[Window, bool]:
-            if (window := await _find(state, request.number)).closed_at_us:
+            if (window := await find_window(state, request.number)).closed_at_us:
                 return window, True
             if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
                 raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
@@ -78,7 +78,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         caller, actor, reference = current_caller(), request.actor, request.reference
 
         async def settle(state: GatewayState) -> tuple[Window, bool, list[Debt]]:
-            if (window := await _find(state, request.number)).settled_at_us:
+            if (window := await find_window(state, request.number)).settled_at_us:
                 return window, True, []
             if debts := await _remaining_debts(state, window):
                 return window, False, debts
@@ -115,7 +115,7 @@ def _validate(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
         raise invalid_fields(("actor", "must be a user name"))
 
 
-async def _find(state: GatewayState, number: int) -> Window:
+async def find_window(state: GatewayState, number: int) -> Window:
     """Return a window, or for 0 the open one. Raises `NotFound`."""
     window = state.windows.closed.get(number) or state.windows.current(state.coordinator.totals)
     if number not in (0, window.number):

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from operator import attrgetter, countOf
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
@@ -14,7 +14,7 @@ from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
 from nodes.storage.columns import OverrideRow
-from nodes.storage.interface import Counters, GatewayChanges, GatewayStore, Session, SessionChanges
+from nodes.storage.interface import Counters, DecisionFilter, GatewayChanges, GatewayStore, Session, SessionChanges
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.store import PostgresStore
 from nodes.storage.postgres.tables import (
@@ -56,6 +56,10 @@ WHERE sequence = ANY (ARRAY(
 """
 _HISTORY_BEFORE = _HISTORY.format(start="<", stop=">=", order="DESC")
 _HISTORY_AFTER = _HISTORY.format(start=">", stop="<=", order="ASC")
+_SEARCH = """
+WHERE sequence > $1 AND sequence <= $2 AND $3::bigint IN (0, outcome) AND $4::bigint IN (0, kind)
+AND $5::text IN ('', payer_bank, payee_bank) ORDER BY sequence DESC LIMIT $6
+"""
 _FOLLOWUPS = """
 WHERE reference_id = $1 AND reference_payer BETWEEN $2 AND $2 AND outcome <> 3
 ORDER BY reference_payer, sequence LIMIT $3
@@ -168,6 +172,9 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
         return await DECISION.select_range(self._connection, after, until)
+
+    async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
+        return await DECISION.select(self._connection, _SEARCH, after, until, *astuple(where), limit)
 
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         return (

@@ -7,6 +7,7 @@ from typing import Self
 
 import apsw
 from msgspec import json
+from msgspec.structs import astuple
 
 from nodes.common.failpoints import failpoint
 from nodes.core.followups import Followups
@@ -17,7 +18,7 @@ from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage import gateway_rows
 from nodes.storage.columns import OverrideRow
-from nodes.storage.interface import Counters, GatewayChanges, GatewayStore, Session, SessionChanges
+from nodes.storage.interface import Counters, DecisionFilter, GatewayChanges, GatewayStore, Session, SessionChanges
 from nodes.storage.sqlite.database import closing_if_unusable, open_database
 from nodes.storage.sqlite.history_index import HistoryIndex
 from nodes.storage.sqlite.integrity import check_counters, quick_check
@@ -50,6 +51,10 @@ SELECT coalesce((
 ), 0)
 """
 """It excludes heuristic decisions, whose epoch can be ahead of the gateway's."""
+_SEARCH = """
+WHERE sequence > ? AND sequence <= ? AND ? IN (0, outcome) AND ? IN (0, kind) AND ? IN ('', payer_bank, payee_bank)
+ORDER BY sequence DESC LIMIT ?
+"""
 _DUE = """
 WHERE sequence IN (
     SELECT sequence FROM open_authorization WHERE expires_at_us <= ?1
@@ -178,6 +183,9 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
         return DECISION.select(
             self._connection, "WHERE sequence > ? AND sequence <= ? ORDER BY sequence", after, until
         )
+
+    async def search_decisions(self, after: int, until: int, where: DecisionFilter, limit: int) -> list[Decision]:
+        return DECISION.select(self._connection, _SEARCH, after, until, *astuple(where), limit)
 
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         found = DECISION.select_in(self._connection, "sequence", self._history.sequences(user, before, limit))

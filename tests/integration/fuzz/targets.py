@@ -374,6 +374,7 @@ def all_targets() -> list[Target]:
         RpcTarget("RegistryService/RegisterBank", HDFC, lambda _: _REGISTER),
         RpcTarget("RegistryService/GetDecisions", HDFC, _inquire),
         RpcTarget("OperatorService/TracePayment", OPERATOR, _trace_payment),
+        RpcTarget("OperatorService/SearchPayments", OPERATOR, _search_payments),
         RpcTarget("OperatorService/CollectTotals", OPERATOR, lambda _: operator_pb2.CollectTotalsRequest()),
         RpcTarget(
             "OperatorService/CreateSnapshot",
@@ -491,6 +492,11 @@ def _operators_order(rng: random.Random) -> dict[str, str]:
 
 def _trace_payment(rng: random.Random) -> operator_pb2.TracePaymentRequest:
     return operator_pb2.TracePaymentRequest(payment_id=_known_id(rng))
+
+
+def _search_payments(rng: random.Random) -> operator_pb2.SearchPaymentsRequest:
+    subject = rng.choice([{"payment_id": _known_id(rng)}, {"user": "alice"}, {"bank": "HDFC"}])
+    return operator_pb2.SearchPaymentsRequest(window=1, before=9, page_size=2, **subject)
 
 
 def _compare_heads(rng: random.Random) -> bank_pb2.CompareHeadsRequest:

@@ -55,6 +55,10 @@ def as_operator(rpc: str, request: Message, *, node: str = "gateway") -> Attack:
     return lambda target: target.call(rpc, request, node=node, files=target.operator)
 
 
+def search(**fields):
+    return as_operator("OperatorService/SearchPayments", operator_pb2.SearchPaymentsRequest(**fields))
+
+
 def settle(**wrong: Any) -> Attack:
     request = settlement_pb2.SettleWindowRequest(**{"number": 1, "actor": "priya", "reference": "RTGS 1"} | wrong)
     return as_operator("SettlementService/SettleWindow", request)
@@ -213,6 +217,10 @@ OPERATORS: list[tuple[str, Attack, Any]] = [
     ("the schedule as the actor", settle(actor="@gateway"), INVALID),
     ("a blank reference", settle(reference=" "), INVALID),
     ("a reference of two lines", settle(reference="a\nb"), INVALID),
+    ("a search for no user", search(user="a\0"), INVALID),
+    ("a search for no bank", search(bank="a\0"), INVALID),
+    ("a search for no id", search(payment_id="rent"), INVALID),
+    ("a search in a future window", search(window=2**64 - 1), NOT_FOUND),
     ("no id", as_operator("OperatorService/TracePayment", operator_pb2.TracePaymentRequest()), INVALID),
     (
         "an unknown id",

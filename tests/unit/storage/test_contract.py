@@ -33,6 +33,7 @@ from nodes.storage.interface import (
     Counters,
     DatabaseError,
     DatabaseInUse,
+    DecisionFilter,
     GatewayChanges,
     Session,
     SessionChanges,
@@ -336,6 +337,23 @@ async def test_a_history_has_a_users_own_payments_and_the_incoming_ones_that_com
         assert (await history("alice"), await history("bob"), await history("dave")) == ([3, 2, 1], [4, 1], [])
         assert (await history("alice", before=3), await history("alice", limit=2)) == ([2, 1], [3, 2])
         await gateway.restart()
+
+
+async def test_a_search_finds_the_newest_decisions_of_a_range_that_meet_all_conditions(gateway):
+    written = [
+        decision(1),
+        decision(2, Outcome.DECLINED),
+        followup(3, Kind.REFUND, 1),
+        decision(4, payee_bank="SBI"),
+    ]
+    await commit_gateway(gateway.store, written)
+
+    async def search(after=0, until=END, limit=9, **where):
+        return sequences(await gateway.store.search_decisions(after, until, DecisionFilter(**where), limit))
+
+    assert (await search(), await search(1, 3), await search(limit=2)) == ([4, 3, 2, 1], [3, 2], [4, 3])
+    assert (await search(outcome=3), await search(kind=2), await search(bank="SBI")) == ([2], [3], [4])
+    assert await search(outcome=2, kind=1, bank=written[0].payment.payer_bank) == [4, 1]
 
 
 async def test_the_newest_committed_transaction_of_a_bank_is_found(gateway):

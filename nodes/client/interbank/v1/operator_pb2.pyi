@@ -460,6 +460,7 @@ class PaymentTrace(google.protobuf.message.Message):
     PAYEE_VOTED_AT_US_FIELD_NUMBER: builtins.int
     INITIATOR_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     resolution: builtins.str
     """The actor and the reason of a heuristic decision; empty if there was none."""
@@ -474,6 +475,8 @@ class PaymentTrace(google.protobuf.message.Message):
     """Who ordered it, and so owns its id: a user, "@operator" or "@gateway"."""
     actor: builtins.str
     """The person who acted as the operator. The payment's memo has the reason."""
+    window: builtins.int
+    """The settlement window that has its decision; 0 while it is in flight."""
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment: ...
     @property
@@ -495,11 +498,102 @@ class PaymentTrace(google.protobuf.message.Message):
         payee_voted_at_us: builtins.int = ...,
         initiator: builtins.str = ...,
         actor: builtins.str = ...,
+        window: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payment", b"payment", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "reference", b"reference", "resolution", b"resolution"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
+
+@typing.final
+class SearchPaymentsRequest(google.protobuf.message.Message):
+    """A condition that is empty or 0 matches every decision."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    BANK_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    BEFORE_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    user: builtins.str
+    """The decisions in this user's history, which lacks the declined payments to the user."""
+    bank: builtins.str
+    """The payer's or the payee's bank. With `user`, the bank of that user's account."""
+    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    window: builtins.int
+    """The number of a settlement window. Fails with NOT_FOUND if there is none."""
+    before: builtins.int
+    """The cursor: only decisions with a lower sequence."""
+    page_size: builtins.int
+    """50 when 0; at most 500."""
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+        user: builtins.str = ...,
+        bank: builtins.str = ...,
+        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
+        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
+        window: builtins.int = ...,
+        before: builtins.int = ...,
+        page_size: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "before", b"before", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "user", b"user", "window", b"window"]) -> None: ...
+
+Global___SearchPaymentsRequest: typing_extensions.TypeAlias = SearchPaymentsRequest
+
+@typing.final
+class SearchPaymentsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENTS_FIELD_NUMBER: builtins.int
+    NEXT_BEFORE_FIELD_NUMBER: builtins.int
+    next_before: builtins.int
+    """The cursor of the next page; 0 if no older decision can match."""
+    @property
+    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FoundPayment]: ...
+    def __init__(
+        self,
+        *,
+        payments: collections.abc.Iterable[Global___FoundPayment] | None = ...,
+        next_before: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_before", b"next_before", "payments", b"payments"]) -> None: ...
+
+Global___SearchPaymentsResponse: typing_extensions.TypeAlias = SearchPaymentsResponse
+
+@typing.final
+class FoundPayment(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_FIELD_NUMBER: builtins.int
+    INITIATOR_FIELD_NUMBER: builtins.int
+    SEQUENCE_FIELD_NUMBER: builtins.int
+    initiator: builtins.str
+    """As in PaymentTrace."""
+    sequence: builtins.int
+    """The position in the decision log, from 1."""
+    @property
+    def payment(self) -> interbank.v1.payment_pb2.Payment:
+        """Without the fields that change over time."""
+
+    def __init__(
+        self,
+        *,
+        payment: interbank.v1.payment_pb2.Payment | None = ...,
+        initiator: builtins.str = ...,
+        sequence: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["initiator", b"initiator", "payment", b"payment", "sequence", b"sequence"]) -> None: ...
+
+Global___FoundPayment: typing_extensions.TypeAlias = FoundPayment
 
 @typing.final
 class BankTrace(google.protobuf.message.Message):

@@ -116,6 +116,11 @@ class OperatorServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.TracePaymentRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.TracePaymentResponse.FromString,
                 _registered_method=True)
+        self.SearchPayments = channel.unary_unary(
+                '/interbank.v1.OperatorService/SearchPayments',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsResponse.FromString,
+                _registered_method=True)
         self.CreateSnapshot = channel.unary_unary(
                 '/interbank.v1.OperatorService/CreateSnapshot',
                 request_serializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotRequest.SerializeToString,
@@ -144,6 +149,14 @@ class OperatorServiceServicer(object):
 
     def TracePayment(self, request, context):
         """Returns all records of a payment id, from the gateway and from the banks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SearchPayments(self, request, context):
+        """Lists the decisions that meet all given conditions, newest first. One call reads a bounded
+        number of decisions, so a page may be short or empty although older ones match.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -187,6 +200,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.TracePayment,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.TracePaymentRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.TracePaymentResponse.SerializeToString,
+            ),
+            'SearchPayments': grpc.unary_unary_rpc_method_handler(
+                    servicer.SearchPayments,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsResponse.SerializeToString,
             ),
             'CreateSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateSnapshot,
@@ -237,6 +255,33 @@ class OperatorService(object):
             '/interbank.v1.OperatorService/TracePayment',
             interbank_dot_v1_dot_operator__pb2.TracePaymentRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.TracePaymentResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SearchPayments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/SearchPayments',
+            interbank_dot_v1_dot_operator__pb2.SearchPaymentsRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.SearchPaymentsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -99,6 +99,22 @@ _OperatorServiceTracePaymentType = typing_extensions.TypeVar(
     ],
 )
 
+_OperatorServiceSearchPaymentsType = typing_extensions.TypeVar(
+    '_OperatorServiceSearchPaymentsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchPaymentsRequest,
+        interbank.v1.operator_pb2.SearchPaymentsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchPaymentsRequest,
+        interbank.v1.operator_pb2.SearchPaymentsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchPaymentsRequest,
+        interbank.v1.operator_pb2.SearchPaymentsResponse,
+    ],
+)
+
 _OperatorServiceCreateSnapshotType = typing_extensions.TypeVar(
     '_OperatorServiceCreateSnapshotType',
     grpc.UnaryUnaryMultiCallable[
@@ -163,7 +179,7 @@ _OperatorServiceCollectTotalsType = typing_extensions.TypeVar(
     ],
 )
 
-class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectTotalsType]):
+class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectTotalsType]):
     """Served by the gateway."""
 
     @typing.overload
@@ -171,6 +187,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.TracePaymentRequest,
             interbank.v1.operator_pb2.TracePaymentResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.SearchPaymentsRequest,
+            interbank.v1.operator_pb2.SearchPaymentsResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CreateSnapshotRequest,
@@ -197,6 +217,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
             interbank.v1.operator_pb2.TracePaymentResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.SearchPaymentsRequest,
+            interbank.v1.operator_pb2.SearchPaymentsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CreateSnapshotRequest,
             interbank.v1.operator_pb2.CreateSnapshotResponse,
         ],
@@ -216,6 +240,11 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
 
     TracePayment: _OperatorServiceTracePaymentType
     """Returns all records of a payment id, from the gateway and from the banks."""
+
+    SearchPayments: _OperatorServiceSearchPaymentsType
+    """Lists the decisions that meet all given conditions, newest first. One call reads a bounded
+    number of decisions, so a page may be short or empty although older ones match.
+    """
 
     CreateSnapshot: _OperatorServiceCreateSnapshotType
     """Creates a consistent snapshot, in which every bank has applied exactly the same decisions.
@@ -238,6 +267,10 @@ OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.TracePaymentRequest,
         interbank.v1.operator_pb2.TracePaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.SearchPaymentsRequest,
+        interbank.v1.operator_pb2.SearchPaymentsResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.CreateSnapshotRequest,
@@ -267,6 +300,16 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.operator_pb2.TracePaymentResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.TracePaymentResponse]]:
         """Returns all records of a payment id, from the gateway and from the banks."""
+
+    @abc.abstractmethod
+    def SearchPayments(
+        self,
+        request: interbank.v1.operator_pb2.SearchPaymentsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.SearchPaymentsResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.SearchPaymentsResponse]]:
+        """Lists the decisions that meet all given conditions, newest first. One call reads a bounded
+        number of decisions, so a page may be short or empty although older ones match.
+        """
 
     @abc.abstractmethod
     def CreateSnapshot(

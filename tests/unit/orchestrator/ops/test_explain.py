@@ -115,7 +115,7 @@ def test_the_timeline_merges_all_records_of_a_payment():
 def test_the_timeline_shows_each_hold_vote_and_posting_but_no_vote_that_did_not_arrive():
     voted, posted = trace(Outcome.COMMITTED), bank("HDFC", POSTED, at_us=13_000_000)
     voted.payee_voted_at_us, posted.transactions[0].held_at_us = 11_500_000, 11_000_000
-    assert make_timeline(Evidence(trace=voted, banks=[posted]))[1:] == [
+    assert [each[:3] for each in make_timeline(Evidence(trace=voted, banks=[posted]))[1:]] == [
         (11_000_000, "HDFC", "voted yes in epoch 3: placed the hold"),
         (11_500_000, "gateway", "received the vote of HDFC"),
         (12_000_000, "gateway", "decided: committed"),

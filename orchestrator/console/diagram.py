@@ -1,0 +1,139 @@
+"""Lays out the two-phase commit of a payment as a sequence diagram, which diagram.html.j2 draws.
+
+Rows are in order of time, but not to scale: a vote takes a millisecond and a restart a second. No label quotes a
+log, so a customer may see all of them.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from math import inf
+from operator import attrgetter
+
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, Payment
+from nodes.core.models import Kind, Reason
+from nodes.core.records import GATEWAY
+from orchestrator.ops.explain import CONTEXT_US, REPLICA_SUFFIX, Evidence, Step, TimelineEvent, record_events
+
+_CLIENT = "client"
+_ENDED_BY = {
+    Step.CRASHED: {Step.RESTARTED},
+    Step.STOPPED: {Step.RESTARTED},
+    Step.PAUSED: {Step.RESUMED, Step.CRASHED, Step.STOPPED, Step.RESTARTED},
+    Step.NETWORK_FAULT: {Step.NETWORK_HEALED},
+}
+"""The steps that begin an outage, and those that end it."""
+_ACTIVE_UNTIL = {Step.BEGUN: {Step.DECIDED}, Step.HELD: {Step.POSTED, Step.ABORTED}}
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A message from the lifeline ``node`` to ``target`` or, without a target, a note on that lifeline."""
+
+    node: str
+    label: str
+    color: str
+    target: str = ""
+    event: TimelineEvent | None = None
+    """The record that gives its time. The other messages follow from the protocol."""
+
+
+@dataclass(frozen=True, slots=True)
+class Diagram:
+    """The lifelines from left to right, and the rows from top to bottom."""
+
+    lifelines: Sequence[str]
+    rows: Sequence[Row]
+    bars: Sequence[tuple[str, str, int, int]]
+    """(begun, held or outage; the lifeline; the first row; the last, or the number of rows if it has not ended)."""
+    origin_us: int
+
+
+def make_diagram(evidence: Evidence) -> Diagram:
+    """Return the diagram of evidence that has a record of the gateway or of a bank."""
+    records = sorted(record_events(evidence), key=attrgetter("at_us"))
+    payment = evidence.trace.payment if evidence.trace else Payment()
+    parties = (each.rpartition("@")[2] for each in (payment.payer_account, payment.payee_account) if each)
+    lifelines = list(dict.fromkeys([_CLIENT, GATEWAY, *parties, *(each.node for each in records)]))
+    events = sorted([*records, *_faults(evidence, records, lifelines)], key=attrgetter("at_us"))
+    rows = [row for event in events for row in _rows(event, payment, records, lifelines)]
+    origin = next((each for each in records if each.step is Step.BEGUN), records[0])
+    return Diagram(lifelines, rows, list(_bars(rows)), origin.at_us)
+
+
+def _faults(
+    evidence: Evidence, records: Sequence[TimelineEvent], lifelines: Collection[str]
+) -> list[TimelineEvent]:
+    """Return the beginnings and ends of the outages that overlap the payment."""
+    events = [each for each in evidence.node_events if _lifeline(each.node, lifelines) in lifelines]
+    first_us, last_us = records[0].at_us, float(records[-1].at_us)
+    newest = {each.node: each.step for each in records}
+    if Step.HELD in newest.values() or newest.get(GATEWAY) is not Step.DECIDED:
+        last_us = inf
+    elif evidence.errors:  # A bank that is down cannot say whether it has posted.
+        last_us += CONTEXT_US
+    epochs = [each.key.epoch for bank in evidence.banks for each in bank.transactions]
+    if evidence.trace and min(epochs, default=inf) < evidence.trace.epoch:
+        # An attempt that ended with its gateway has left only aborts, which are later than the crash.
+        crashes = (each for each in events if each.step is Step.CRASHED and each.node.startswith(GATEWAY))
+        first_us = max((each.at_us for each in crashes if each.at_us < first_us), default=first_us)
+    outages: dict[tuple[str, Step], TimelineEvent] = {}
+    shown = []
+    for event in (each for each in events if each.step is not Step.OTHER and each.at_us <= last_us):
+        ended = [
+            outages.pop(key) for key in [*outages] if key[0] == event.node and event.step in _ENDED_BY[key[1]]
+        ]
+        if ended and event.at_us >= first_us:
+            shown += [*ended, event]
+        if event.step in _ENDED_BY:
+            outages[event.node, event.step] = event
+    return list(dict.fromkeys([*shown, *outages.values()]))
+
+
+def _lifeline(process: str, lifelines: Collection[str]) -> str:
+    return process if process in lifelines else REPLICA_SUFFIX.sub("", process)
+
+
+def _rows(
+    event: TimelineEvent, payment: Payment, records: Sequence[TimelineEvent], lifelines: Collection[str]
+) -> list[Row]:
+    node = _lifeline(event.node, lifelines)
+    match event.step:
+        case Step.BEGUN:
+            request = Row(_CLIENT, Kind(payment.kind).name.lower(), "blue", GATEWAY, event)
+            return [request, *(Row(GATEWAY, "prepare", "blue", bank) for bank in event.peers)]
+        case Step.HELD:
+            return [Row(node, "prepared", "amber", event=event)]
+        case Step.REFUSED:
+            return [Row(node, "refused", "red", event=event)]
+        case Step.VOTE_RECEIVED:
+            [bank] = event.peers
+            steps = {each.step for each in records if each.node == bank}
+            if Step.REFUSED in steps:
+                return [Row(bank, "vote no", "red", GATEWAY, event)]
+            # Of a declined payment, only the bank's own record has its vote.
+            is_yes = steps or not payment.reason
+            return [Row(bank, "vote yes" if is_yes else "vote", "green" if is_yes else "gray", GATEWAY, event)]
+        case Step.DECIDED if payment.outcome == OUTCOME_COMMITTED:
+            return [Row(node, "decision: commit", "green", event=event), Row(node, "committed", "green", _CLIENT)]
+        case Step.DECIDED:
+            cause = "timeout" if payment.reason == Reason.BANK_UNAVAILABLE else "decision"
+            return [Row(node, f"{cause}: abort", "red", event=event), Row(node, "declined", "red", _CLIENT)]
+        case Step.POSTED:
+            return [Row(GATEWAY, "commit", "green", node), Row(node, "posted", "green", event=event)]
+        case Step.ABORTED:
+            return [Row(GATEWAY, "abort", "gray", node), Row(node, "aborted", "gray", event=event)]
+    label = f"{event.node if event.node != node else ''} {event.step.name.lower().replace('_', ' ')}".strip()
+    return [Row(node, label, "fault" if event.step in _ENDED_BY else "violet", event=event)]
+
+
+def _bars(rows: Sequence[Row]) -> Iterator[tuple[str, str, int, int]]:
+    """Yield the periods in which a lifeline is waiting or down. One replica's outage is not its node's."""
+    timed = [(index, row.event) for index, row in enumerate(rows) if row.event]
+    for first, event in timed:
+        ends = (_ACTIVE_UNTIL | _ENDED_BY).get(event.step)
+        if ends and event.node in (rows[first].node, rows[first].target):
+            later = (
+                index for index, each in timed if index > first and each.node == event.node and each.step in ends
+            )
+            kind = "outage" if event.step in _ENDED_BY else event.step.name.lower()
+            yield kind, event.node, first, next(later, len(rows))
