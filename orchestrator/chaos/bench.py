@@ -31,7 +31,7 @@ from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempC
 from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
 from orchestrator.chaos.harness.report import percentile, render_page
 from orchestrator.chaos.harness.workload import COMMITTED
-from orchestrator.config.paths import POSTGRES
+from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
@@ -253,7 +253,9 @@ class _CostMeter:
     def __init__(self, cluster: ClusterHandle) -> None:
         config = cluster.config
         self._processes = {
-            name: (node["role"], node["pid"]) for name, node in cluster.nodes().items() if node.get("pid")
+            name: (node["role"], node["pid"])
+            for name, node in cluster.nodes().items()
+            if node.get("pid") and name not in WEB
         }
         self._clients = {
             each.name: connect_member(config, each) for each in config.members if each.name in self._processes

@@ -32,12 +32,13 @@ import psutil
 
 from nodes.common.platform import IS_LINUX, limit_file_size
 from orchestrator.chaos.harness.cluster import ClusterHandle, poll
-from orchestrator.config.paths import POSTGRES
+from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.supervisor.control import (
     SupervisorNotRunning,
     SupervisorTimeout,
+    all_ready,
     fetch_supervisor,
     stream_command,
 )
@@ -218,7 +219,7 @@ class Nemesis:
         for thread in self._threads:
             thread.join()
         with suppress(SupervisorTimeout):
-            poll(lambda: all(node["is_ready"] for node in self._cluster.nodes().values()), _RECOVERY_TIMEOUT_S)
+            poll(lambda: all_ready(list(self._cluster.nodes().values())), _RECOVERY_TIMEOUT_S)
 
     def _execute(self, event: FaultEvent) -> None:
         try:
@@ -256,7 +257,11 @@ class Nemesis:
                 self._lease(do="inject", fault={**fault, "owner": "chaos run"}, for_s=step.lasts_s)
 
     def _running_nodes(self) -> dict[str, int]:
-        pids = {name: node["pid"] for name, node in self._cluster.nodes().items() if node.get("pid")}
+        pids = {
+            name: node["pid"]
+            for name, node in self._cluster.nodes().items()
+            if node.get("pid") and name not in WEB
+        }
         if not pids:
             raise CommandError("no node is running")
         return pids

@@ -86,7 +86,7 @@ def up(
     lifeline_fd: int | None,
     output: str,
 ) -> None:
-    """Start the gateway and the banks, wait until all are ready, and show their status.
+    """Start the gateway, the banks, the HTTP API and the console, wait until all are ready, and show their status.
 
     Missing certificates are created and expiring ones renewed. If the cluster is already up, this also opens
     accounts that are new in users.json, starts banks that are new in cluster.yaml, and restarts FATAL nodes.
@@ -212,7 +212,7 @@ def _warn(message: str) -> None:
 @folder_option
 @click.pass_context
 def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: ClusterFolder) -> None:
-    """Stop the gateway, then the banks, then the PostgreSQL that `up` started, then the supervisor.
+    """Stop the API and the console, the gateway, the banks, the PostgreSQL that `up` started, and the supervisor.
 
     \b
     Examples:
@@ -232,7 +232,7 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     with suppress(ConfigError):  # a cluster with an invalid configuration can still be stopped
         config = load_config(folder.config)
         remote_banks = list(config.remote_banks)
-        outside = {name: config.database(name) for name, node in config.nodes.items() if "://" in node.database}
+        outside = {name: config.database(name) for name, node in config.stores.items() if "://" in node.database}
         enable_failpoints(folder.failpoint_file("down") if config.is_test else None)
     # Held until the files are gone, so that a cluster that is started meanwhile is not wiped.
     with cluster_lock(folder.state) if wipe else nullcontext():

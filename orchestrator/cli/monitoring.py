@@ -22,7 +22,7 @@ from orchestrator.cli.options import (
     long_folder_option,
     output_option,
 )
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import WEB, ClusterFolder
 from orchestrator.ops.logs import LogFilter, LogFollower, event_printer, parse_since, print_log_line, read_last
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import FAILED, OK, CommandError
@@ -207,6 +207,7 @@ def _select_logs(folder: ClusterFolder, requested: tuple[str, ...]) -> tuple[str
     """Return the requested nodes, or by default all that have a log. Raises if there is nothing to read."""
     stems = sorted(path.stem for path in folder.logs.glob("*.log"))
     known = tuple(name for name in stems if re.fullmatch(r"gateway(-\d+)?", name) or is_bank_name(name))
+    known += tuple(name for name in stems if name in WEB)
     if not (requested or known):
         raise CommandError(f"there are no logs in {folder.logs} yet: `cluster up` starts the cluster")
     logged = {*stems, *(path.stem for path in folder.logs.glob("*.stderr"))}

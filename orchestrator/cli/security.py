@@ -195,7 +195,7 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> None:
-    """Revoke every certificate that was ever issued to NAME: a bank, a client or the proxy.
+    """Revoke every certificate that was ever issued to NAME: a bank, a client, the proxy, the API or the console.
 
     Its connections end within a second. It stays locked out, even after restarts, until `cluster certs rotate
     NAME` issues a new certificate. The cluster cannot work without the gateway and the operator, so revoke their

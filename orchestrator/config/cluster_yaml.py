@@ -406,7 +406,7 @@ class ClusterConfig(_Section):
         ] or [Member(node, node, config, is_local)]
 
     def database(self, node: str, folder: ClusterFolder | None = None) -> Location:
-        """Return where one of `stores` keeps its data, if its files are in ``folder`` (default: the cluster's own)."""
+        """Return where one of `stores` keeps its data, if its files are in ``folder`` (default: the cluster's)."""
         config, folder = self.stores[node], folder or self.folder
         if not config.database:
             return folder.database(node)

@@ -46,6 +46,9 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         yield from (CheckResult("configuration", "fail", line, "correct it") for line in str(error).splitlines())
         return
     yield CheckResult("configuration", "ok", f"{config.name}: a gateway and {len(config.banks)} banks")
+    if config.demo:
+        advice = "before real use, remove it from cluster.yaml"
+        yield CheckResult("configuration", "warn", "`demo: true` lets the console kill nodes", advice)
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "users": _check_users,
         "certificates": _check_certificates,

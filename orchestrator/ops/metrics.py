@@ -8,7 +8,7 @@ from prometheus_client.registry import Collector
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import WEB, ClusterFolder
 from orchestrator.ops.status import describe_nodes, list_warnings
 from orchestrator.supervisor.control import Node, Nodes, SupervisorTimeout
 
@@ -43,6 +43,9 @@ class ClusterCollector(Collector):
 def _samples(node: Node, nodes: Nodes) -> Iterator[Sample]:
     if node["role"] in ("gateway", "bank"):
         yield from status_samples(_status_to_proto(node, nodes))
+    elif node["role"] in WEB:
+        yield "node_ready", {}, node["is_ready"]
+        yield "warnings", {}, len(node["warnings"])
     yield "node_restarts_total", {}, node["restarts"]
     yield "node_faults", {}, len(node["faults"])
     if node["pid"] is not None:

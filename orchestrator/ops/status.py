@@ -147,7 +147,7 @@ def _is_balance_check_overdue(nodes: Nodes) -> bool:
     counters = _gateway_counters(nodes)
     if not counters.get("balance_check_error") or not all_ready(nodes):
         return False
-    ages_s = [_uptime_s(node) for node in nodes if node.get("started_at")]
+    ages_s = [_uptime_s(node) for node in nodes if node.get("started_at") and node["role"] not in WEB]
     if counters.get("balance_check"):
         ages_s.append(counters["balance_check_age_ms"] / 1000)
     return min(ages_s) > _BALANCE_CHECK_LIMIT_S
@@ -188,7 +188,7 @@ def _hints(nodes: Nodes) -> Iterator[str]:
         yield "certs rotate"
     if any(node["faults"] for node in nodes):
         yield "chaos ls"
-    if not all_ready(nodes):
+    if not all(node["is_ready"] for node in nodes):
         yield "events -f"
     yield "indoubt ls" if _is_in_doubt_too_long(nodes) else "shell"
 

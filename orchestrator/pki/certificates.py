@@ -132,6 +132,8 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
         PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *_host_names(config.envoy.address)),
         **{name: _host_names(each.address) for name, each in config.web.items() if each.url.startswith("https:")},
     }
+    addresses = config.addresses | {each.name: each.address for each in config.web_members}
+    addresses[PROXY] = config.envoy.address
     return [
         LeafSpec(
             name,
@@ -139,7 +141,7 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
             hosts=hosts.get(name, ()),
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
-            address=config.envoy.address if name == PROXY else config.addresses.get(name, ""),
+            address=addresses.get(name, ""),
             remote=tuple(each.name for each in config.remote_members if each.node == name),
             revoked_before=revoked.get(identity, 0),
         )
@@ -267,6 +269,7 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:
     """Report valid certificates of clients that are no longer in cluster.yaml: removal does not revoke them."""
     needed, revoked = {leaf.certificate for leaf in list_leaves(config)}, _load_revocations(config.folder)
+    needed.add(config.folder.certificate(CONSOLE))  # switched off; its key was given to nobody
     for path in sorted(set(config.folder.certs.glob("client/*.crt")) - needed):
         certificate, identity = load_certificate(path), Identity(config.name, PeerKind.CLIENT, path.stem)
         is_trusted = certificate is not None and ca is not None and is_issued_by(certificate, ca)

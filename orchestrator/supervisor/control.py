@@ -17,6 +17,7 @@ import nodes as nodes_package
 import orchestrator
 from interbank.names import match_name
 from nodes.common.platform import peer_credentials, short_socket_path
+from orchestrator.config.paths import WEB
 from orchestrator.output.errors import CommandError
 
 Message = dict[str, Any]
@@ -93,8 +94,8 @@ def is_responding(path: Path) -> bool:
 
 
 def all_ready(nodes: Nodes) -> bool:
-    """Return whether every node serves payments."""
-    return all(node["is_ready"] for node in nodes)
+    """Return whether every node that payments depend on serves, which leaves out the API and the console."""
+    return all(node["is_ready"] or node["role"] in WEB for node in nodes)
 
 
 def is_leader(node: Node) -> bool:

@@ -51,8 +51,11 @@ def make_plan(config: ClusterConfig) -> Plan:
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
     """Return the cluster-wide settings by key of cluster.yaml, without the nodes' addresses and caps."""
     settings = config.model_dump(
-        mode="json", exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}}
+        mode="json",
+        exclude={"banks": True, "clients": True, "gateway": {"address", "listen"}, API: True, CONSOLE: True},
     )
+    for name, server in config.web.items():
+        settings[name] = server.model_dump(mode="json", exclude={"address", "listen"})
     for name, bank in config.banks.items():
         settings[f"banks.{name}"] = bank.model_dump(
             mode="json", exclude={"address", "listen", "runs", "net_debit_cap"}

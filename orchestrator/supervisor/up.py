@@ -342,8 +342,9 @@ def restart_nodes(folder: ClusterFolder, name: str | None, timeout_s: float) -> 
     before = {node["name"]: node for node in fetch_nodes(socket)}
     name = name and match_name(name, {*before, *(node["node"] for node in before.values())})
     local = [node for node in reversed(before.values()) if node["state"] != "REMOTE" and node["role"] != POSTGRES]
-    # The gateway last: without it every payment fails, without a bank only that bank's payments.
-    local.sort(key=lambda node: (node["role"] == "gateway", is_leader(node)))
+    # The gateway after the banks: without it every payment fails, without a bank only that bank's payments.
+    # The API and the console last, so that their failure does not end the restart of the others.
+    local.sort(key=lambda node: (node["role"] in WEB, node["role"] == "gateway", is_leader(node)))
     for each in [node["name"] for node in local if name in (None, node["node"])] or [str(name)]:
         send_command(socket, {"do": "restart", "node": each})
         yield _wait_for_restart(folder, before[each], timeout_s)

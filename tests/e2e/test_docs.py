@@ -8,7 +8,7 @@ The code blocks of a page run in order, in a new cluster folder with free ports:
     yaml      is appended to cluster.yaml, if its first line is ``# cluster.yaml``
     sh        needs another host, root or much time: only its ``cluster`` options and ``make`` targets are checked
 
-The API and the console run only for a page that has the address of either in a code block.
+The API and the console run only for a page that mentions the default address of either.
 
 Every line of output that a page shows must appear, in that order. Numbers and ids may differ, except amounts of
 money, and ``...`` stands for any text.
@@ -114,7 +114,7 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq") if re.search(rf"\b{name} ", commands)))
     (tmp_path / "payments").mkdir()
-    is_web = re.search(r"localhost:(5443|5080)", "".join(block for _, block in code_blocks(page))) is not None
+    is_web = re.search(r"localhost:(5443|5080)", page.read_text()) is not None
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
         reader = Reader(cluster)
         for language, block in code_blocks(page):

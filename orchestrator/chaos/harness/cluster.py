@@ -222,7 +222,7 @@ class ClusterHandle:
 
         Raises `CommandError` unless all nodes serve and the user has two accounts.
         """
-        if unavailable := [name for name, node in self.nodes().items() if not node["is_ready"]]:
+        if unavailable := [name for name, node in self.nodes().items() if not all_ready([node])]:
             raise CommandError(f"{', '.join(unavailable)} not serving: run `cluster up` first")
         banks = [bank for each in read_users(self.config) if each.name == user for bank in each.accounts]
         if len(banks) < 2:

@@ -10,6 +10,7 @@ import pytest
 
 from orchestrator.config import ports
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import init_folder
 from orchestrator.config.users import read_users
 from orchestrator.supervisor import up
 from tests.unit.orchestrator.described import node
@@ -45,9 +46,16 @@ def test_init_writes_private_copies_of_the_default_files(run, tmp_path, monkeypa
     assert (code, stdout, "cluster up" in stderr) == (0, "", True)
     shop = tmp_path / "new" / "shop"
     for name in ("cluster.yaml", "users.json"):
-        assert (shop / name).read_bytes() == (ROOT / name).read_bytes()
+        assert (shop / name).read_text().replace("# ", "") == (ROOT / name).read_text().replace("# ", "")
         assert (shop / name).stat().st_mode & 0o077 == 0
     assert read_users(load_config(shop / "cluster.yaml"))[0].name == "alice"
+
+
+@pytest.mark.parametrize("is_replicated", [False, True])
+def test_a_new_cluster_has_the_api_and_the_console_but_nothing_that_only_a_demo_may_have(tmp_path, is_replicated):
+    config = load_config(init_folder(tmp_path, is_replicated=is_replicated)[0])
+    assert (list(config.web), config.demo, config.api.webhooks.allow) == (["api", "console"], False, ())
+    assert not load_config(init_folder(tmp_path / "bare", is_replicated=is_replicated, has_web=False)[0]).web
 
 
 def test_init_picks_free_ports_if_a_default_one_is_taken(run, tmp_path):

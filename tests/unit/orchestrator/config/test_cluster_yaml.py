@@ -97,6 +97,42 @@ def test_a_mistake_about_replicas_or_databases_is_one_error_without_the_password
     assert "hunter2" not in line
 
 
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("api: {address: localhost:1001}", "api.address: port 1001 is also the port of banks.HDFC"),
+        ("console: {listen: 0.0.0.0:5443}\napi: {}", "console.listen: port 5443 is also the port of api.address"),
+        ("api: {webhooks: {allow: [10.1.2.3/8]}}", "api.webhooks.allow.0: '10.1.2.3/8' is not a network"),
+        ("api: {webhooks: {allow: 10.0.0.0/8}}", "must be a list, such as [10.1.0.0/16]"),
+        ("api: {webhooks: {alow: []}}", "did you mean allow?"),
+        ("console: {adress: a:1}", "did you mean address?"),
+        ("api: {database: supervised}", "api.database: needs the server"),
+        ("api: {password_file: secret}", "api.password_file: applies only with"),
+        (f"api: {{database: {URL}}}\ngateway: {{database: {URL}}}", "is also the database of gateway"),
+        ("  Api: {address: a:1}", "'Api' is reserved"),
+        ("clients: [Console]", "'console' is the name of another certificate"),
+    ],
+)
+def test_a_mistake_about_the_api_or_the_console_is_one_error_with_its_line(read, text, error):
+    [line] = errors(read, MINIMAL + text)
+    assert error in line
+    assert re.match(r"cluster.yaml\D+3\b", line)
+
+
+@pytest.mark.parametrize(
+    ("keys", "scheme"),
+    [
+        ("", "http"),
+        ("address: '[::1]:1'", "http"),
+        ("address: 127.0.0.2:1", "http"),
+        ("listen: 0.0.0.0", "https"),
+        ("address: 127.example.org:1", "https"),
+    ],
+)
+def test_the_console_does_without_tls_only_on_loopback(read, keys, scheme):
+    assert read(f"{MINIMAL}console: {{{keys}}}").console.url.startswith(f"{scheme}://")
+
+
 def test_replicas_are_numbered_and_only_local_ones_listen_here(read):
     replicas = "[{address: a:1, listen: 0.0.0.0}, {address: b:1, runs: elsewhere}]"
     config = read(f"{MINIMAL}gateway: {{replicas: {replicas}, database: {URL}}}")

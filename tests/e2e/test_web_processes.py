@@ -1,0 +1,94 @@
+"""The supervisor runs the HTTP API and the console, and payments depend on neither."""
+
+import json
+import socket
+import ssl
+
+import httpx
+import pytest
+
+from orchestrator.ops.status import NEEDS_ATTENTION
+from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Start a cluster whose console listens on all interfaces, while another program has the API's port."""
+    with RunningCluster(tmp_path_factory.mktemp("web"), is_web=True) as cluster:
+        config, port = cluster.folder / "cluster.yaml", cluster.ports["5080"]
+        config.write_text(config.read_text().replace(f":{port}\n", f":{port}\n  listen: 0.0.0.0\n"))
+        cluster.console_url = f"https://localhost:{port}"
+        with socket.create_server(("127.0.0.1", int(cluster.ports["5443"]))):
+            cluster.first_up = cluster.run("up", "--wait=50s", expect=None)
+            cluster.first_payment = cluster.shell("alice", "pay bob@HDFC 1 from ICICI")
+        wait_until(lambda: cluster.nodes()["api"]["is_ready"], "the API has its port", 60)
+        yield cluster
+
+
+def connect(cluster):
+    certs = cluster.folder / "certs"
+    context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
+    context.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+    return httpx.Client(verify=context, trust_env=False, timeout=30)
+
+
+def log_in(cluster):
+    with connect(cluster) as client:
+        return client.post(f"{cluster.api_url}/v1/sessions", json={"user": "alice", "password": "alice123"})
+
+
+def test_a_taken_port_only_needs_attention(cluster):
+    done = cluster.first_up
+    assert done.returncode == NEEDS_ATTENTION, done.stdout + done.stderr
+    assert f"api cannot listen at localhost:{cluster.ports['5443']}: port" in done.stderr
+    assert "Not all nodes serve" not in done.stderr
+    assert "Paid" in cluster.first_payment
+
+
+def test_up_prints_urls_that_answer(cluster):
+    printed = cluster.run("up").stderr
+    with connect(cluster) as client:
+        for url, path in (cluster.api_url, "/openapi.json"), (cluster.console_url, "/login"):
+            assert f" is at {url}\n" in printed
+            assert client.get(url + path).status_code == 200
+    logged = map(json.loads, cluster.run("logs", "--grep", "/login|/openapi", "-o", "json").stdout.splitlines())
+    assert {line["node"] for line in logged} == {"api", "console"}
+
+
+def test_only_the_supervisor_gets_the_details_of_the_status(cluster):
+    with connect(cluster) as client:
+        assert client.get(f"{cluster.console_url}/readyz?instance=guess").json() == {"is_ready": True}
+
+
+def test_a_failed_reload_is_a_warning(cluster):
+    path = cluster.folder / "certs/api/api.crt"
+    content = path.read_bytes()
+    path.write_text("damaged")
+    try:
+        wait_until(lambda: "api.crt" in str(cluster.nodes()["api"]["warnings"]), "the API warns", 30)
+    finally:
+        path.write_bytes(content)
+    wait_until(lambda: not cluster.nodes()["api"]["warnings"], "the warning is gone", 30)
+
+
+def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):
+    cluster.run("certs", "revoke", "api")
+    assert log_in(cluster).status_code == 403
+    assert "api: its certificate was revoked" in cluster.run("status", expect=NEEDS_ATTENTION).stdout
+    cluster.run("certs", "rotate", "api")
+    assert log_in(cluster).status_code == 201
+
+
+def test_both_follow_a_rotation_of_the_authority_without_a_restart(cluster):
+    before = cluster.nodes()
+    cluster.run("certs", "rotate", "--ca")
+    assert log_in(cluster).status_code == 201
+    rows = {
+        row["name"]: row for row in json.loads(cluster.run("certs", "ls", "-o", "json").stdout)["certificates"]
+    }
+    for name in "api", "console":
+        assert rows[name]["served_serial"] == rows[name]["serial"] != before[name]["certificate"]["serial"]
+        assert cluster.nodes()[name]["pid"] == before[name]["pid"]
