@@ -119,6 +119,18 @@ fuzz: setup ## fuzz every RPC and text parser; FOR=60s, REQUESTS=n per target at
 fuzz-guided: .venv-fuzz/.stamp ## the same, guided by code coverage; SECONDS=n, TARGETS="Pay users"
 	PYTHONPATH=.:nodes/client .venv-fuzz/bin/python -m tests.integration.fuzz.coverage_guided $(or $(SECONDS),300) $(TARGETS)
 
+.venv-schemathesis/.stamp: requirements/schemathesis.txt
+	$$(./cluster --which-python) -m venv --clear .venv-schemathesis
+	.venv-schemathesis/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
+	touch $@
+
+.PHONY: fuzz-http bench-http
+fuzz-http: setup .venv-schemathesis/.stamp ## check the HTTP API against its OpenAPI document; REQUESTS=10000, SEED=n
+	$(PY) -m tests.integration.fuzz.http_api --requests $(or $(REQUESTS),10000) --seed $(or $(SEED),0)
+
+bench-http: setup ## the rate of 64 callers over HTTP and over gRPC; OPTIONS="--rounds 10 --slice 2"
+	$(PY) -m tests.benchmarks.http_api $(OPTIONS)
+
 coverage: setup ## measure test coverage, into htmlcov/
 	$(PY) -m coverage run -m pytest && $(PY) -m coverage combine && $(PY) -m coverage html
 
@@ -136,10 +148,11 @@ lock: ## pin changed requirements, or with NEWEST=1 upgrade all; needs uv
 	$(COMPILE) pyproject.toml requirements/fuzz.in -c requirements/runtime.txt -o requirements/fuzz.txt
 	$(COMPILE) requirements/bench.in -c requirements/runtime.txt -o requirements/bench.txt
 	$(COMPILE) requirements/envoy.in -o requirements/envoy.txt
+	$(COMPILE) requirements/schemathesis.in -o requirements/schemathesis.txt
 	$(COMPILE) requirements/failover.in -c requirements/runtime.txt -o requirements/failover.txt
 
 wheel: setup ## build the wheels of the server and of the client library into dist/
 	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./nodes/client
 
 clean: ## remove everything generated here except certs, logs and state
-	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-envoy .venv-failover .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-envoy .venv-failover .venv-schemathesis .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

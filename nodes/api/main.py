@@ -1,6 +1,7 @@
 """The process of the HTTP API."""
 
 import asyncio
+import re
 import sys
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -10,12 +11,24 @@ from typing import Any
 import click
 from fastapi import FastAPI, Request, Response
 
+from interbank.errors import Rejected
 from interbank.names import PeerKind
+from nodes.api import accounts, payments
+from nodes.api.openapi import add_documentation
 from nodes.common.location import Location, PostgresLocation, parse_database
 from nodes.common.process import FILE, exit_with_parent, run_node
 from nodes.web.gateway import Gateway
 from nodes.web.problems import EXPECTED_ERRORS, to_problem
 from nodes.web.server import WebOptions, WebServer, web_options
+
+_HTTP_NAMES = {
+    "after": "cursor",
+    "page_token": "cursor",
+    "next_page_token": "next_cursor",
+    "duration": "duration_seconds",
+}
+"""The fields that have another name in gRPC."""
+_GRPC_NAME = re.compile(r"^after(?=:)|\b(next_)?page_token\b|\bduration(?= differs)")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +65,16 @@ def main(**values: Any) -> None:
 
 def create_app(gateway: Gateway) -> FastAPI:
     """Return the application."""
-    app = FastAPI(docs_url=None, redoc_url=None, telemetry={"tracing": False})
+    app = FastAPI(
+        docs_url=None,
+        redoc_url=None,
+        redirect_slashes=False,
+        generate_unique_id_function=lambda route: route.name,
+        telemetry={"tracing": False, "metrics": False, "logs": False},
+    )
+    app.include_router(payments.router)
+    app.include_router(accounts.router)
+    add_documentation(app)
     app.state.gateway = gateway
     for kind in (*EXPECTED_ERRORS, Exception):
         app.add_exception_handler(kind, _respond_with_problem)
@@ -60,7 +82,17 @@ def create_app(gateway: Gateway) -> FastAPI:
 
 
 async def _respond_with_problem(_: Request, error: Exception) -> Response:
-    return to_problem(error).to_response()
+    problem = to_problem(error)
+    if isinstance(error, Rejected):
+        problem.detail = _to_http_names(problem.detail)
+        problem.violations = [
+            (_HTTP_NAMES.get(field, field), _to_http_names(text)) for field, text in error.violations
+        ]
+    return problem.to_response()
+
+
+def _to_http_names(message: str) -> str:
+    return _GRPC_NAME.sub(lambda name: _HTTP_NAMES[name[0]], message)
 
 
 async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:

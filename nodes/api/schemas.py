@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from datetime import datetime
 from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 
@@ -12,6 +12,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from interbank.models import OutcomeName, PaymentView
 from interbank.v1 import feed_pb2, payment_pb2
+from nodes.core.followups import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S
 from nodes.web.problems import Problem, Retry, invalid_request
 
 _Item = TypeVar("_Item")
@@ -79,6 +80,11 @@ class Page(Resource, Generic[_Item]):
     next_cursor: OptionalText
     """Pass it as `cursor` to continue after this page."""
 
+    @classmethod
+    def whole(cls, data: Iterable[object], **members: object) -> Self:
+        """Return a list that has only one page."""
+        return cls.model_validate({"data": [*data], "has_more": False, "next_cursor": None, **members})
+
 
 class Payment(Resource):
     """A transaction of any kind. A committed authorization has moved no money, so check `kind` as well."""
@@ -142,7 +148,7 @@ class Event(Resource):
 
 
 def event_to_json(event: feed_pb2.Event) -> dict[str, Any]:
-    """Return an event as a JSON object: ``id``, ``type``, ``timestamp``, ``cursor``, and the payment in ``data``."""
+    """Return an event as JSON: ``id``, ``type``, ``timestamp``, ``cursor``, and the payment in ``data``."""
     return Event.from_proto(event).model_dump(mode="json")
 
 
@@ -171,3 +177,198 @@ class Declined(ProblemDocument):
     """The error for a transaction that was recorded as declined."""
 
     payment: Payment
+
+
+# -- sessions, balances and statements ------------------------------------------
+
+Role = Literal["customer", "operator", "auditor"]
+
+
+class NewSession(Resource):
+    """A session, which is bound to the client certificate that created it."""
+
+    token: str
+    """Send it as `Authorization: Bearer TOKEN`."""
+    user: str
+    role: Role
+    expires_at: datetime
+
+
+class Session(Resource):
+    """An active session."""
+
+    created_at: datetime
+    expires_at: datetime
+    certificate: str
+    """The identity that it is bound to, such as `client/shell`."""
+    is_current: bool
+
+
+class Balance(Resource):
+    """`available_minor` is what is posted, less what payments in flight hold and authorizations reserve."""
+
+    account: str
+    currency: str
+    status: str = Field(description=_one_of(payment_pb2.AccountStatus.keys(), "ACCOUNT_STATUS_"))
+    posted_minor: Minor
+    held_minor: Minor
+    reserved_minor: Minor
+    available_minor: Minor
+
+
+class Movement(Resource):
+    """The change that a transaction made to an account, negative for a debit, and the balance after it."""
+
+    payment: Payment
+    change_minor: Minor
+    balance_minor: Minor
+
+
+class Statement(Resource):
+    """One account from `start`, inclusive, to `end`, exclusive. Movements are oldest first."""
+
+    account: str
+    currency: str
+    time_zone: str
+    start: datetime
+    end: datetime
+    opening_minor: Minor
+    closing_minor: Minor
+    movements: list[Movement]
+
+
+class SessionList(Page[Session]):
+    """All sessions of the calling user."""
+
+    user: str
+    role: Role
+
+
+class BalanceList(Page[Balance]):
+    """All balances, except those at `unavailable_banks`."""
+
+    unavailable_banks: list[str]
+
+
+class StatementList(Page[Statement]):
+    """A statement for each account."""
+
+
+class PaymentList(Page[PaymentDetails]):
+    """Transactions, newest first. The last page has no cursor."""
+
+
+class EventList(Page[Event]):
+    """Events, oldest first. Even an empty page has a cursor, with which to ask for later events."""
+
+
+# -- requests -------------------------------------------------------------------
+
+# An optional member with a pattern gets its default from a factory, which keeps the default out of the schema.
+Amount = Annotated[
+    str, Field(pattern="^[1-9][0-9]{0,14}$", description="In minor units: `25000` is ₹250.00.", examples=["25000"])
+]
+Currency = Annotated[str, Field(pattern="^[A-Za-z]{3}$", description="ISO 4217.", examples=["INR"])]
+Memo = Annotated[str, Field(description="Up to 140 characters, on one line.", examples=["order 1042"])]
+
+
+class SessionRequest(StrictModel):
+    """A user's credentials."""
+
+    user: str = Field(examples=["alice"])
+    password: str = Field(examples=["alice123"], json_schema_extra={"format": "password"})
+    new_password: str = Field("", json_schema_extra={"format": "password"})
+    """Replaces the password, and ends the user's other sessions. If no response arrives, try both passwords."""
+
+
+class PaymentRequest(StrictModel):
+    """A payment from an account of the caller. Accounts are written `user@BANK`."""
+
+    payer_account: str = Field(examples=["alice@ICICI"])
+    payee_account: str = Field(examples=["bob@HDFC"])
+    amount_minor: Amount
+    currency: Currency
+    memo: Memo = ""
+
+
+class AuthorizationRequest(PaymentRequest):
+    """A reservation in an account of the caller."""
+
+    duration_seconds: int = Field(AUTHORIZATION_DEFAULT_S, ge=1, le=AUTHORIZATION_MAX_S)
+    """How long the payee can capture it: up to 30 days."""
+
+
+class VoidRequest(StrictModel):
+    """The details of a void."""
+
+    original_payer: str = ""
+    """The user who paid. Required if several payers have used the original's id with the caller."""
+    memo: Memo = ""
+
+
+class CaptureRequest(VoidRequest):
+    """Without `amount_minor`, all that was authorized. `currency`, if given, must be that of the original."""
+
+    amount_minor: Amount = Field(default_factory=str)
+    currency: Currency = Field(default_factory=str)
+
+
+class RefundRequest(CaptureRequest):
+    """Without `amount_minor`, all that has not been refunded. `currency`, if given, must be the original's."""
+
+    original_id: str = Field(examples=["order-1042"])
+    """The id or the idempotency key of a payment, capture or captured authorization whose payee is the caller."""
+
+
+class UserQuery(BaseModel):
+    """The base of queries. A misspelled parameter is an error, because it would silently select other data."""
+
+    model_config = ConfigDict(extra="forbid", use_attribute_docstrings=True)
+
+    user: str = ""
+    """Whose data an auditor reads. Customers read their own."""
+
+
+class PaymentQuery(UserQuery):
+    """Selects one of the payments with an id."""
+
+    payer: str = ""
+    """The user who paid. A payee should set it, because different payers may use the same id."""
+
+
+class PaymentsQuery(UserQuery):
+    """Selects a page of payments."""
+
+    limit: int = Field(20, ge=1, le=500)
+    cursor: str = ""
+    """The `next_cursor` of the previous page."""
+
+
+class FeedQuery(UserQuery):
+    """Selects a position in a feed."""
+
+    cursor: str = ""
+    """Empty for the beginning of the feed, `now` for its end, or the cursor of an event or a page."""
+
+
+class EventsQuery(FeedQuery):
+    """Selects a page of events."""
+
+    limit: int = Field(100, ge=1, le=500)
+
+
+class BankQuery(UserQuery):
+    """Selects accounts."""
+
+    bank: str = ""
+    """Only the account at this bank."""
+
+
+class StatementsQuery(BankQuery):
+    """Selects accounts and a period."""
+
+    first_date: str = ""
+    """Such as `2026-04-01`. Both dates are inclusive. Without them, the current month."""
+    last_date: str = ""
+    time_zone: str = ""
+    """An IANA name, such as `Asia/Kolkata`. By default, the cluster's."""

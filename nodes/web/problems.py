@@ -10,10 +10,11 @@ A document never repeats the request's body, which may contain a password.
 import math
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Literal
+from typing import Any, Literal
 
 from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse
 
 from interbank import errors
@@ -23,6 +24,12 @@ MEDIA_TYPE = "application/problem+json"
 Retry = Literal["no", "same_key", "new_key"]
 
 _FIELD_MAX = 100
+_MESSAGES = {
+    "missing": "is required",
+    "extra_forbidden": "is not known here; check its spelling",
+    "model_attributes_type": "must be a JSON object",
+}
+"""Replacements for the messages of pydantic, by their type."""
 _CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
     errors.InvalidArgument: (400, "invalid_request"),
     errors.Unauthenticated: (401, "unauthenticated"),
@@ -61,9 +68,9 @@ class Problem(Exception):
         is_transient = self.status in (401, 429) or self.status >= 500 or self.code == "certificate_rejected"
         return "same_key" if is_transient else "no"
 
-    def to_response(self) -> JSONResponse:
-        """Return the document as a response."""
-        document = {
+    def to_json(self) -> dict[str, object]:
+        """Return the document."""
+        return {
             "type": "about:blank",
             "title": HTTPStatus(self.status).phrase,
             "status": self.status,
@@ -74,8 +81,12 @@ class Problem(Exception):
                 for field, message in self.violations
             ],
             "retry": self.retry,
+            **self.members,
         }
-        return JSONResponse(document | self.members, self.status, self.headers, MEDIA_TYPE)
+
+    def to_response(self) -> JSONResponse:
+        """Return the document as a response."""
+        return JSONResponse(self.to_json(), self.status, self.headers, MEDIA_TYPE)
 
 
 def invalid_request(*violations: tuple[str, str]) -> Problem:
@@ -100,14 +111,22 @@ def to_problem(error: Exception) -> Problem:
             # The first part of a location is body, query, path or header.
             return invalid_request(
                 *(
-                    (".".join(map(str, each["loc"][1:]))[:_FIELD_MAX] or each["loc"][0], each["msg"])
+                    (".".join(map(str, each["loc"][1:]))[:_FIELD_MAX] or each["loc"][0], _describe(each))
                     for each in error.errors()[:20]
                 )
             )
         case HTTPException():
-            code = HTTPStatus(error.status_code).name.lower()
+            code = "too_large" if error.status_code == 413 else HTTPStatus(error.status_code).name.lower()
             return Problem(error.status_code, code, str(error.detail), headers=error.headers)
+        case ClientDisconnect():
+            return invalid_request(("body", "is incomplete"))
     return Problem(500, "internal", "the server failed; its log has the details")
 
 
-EXPECTED_ERRORS = Problem, errors.ClientError, RequestValidationError, HTTPException
+def _describe(error: Mapping[str, Any]) -> str:
+    if error["loc"][-1] == "amount_minor" and error["type"].startswith("string_"):
+        return 'must be a string of 1 to 15 digits in minor units, above zero, such as "25000" for 250.00'
+    return _MESSAGES.get(error["type"], error["msg"].removeprefix("Value error, ").replace("Input should", "must"))
+
+
+EXPECTED_ERRORS = Problem, errors.ClientError, RequestValidationError, HTTPException, ClientDisconnect

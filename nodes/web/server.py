@@ -18,7 +18,7 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from interbank.names import PeerKind
 from interbank.tls import Tls, TlsFiles
@@ -35,6 +35,8 @@ Security = Literal["plain", "tls", "mutual"]
 
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _BODY_BYTES_MAX = 16 * 1024
+_HEAD_BYTES_MAX = 16 * 1024
+_PARSED_AT_ONCE = 4096
 _DRAIN_S = 2
 _RESPONSE_HEADERS = [
     (
@@ -174,12 +176,44 @@ class WebServer:
 
 
 class _Protocol(HttpToolsProtocol):
-    """uvicorn does not pass on the client's certificate (Kludex/uvicorn#3132), so it goes into ASGI's state."""
+    """Adds what uvicorn lacks: the client's certificate (Kludex/uvicorn#3132), and a limit on URL and headers."""
+
+    _head_bytes = 0
+    """Received since the parser last completed the headers or a part of a body, so that trailers count too."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         if connection := transport.get_extra_info("ssl_object"):
             self.app_state = {"client_certificate": connection.getpeercert(binary_form=True)}
+
+    def data_received(self, data: bytes) -> None:
+        for start in range(0, len(data), _PARSED_AT_ONCE):
+            if self._head_bytes >= _HEAD_BYTES_MAX or self.transport.is_closing():
+                detail = f"a request's URL and headers may have at most {_HEAD_BYTES_MAX} bytes"
+                return self._refuse(Problem(431, "too_large", detail))
+            part = data[start : start + _PARSED_AT_ONCE]
+            self._head_bytes += len(part)
+            super().data_received(part)
+        return None
+
+    def on_headers_complete(self) -> None:
+        self._head_bytes = 0
+        super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        super().on_body(body)
+
+    def send_400_response(self, msg: str) -> None:  # noqa: ARG002
+        self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
+
+    def _refuse(self, problem: Problem) -> None:
+        if not self.transport.is_closing():
+            response = problem.to_response()
+            headers = [*self.server_state.default_headers, *response.raw_headers, (b"connection", b"close")]
+            lines = b"".join(b"%s: %s\r\n" % each for each in headers)
+            self.transport.write(STATUS_LINE[problem.status] + lines + b"\r\n" + response.body)
+            self.transport.close()
 
 
 class _Server(uvicorn.Server):

@@ -62,3 +62,9 @@ def test_each_feature_is_measured_beside_a_paying_client():
     parts = {title.partition(":")[0] for title in titles}
     assert parts == {"limits and caps", "closing a window of 1,000", "20 expiries", "3 idle watchers"}
     assert messages.count("money OK") == 4
+
+
+def test_http_is_compared_with_grpc():
+    titles, messages = run(sys.executable, "http_api", "")
+    assert titles == ["HTTP", "gRPC", "ratio"]
+    assert "money OK" in messages

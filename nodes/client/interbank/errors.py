@@ -105,9 +105,16 @@ class Unauthenticated(ClientError):
 
 
 class Rejected(ClientError):
-    """The gateway will never accept this request. A payment in it was not started."""
+    """The gateway will never accept this request. A payment in it was not started.
+
+    ``violations`` holds a (field, description) pair for each field at fault.
+    """
 
     may_have_moved = False
+
+    def __init__(self, message: str, violations: Sequence[tuple[str, str]] = ()) -> None:
+        super().__init__(message)
+        self.violations = violations
 
 
 class PermissionDenied(Rejected):
@@ -119,11 +126,7 @@ class NotFound(Rejected):
 
 
 class InvalidArgument(Rejected, ValueError):
-    """The request is invalid. ``violations`` holds a (field, description) pair for each invalid field."""
-
-    def __init__(self, message: str, violations: Sequence[tuple[str, str]] = ()) -> None:
-        super().__init__(message)
-        self.violations = violations
+    """The request is invalid."""
 
 
 class FailedPrecondition(Rejected):
@@ -221,11 +224,9 @@ def _from_status(
         return Internal(f"{code.name}: {message}")
     if issubclass(kind, NotStarted):
         return kind(message, retry_after_s)
-    if kind is InvalidArgument:
-        return InvalidArgument(message, violations)
     if kind is PermissionDenied and any(field == CERTIFICATE_FIELD for field, _ in violations):
         return TlsError(message)
-    return kind(message)
+    return kind(message, violations) if issubclass(kind, Rejected) else kind(message)
 
 
 def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:

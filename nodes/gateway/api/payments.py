@@ -109,6 +109,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             reason=pb.DeclineReason.ValueType(decision.reason),
             replayed=answer.replayed,
             decided_at=timestamp_to_proto(decision.decided_at_us),
+            created_at=timestamp_to_proto(decision.created_at_us),
         )
 
     async def PayMany(

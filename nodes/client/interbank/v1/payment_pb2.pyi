@@ -471,6 +471,7 @@ class PayResponse(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     REPLAYED_FIELD_NUMBER: builtins.int
     DECIDED_AT_FIELD_NUMBER: builtins.int
+    CREATED_AT_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     outcome: Global___Outcome.ValueType
     """COMMITTED or DECLINED, durably recorded before this response was sent."""
@@ -481,6 +482,8 @@ class PayResponse(google.protobuf.message.Message):
     """
     @property
     def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    @property
+    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -489,9 +492,10 @@ class PayResponse(google.protobuf.message.Message):
         reason: Global___DeclineReason.ValueType = ...,
         replayed: builtins.bool = ...,
         decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decided_at", b"decided_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
 
 Global___PayResponse: typing_extensions.TypeAlias = PayResponse
 

@@ -1,0 +1,110 @@
+"""The OpenAPI document, with the errors that the API really sends, and the reference page made from it."""
+
+import re
+from importlib.resources import files
+from typing import Any
+
+import jinja2
+from fastapi import FastAPI, Response
+from fastapi.openapi.utils import get_openapi
+from fastapi.responses import HTMLResponse, RedirectResponse
+from markupsafe import Markup, escape
+from pydantic.json_schema import models_json_schema
+
+from interbank import __version__
+from nodes.api.schemas import Declined, Payment, ProblemDocument
+from nodes.web.problems import MEDIA_TYPE
+
+KEY_HEADER = "Idempotency-Key"
+REPLAYED_HEADER = "Idempotent-Replayed"
+
+_DESCRIPTION = """Payments between banks, as JSON over mutual TLS. Create a session, and send its token with
+the same client certificate. Amounts are strings of digits in minor units: `"25000"` of INR is ₹250.00.
+
+Store each request that moves money together with its `Idempotency-Key` before you send it, and repeat it until you
+know its outcome. Every error is a problem document, whose `retry` says whether and how."""
+_SECURITY_SCHEMES = {
+    "certificate": {"type": "mutualTLS", "description": "A client certificate from the cluster's CA."},
+    "token": {"type": "http", "scheme": "bearer", "description": "From `create_session`."},
+}
+_KEY = {
+    "name": KEY_HEADER,
+    "in": "header",
+    "required": True,
+    "description": "A UUID or any text, with or without quotes. It is the user's for ever, over gRPC too.",
+    "schema": {"type": "string", "minLength": 1, "examples": ["order-1042"]},
+}
+_REPLAYED = {
+    REPLAYED_HEADER: {"description": "`true` if the outcome was on record.", "schema": {"type": "string"}}
+}
+_RETRY_AFTER = {"Retry-After": {"description": "In seconds.", "schema": {"type": "integer"}}}
+
+
+def _problem(description: str, schema: str = "ProblemDocument", **more: object) -> dict[str, Any]:
+    content = {MEDIA_TYPE: {"schema": {"$ref": f"#/components/schemas/{schema}"}}}
+    return {"description": description, "content": content, **more}
+
+
+_ERRORS = {
+    "400": _problem("The request is invalid. `errors` names the fields."),
+    "401": _problem("The credentials are wrong, or the session has ended. Log in, and repeat the request."),
+    "403": _problem("The user, the certificate or the origin is not allowed."),
+    "404": _problem("The object or the bank does not exist, or belongs to another user."),
+    "413": _problem("The body has more than 16 KiB."),
+    "415": _problem("The body is not `application/json`."),
+    "421": _problem("The `Host` header does not name this server."),
+    "429": _problem("A limit was exceeded. Repeat the request after `Retry-After`.", headers=_RETRY_AFTER),
+    "431": _problem("The URL and the headers have more than 16 KiB."),
+    "503": _problem("A node is unavailable. The outcome is unknown: repeat the request with the same key."),
+    "504": _problem("The gateway did not respond. The outcome is unknown: repeat the request with the same key."),
+}
+IDEMPOTENT: dict[str, Any] = {
+    "status_code": 201,
+    "response_model": Payment,
+    "response_description": "Committed.",
+    "responses": {
+        201: {"headers": _REPLAYED},
+        402: _problem(
+            "Declined, which is final for this key. `payment` has the reason.", "Declined", headers=_REPLAYED
+        ),
+        422: _problem("The key belongs to another request. `errors` names the field that differs."),
+    },
+    "openapi_extra": {"parameters": [_KEY]},
+}
+"""The arguments of a route that creates a transaction."""
+
+
+def add_documentation(app: FastAPI) -> None:
+    """Describe the routes that ``app`` has so far at /openapi.json and /docs."""
+    document = app.openapi_schema = _describe(app)
+    environment = jinja2.Environment(autoescape=True, trim_blocks=True, lstrip_blocks=True)
+    environment.filters["prose"] = _prose
+    folder = files(__package__)
+    page = environment.from_string((folder / "reference.html").read_text("utf-8")).render(document, errors=_ERRORS)
+    style = (folder / "reference.css").read_bytes()
+    app.add_route("/", lambda _: RedirectResponse("/docs"))
+    app.add_route("/docs", lambda _: HTMLResponse(page))
+    app.add_route("/docs.css", lambda _: Response(style, media_type="text/css"))
+
+
+def _describe(app: FastAPI) -> dict[str, Any]:
+    document = get_openapi(title="Payments API", version=__version__, description=_DESCRIPTION, routes=app.routes)
+    models = [(ProblemDocument, "serialization"), (Declined, "serialization")]
+    _, problems = models_json_schema(models, ref_template="#/components/schemas/{model}")  # type: ignore[arg-type]
+    schemas = problems["$defs"] | document["components"]["schemas"]
+    del schemas["HTTPValidationError"], schemas["ValidationError"]
+    document["components"] = {"schemas": dict(sorted(schemas.items())), "securitySchemes": _SECURITY_SCHEMES}
+    document["paths"] = dict(sorted(document["paths"].items(), key=lambda path: "/sessions" not in path[0]))
+    for operation in (each for path in document["paths"].values() for each in path.values()):
+        responses = _ERRORS | operation["responses"]
+        if "application/json" in responses.get("422", {}).get("content", ()):  # FastAPI's own, which is never sent
+            del responses["422"]
+        operation["responses"] = dict(sorted(responses.items()))
+        operation["summary"] = operation["summary"].capitalize()
+        operation.setdefault("security", [{"certificate": [], "token": []}])
+    return document
+
+
+def _prose(text: str) -> Markup:
+    """Render the only Markdown that descriptions have: code spans."""
+    return Markup(re.sub(r"`+([^`]+)`+", r"<code>\1</code>", escape(text)))  # noqa: S704 - escaped

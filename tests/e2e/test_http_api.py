@@ -1,0 +1,388 @@
+"""The HTTP API of a real cluster, called over mutual TLS."""
+
+import json
+import re
+import socket
+import ssl
+from contextlib import ExitStack
+from urllib.parse import quote
+from uuid import uuid4
+
+import httpx
+import pytest
+
+import interbank
+from interbank.names import payment_id_from_key
+from orchestrator.chaos.harness.cluster import poll
+from orchestrator.config.paths import ClusterFolder
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
+
+pytestmark = pytest.mark.cluster
+
+CALLS_MAX = 4
+PAYMENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "100", "currency": "INR"}
+JSON = {"Content-Type": "application/json"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("http"), is_web=True) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        text = re.sub(r"\nconsole:\n.*", "\nclients: [till, lost]", config.read_text())
+        config.write_text(
+            text.replace("\ngateway:", f"\ngateway:\n  limits: {{max_concurrent_calls: {CALLS_MAX}}}")
+        )
+        cluster.run("up")
+        yield cluster
+
+
+def certificate_of(cluster, name):
+    return next((cluster.folder / "certs").glob(f"*/{name}.crt"))
+
+
+def tls_context(cluster, name="shell"):
+    context = ssl.create_default_context(cafile=ClusterFolder(cluster.folder).ca_certificate)
+    if name:
+        context.load_cert_chain(certificate := certificate_of(cluster, name), certificate.with_suffix(".key"))
+    return context
+
+
+@pytest.fixture(scope="module")
+def connect(cluster):
+    def connect(user=None, certificate="shell"):
+        context = tls_context(cluster, certificate)
+        client = httpx.Client(base_url=cluster.api_url, verify=context, timeout=DEADLINE_S, trust_env=False)
+        stack.callback(client.close)
+        if user:
+            client.headers["Authorization"] = f"Bearer {log_in(client, user).json()['token']}"
+        return client
+
+    with ExitStack() as stack:
+        yield connect
+
+
+@pytest.fixture(scope="module")
+def alice(connect):
+    return connect("alice")
+
+
+@pytest.fixture(scope="module")
+def bob(connect):
+    return connect("bob")
+
+
+def log_in(client, user, **more):
+    return client.post("/v1/sessions", json={"user": user, "password": f"{user}123", **more})
+
+
+def post(client, path, key=None, **body):
+    return client.post(f"/v1/{path}", json=body or None, headers={"Idempotency-Key": key or str(uuid4())})
+
+
+def pay(client, key=None, **changes):
+    return post(client, "payments", key, **PAYMENT | changes)
+
+
+def problem(response):
+    """Return the status, the code, the advice and the fields of a problem document."""
+    assert response.headers["content-type"] == "application/problem+json", response.text
+    document = response.json()
+    assert document["status"] == response.status_code
+    return (
+        response.status_code,
+        document["code"],
+        document["retry"],
+        *(each["field"] for each in document["errors"]),
+    )
+
+
+def feed_end(client):
+    return client.get("/v1/events?cursor=now").json()["next_cursor"]
+
+
+def server_sent_events(response):
+    fields = {}
+    for line in response.iter_lines():
+        if line:
+            name, _, fields[name] = line.partition(": ")
+        else:
+            yield fields
+            fields = {}
+
+
+def test_a_payment_is_returned_as_recorded_and_its_replay_is_marked(alice, bob):
+    first, again = (pay(alice, "a/1", payee_account="Bob@hdfc", currency="inr", memo="₹ <b>") for _ in range(2))
+    assert (first.status_code, again.status_code, first.json()) == (201, 201, again.json())
+    assert [each.headers.get("Idempotent-Replayed") for each in (first, again)] == [None, "true"]
+    assert first.json().items() >= (PAYMENT | {"outcome": "committed"}).items()
+    assert alice.get("/v1/payments/a/1").json().items() >= first.json().items()
+    assert bob.get(f"/v1/payments/{first.json()['id']}?payer=alice").json()["direction"] == "incoming"
+    own = pay(alice, "own", payee_account="alice@SBI").json()
+    assert alice.get("/v1/payments/own").json().items() >= own.items()
+
+
+@pytest.mark.parametrize(
+    ("key", "header"),
+    [("plain", "plain"), ('a "b"', r'"a \"b\""'), ("बिल-7", "बिल-7"), (key := str(uuid4()), f'"{key.upper()}"')],
+    ids=["plain", "quoted", "UTF-8", "UUID"],
+)
+def test_the_same_key_over_grpc_and_http_is_one_payment(cluster, alice, key, header):
+    start = feed_end(alice)
+    with interbank.Client(
+        f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell"
+    ) as grpc:
+        grpc.login("alice", "alice123")
+        paid = grpc.pay("alice@ICICI", "bob@HDFC", "1.00", "INR", idempotency_key=key)
+        grpc.logout()
+    response = pay(alice, header.encode())
+    assert (response.json()["id"], response.headers["Idempotent-Replayed"]) == (paid.payment_id, "true")
+    assert len(alice.get("/v1/events", params={"cursor": start}).json()["data"]) == 1
+
+
+def test_a_decline_is_402_with_the_recorded_payment(alice):
+    declined, again = (pay(alice, "too-much", amount_minor="99999999") for _ in range(2))
+    assert problem(declined) == problem(again) == (402, "declined", "new_key")
+    assert again.headers["Idempotent-Replayed"] == "true"
+    assert declined.json()["payment"]["reason"] == "insufficient_funds"
+    assert alice.get("/v1/payments/too-much").json().items() >= declined.json()["payment"].items()
+
+
+def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
+    pay(alice, "used")
+    assert problem(pay(alice, "used", amount_minor="101")) == (422, "idempotency_conflict", "no", "amount_minor")
+    post(alice, "authorizations", "held", **PAYMENT)
+    conflict = post(alice, "authorizations", "held", **PAYMENT, duration_seconds=60)
+    assert problem(conflict)[3:] == ("duration_seconds",)
+
+
+def test_the_payee_captures_voids_and_refunds_by_text_keys(alice, bob):
+    for key in ("hotel/1", "hotel/2"):
+        assert post(alice, "authorizations", key, **PAYMENT, duration_seconds=600).json()["expires_at"]
+    assert problem(post(alice, "authorizations/hotel/1/capture"))[0] == 403
+    assert post(bob, "authorizations/hotel/1/capture", "bill", amount_minor="70").json()["released_minor"] == "30"
+    assert post(bob, "authorizations/hotel/2/void").json()["original_id"] == payment_id_from_key("hotel/2")
+    assert post(bob, "authorizations/hotel/2/capture").json()["payment"]["reason"] == "already_voided"
+    # JavaScript writes NaN as null, which must not mean everything.
+    assert problem(post(bob, "refunds", original_id="bill", amount_minor=None))[3:] == ("amount_minor",)
+    assert post(bob, "refunds", original_id="bill", amount_minor="20", currency="inr").status_code == 201
+    assert post(bob, "refunds", original_id="bill").json()["amount_minor"] == "50"
+    assert problem(post(bob, "refunds", original_id="nothing")) == (404, "not_found", "no", "original_id")
+    found = alice.get("/v1/payments/hotel/1").json()
+    assert (found["authorization_state"], found["refunded_minor"], len(found["refund_ids"])) == (
+        "captured",
+        "70",
+        2,
+    )
+
+
+def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
+    ids = [pay(alice, memo="=1+1").json()["id"] for _ in range(3)]
+    first = alice.get("/v1/payments?limit=2").json()
+    second = alice.get("/v1/payments", params={"limit": 1, "cursor": first["next_cursor"]}).json()
+    assert ([each["id"] for each in first["data"] + second["data"]], first["has_more"]) == (ids[::-1], True)
+    [statement] = alice.get("/v1/statements?bank=ICICI").json()["data"]
+    assert (statement["movements"][-1]["payment"]["id"], statement["movements"][-1]["change_minor"]) == (
+        ids[2],
+        "-100",
+    )
+
+    def posted():
+        return alice.get("/v1/balances?bank=ICICI").json()["data"][0]["posted_minor"]
+
+    assert poll(lambda: posted() == statement["closing_minor"], DEADLINE_S)
+    csv = alice.get("/v1/statements.csv?bank=ICICI")
+    assert csv.headers["content-type"].startswith("text/csv")
+    assert re.search(rf"{ids[2]},bob@HDFC,-1\.00,[\d.]+,INR,'=1\+1", csv.text)
+
+
+@pytest.mark.parametrize("path", ["payments", "balances", "statements", "statements.csv", "events"])
+def test_only_an_auditor_reads_the_data_of_another_user(connect, alice, bob, path):
+    assert connect("eve").get(f"/v1/{path}?user=alice").text == alice.get(f"/v1/{path}").text
+    assert problem(bob.get(f"/v1/{path}?user=alice")) == (403, "permission_denied", "no")
+
+
+def test_a_stream_resumes_without_a_gap_and_ends_with_its_session(connect, alice):
+    watcher = connect("bob")
+    with watcher.stream("GET", "/v1/events/stream?cursor=now") as response:
+        position = next(server_sent_events(response))["id"]
+    missed = pay(alice).json()["id"]
+    with watcher.stream("GET", "/v1/events/stream?cursor=now", headers={"Last-Event-ID": position}) as response:
+        events, live = server_sent_events(response), pay(alice).json()["id"]
+        received = [next(events), next(events)]
+        assert [json.loads(each["data"])["data"]["id"] for each in received] == [missed, live]
+        listed = watcher.get("/v1/events", params={"cursor": position}).json()["data"]
+        assert [(each["event"], each["id"], json.loads(each["data"])) for each in received] == [
+            ("payment.committed", each["cursor"], each) for each in listed
+        ]
+        assert watcher.delete("/v1/sessions/current").status_code == 204
+        assert [(each["event"], json.loads(each["data"])["status"]) for each in events] == [("problem", 401)]
+    assert problem(watcher.get("/v1/events/stream")) == (401, "unauthenticated", "same_key")
+
+
+def test_a_new_password_and_ending_all_sessions_end_the_others(connect):
+    old, new, password = connect("charlie"), connect(), "seven-Lanterns-drift-41"
+    assert problem(log_in(new, "charlie", new_password="short"))[3:] == ("new_password",)
+    new.headers["Authorization"] = f"Bearer {log_in(new, 'charlie', new_password=password).json()['token']}"
+    assert (old.get("/v1/sessions").status_code, log_in(old, "charlie").status_code) == (401, 401)
+    old.headers["Authorization"] = f"Bearer {log_in(old, 'charlie', password=password).json()['token']}"
+    assert [each["is_current"] for each in new.get("/v1/sessions").json()["data"]] == [False, True]
+    assert new.delete("/v1/sessions").status_code == 204
+    assert old.get("/v1/sessions").status_code == 401
+
+
+def test_a_token_is_useless_with_another_certificate_whatever_the_headers_claim(cluster, connect, alice):
+    thief = connect(certificate="till")
+    thief.headers["Authorization"] = alice.headers["Authorization"]
+    assert pay(thief).status_code == 401
+    thief.headers["X-Forwarded-Client-Cert"] = f'Cert="{quote(certificate_of(cluster, "shell").read_text())}"'
+    assert pay(thief).status_code == 401
+
+
+def test_only_a_valid_certificate_of_a_client_is_accepted(cluster, connect):
+    with pytest.raises(httpx.TransportError):
+        connect(certificate=None).get("/openapi.json")
+    for name in ("HDFC", "gateway", "operator", "api"):
+        assert problem(log_in(connect(certificate=name), "alice"))[0] == 403, name
+    lost = connect("bob", "lost")
+    cluster.run("certs", "revoke", "lost")
+    assert poll(lambda: lost.get("/v1/balances").status_code != 200, DEADLINE_S)
+    assert problem(lost.get("/v1/balances")) == (403, "certificate_rejected", "same_key")
+
+
+def test_limits_apply_to_each_caller_and_a_closed_stream_frees_its_place(connect, bob):
+    till = connect("bob", "till")
+    with ExitStack() as streams:
+        for _ in range(CALLS_MAX):
+            assert streams.enter_context(till.stream("GET", "/v1/events/stream")).status_code == 200
+        limited = till.get("/v1/balances")
+        assert (problem(limited), limited.headers["Retry-After"]) == ((429, "rate_limited", "same_key"), "1")
+        assert bob.get("/v1/balances").status_code == 200
+    assert poll(lambda: till.get("/v1/balances").status_code == 200, DEADLINE_S)
+
+
+def with_member(member):
+    return f"{json.dumps(PAYMENT)[:-1]}, {member}}}"
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        *[
+            (json.dumps(PAYMENT | {"amount_minor": each}), "amount_minor")
+            for each in (100, True, "1.0", "-1", "0", "१")
+        ],
+        *[
+            (json.dumps(PAYMENT | {"amount_minor": each}), "amount_minor")
+            for each in ("1\n", "9" * 15, "9" * 5000)
+        ],
+        (json.dumps(PAYMENT | {"currency": "XXX"}), "currency"),
+        (json.dumps(PAYMENT | {"payee_account": "bob"}), "payee_account"),
+        (with_member('"amount_minor": "200"'), "amount_minor"),
+        (with_member('"amount": "200"'), "amount"),
+        (with_member('"memo": NaN'), "memo"),
+        (with_member(r'"memo": "\u0000"'), "memo"),
+        (with_member(r'"memo": "\ud800"'), "body"),
+        (with_member(r'"\ud800": 1, "\ud800": 2'), r"\ud800"),
+        (with_member(f'"memo": {"9" * 5000}'), "body"),
+        (json.dumps(PAYMENT).encode("utf-16"), "body"),
+        *[(each, "body") for each in ("", "{", "[]", "null", "[" * 8000 + "]" * 8000)],
+    ],
+    ids=lambda value: ascii(value)[-30:],
+)
+def test_an_invalid_body_is_400_with_its_field_and_pays_nothing(alice, body, field):
+    response = alice.post("/v1/payments", content=body, headers=JSON | {"Idempotency-Key": "invalid"})
+    assert problem(response) == (400, "invalid_request", "no", field)
+    assert alice.get("/v1/payments/invalid").status_code == 404
+
+
+@pytest.mark.parametrize("keys", [[], ["a", "a"], ['""'], [b"\xff"], ["00000000-0000-0000-0000-000000000000"]])
+def test_a_payment_needs_exactly_one_valid_key(alice, keys):
+    response = alice.post("/v1/payments", json=PAYMENT, headers=[("Idempotency-Key", each) for each in keys])
+    assert problem(response) == (400, "invalid_request", "no", "Idempotency-Key")
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "payments?cursor=x",
+        "payments?limit=0",
+        "events?after=now",
+        "events/stream?cursor=x",
+        "statements?time_zone=x",
+    ],
+)
+def test_an_invalid_parameter_is_400_with_its_http_name(alice, query):
+    response, name = alice.get(f"/v1/{query}"), re.split("[?=]", query)[1]
+    assert problem(response) == (400, "invalid_request", "no", name)
+    assert response.json()["detail"].startswith(f"{name}: ")
+    assert "page_token" not in response.text
+
+
+@pytest.mark.parametrize(
+    ("headers", "memo", "status"),
+    [
+        ({"Content-Type": "text/plain"}, "", 415),
+        ({"Host": "evil.example"}, "", 421),
+        ({"Origin": "https://evil.example"}, "", 403),
+        ({"Authorization": b"Bearer \xff"}, "", 401),
+        ({"X-Padding": "x" * 17_000}, "", 431),
+        ({}, "x" * 17_000, 413),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_a_request_is_refused_for_its_headers_or_its_size(alice, headers, memo, status):
+    headers = {"Idempotency-Key": "refused"} | headers
+    assert problem(alice.post("/v1/payments", json=PAYMENT | {"memo": memo}, headers=headers))[0] == status
+    assert alice.get("/v1/payments/refused").status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("start", "status"),
+    [
+        (b"GET /", 431),
+        (b"GET / HTTP/1.1\r\nX-Padding: ", 431),
+        (
+            b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nTrailer: ",
+            431,
+        ),
+        (b"\0", 400),
+    ],
+)
+def test_a_request_that_never_ends_or_is_not_http_gets_a_problem(cluster, start, status):
+    raw = socket.create_connection(("localhost", httpx.URL(cluster.api_url).port), DEADLINE_S)
+    with tls_context(cluster).wrap_socket(raw, server_hostname="localhost") as tls, tls.makefile("rb") as response:
+        tls.sendall(start + b"x" * 24_000)
+        assert json.loads(response.read().partition(b"\r\n\r\n")[2])["status"] == status
+
+
+def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
+    bodies = ['{"user": "alice", "password": ["hunter2"]}', '{"password": "hunter2"}', '{"password": "hunter2"']
+    bodies += ['"hunter2"', '{"user": "hunter2 ", "password": "x"}', '{"user": "dave", "password": "hunter2"}']
+    responses = [alice.post("/v1/sessions?password=hunter2", content=each, headers=JSON) for each in bodies]
+    assert [each.status_code for each in responses] == [400] * 5 + [401]
+    texts = [each.text for each in responses] + [each.read_text() for each in cluster.folder.glob("logs/api*")]
+    assert "/v1/sessions" in "".join(texts)
+    assert not re.search(f"hunter2|alice123|Traceback|{alice.headers['Authorization'][-20:]}", "".join(texts))
+
+
+def test_the_documents_describe_every_operation_with_its_real_errors(alice):
+    document, page = alice.get("/openapi.json").json(), alice.get("/", follow_redirects=True).text
+    assert document["openapi"].startswith("3.1")
+    for operation in (each for path in document["paths"].values() for each in path.values()):
+        assert f'<section id="{operation["operationId"]}">' in page
+        errors = [each for status, each in operation["responses"].items() if status >= "400"]
+        assert {media for each in errors for media in each["content"]} == {"application/problem+json"}
+    assert set(re.findall(r'#/components/schemas/([^"]+)', json.dumps(document))) == {
+        *document["components"]["schemas"]
+    }
+    assert set(re.findall(r'href="#([^"]+)', page)) <= set(re.findall(r'id="([^"]+)', page))
+    assert not re.search(r"<script|style=|https?://", page)
+    assert [problem(alice.get("/v2"))[0], problem(alice.put("/v1/payments"))[0]] == [404, 405]
+
+
+def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(cluster, alice):
+    cluster.run("stop", "gateway")
+    assert problem(pay(alice, "outage")) == (503, "unavailable", "same_key")
+    assert problem(alice.get("/v1/events/stream"))[0] == 503
+    cluster.run("up")
+    assert poll(lambda: pay(alice, "outage").status_code == 201, DEADLINE_S)
